@@ -140,6 +140,9 @@ PAGES: Final = (
             Part("sqlalchemy.add_outbox", "millpond.sqlalchemy"),
             Part("_core.tasks.status.JobInfo"),
             Part("_core.tasks.status.JobError"),
+            Part("_core.tasks.status.JobEvent"),
+            Part("_core.tasks.filters.JobFilter"),
+            Part("_core.tasks.filters.failure_kind", "millpond.tasks"),
             Part("_core.tasks.status.Progress"),
             Part("_core.tasks.call.TaskInfo"),
             Part(

@@ -80,6 +80,10 @@ def test_jobs_are_run_listed_shown_retried_and_cancelled(cli: Cli, shop, name, t
     assert 'arguments  {"a": 1, "b": 2}' in shown
     assert "ValueError: out of \\x1b[31m order" in shown
     assert 'shop.py", line' in shown
+    failure = shown.partition("\nfailure ")[2].split()[0]
+    assert cli.text("tasks", "retry", name, "--failure", failure, "--dry-run") == "would retry 1 job\n"
+    assert b"is empty" in cli.run("tasks", "cancel", name, "--text", "", status=2).stderr
+    assert "No worker is running for its queue 'images'." in cli.text("tasks", "show", name, waiting.id)
 
     assert cli.text("tasks", "cancel", name, waiting.id) == f"{waiting.id} is cancelled\n"
     assert cli.json("tasks", "retry", name, failing.id) == [{"id": failing.id, "state": "queued"}]
@@ -93,6 +97,17 @@ def test_jobs_are_run_listed_shown_retried_and_cancelled(cli: Cli, shop, name, t
     assert (done["state"], done["result"], worker.returncode) == ("done", 3, 0)
     assert b"too late" in cli.run("tasks", "cancel", name, failing.id, status=1).stderr
     assert "there is no job 'other'" in cli.refusal("tasks", "show", name, "other")
+
+
+def test_a_full_queue_shows_in_its_description_and_in_the_status(cli: Cli, shop, name):
+    add, _ = shop
+    add.enqueue(1, 2)
+    topic = f"tasks.{name}.queue-default"
+    cli.text("queue", "alter", topic, "--depth", "1")
+    assert "is full, and refuses new messages" in cli.text("queue", "describe", topic)
+    (status,) = cli.json("cluster", "status")
+    assert [each["problem"] for each in status["refusals"] if topic in each["first"]] == ["queue_full"]
+    assert cli.text("tasks", "cancel", name, "--task", "add") == "cancelled 1 job\n"
 
 
 def test_reload_runs_the_changed_code_and_outlasts_a_syntax_error(cli: Cli, shop, name, tmp_path):

@@ -72,7 +72,7 @@ def main() -> None:
         run_shop(gateway, seconds)
         console = Console(stack.enter_context(chromium()), gateway)
         page = console.open("/")
-        expect(page.locator("figure canvas")).to_have_count(3)
+        expect(page.locator("figure canvas")).to_have_count(4)
         expect(page.locator(".spinner")).to_have_count(0)
         page.screenshot(path=PICTURE)
         console.close()

@@ -22,8 +22,8 @@ def test_dead_letters_need_attention_with_a_link_to_their_cause(console, gateway
     page = console.open("/")
     expect(page.locator(".attention li").first).to_be_visible()
     expect(page.get_by_text("Nothing needs attention")).to_have_count(0)
-    expect(page.get_by_role("img", name=re.compile("^Backlog: .*Dead up to [1-9]"))).to_be_visible()
-    expect(page.locator("figure canvas")).to_have_count(3)
+    expect(page.get_by_role("img", name=re.compile("^Backlog: .*Failed up to [1-9]"))).to_be_visible()
+    expect(page.locator("figure canvas")).to_have_count(4)
     console.check("overview")
 
     page.goto(f"/#/?attention=all&problems.q={topic}")  # other tests leave troubles, too
@@ -49,6 +49,11 @@ def test_a_broker_that_is_down_needs_attention(console):
         page = console.open("/", gateway=gateway)
         expect(page.get_by_text("Nothing needs attention.")).to_be_visible()
         cluster.kill(1)
+        folded = page.locator(".attention details")
+        expect(folded).to_contain_text("Topic orders has 1 partition with")
+        expect(folded).to_contain_text("Broker 1 reports a problem: too few in sync.")
+        expect(page.locator(".card > .attention > li")).to_have_count(1)
+        console.check("overview-broker-down")
         page.get_by_role("link", name=re.compile("^Broker 2 ")).click()
         expect(page.get_by_text("1 of 2", exact=True)).to_be_visible()
         expect(page.get_by_role("row").last).to_contain_text(re.compile("unreachable|fenced"))

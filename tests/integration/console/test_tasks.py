@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
@@ -109,11 +109,17 @@ def test_an_app_shows_its_jobs_failures_workers_and_tasks(console, shop):
     console.check("app-workers")
     page.locator("main a[href$='tab=tasks']").click()
     expect(rows(page, "shop.resize")).to_contain_text("photo: str, size: str")
+    tab(page, "Latency").click()
+    expect(rows(page)).to_contain_text(["shop.resize"])
+    console.check("app-latency")
     tab(page, "Failures").click()
     expect(rows(page, "Error")).to_have_count(2)
     console.check("app-failures")
     link(page, "ValueError").click()
     expect(page.get_by_label("Traceback of attempt 1")).to_contain_text(f"{MARKUP} {FOREIGN} {LONG}")
+    expect(page.get_by_role("list", name="Time line")).to_contain_text("Attempt 1 failed: ValueError")
+    expect(page.locator("main")).not_to_contain_text("queue-default")
+    page.get_by_text("Its message and trace").click()
     expect(page.get_by_role("table", name="Readers")).to_contain_text("dead")
     expect(elements_from_markup(page)).to_have_count(0)
     console.check("job")
@@ -180,3 +186,19 @@ def test_a_reader_sees_why_jobs_failed_and_no_button_that_changes_them(console, 
     link(page, "KeyError").click()
     expect(page.get_by_label("Traceback of attempt 2")).to_be_visible()
     expect(changing_buttons(page)).to_have_count(0)
+
+
+def test_a_job_says_why_it_waits_and_a_worker_of_two_queues_is_one(console, cluster, name):
+    with closing(App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token)) as app:
+        tasks = [app.task(name=f"shop.{it}", queue=it)(lambda: None) for it in ("mail", "images", "reports")]
+        viewer = console.token("view topic:*", "view group:*")
+        with working(app, queues=["mail", "images"]):
+            page = console.open(f"/tasks/{name}/{tasks[2].enqueue().id}", token=viewer)
+            expect(page.locator("main .notice")).to_contain_text(
+                "No worker is running for its queue 'reports'."
+            )
+            console.check("waiting-job")
+            link(page, "See the workers").click()
+            expect(tab(page, "Workers")).to_have_text("Workers 1")
+            expect(rows(page)).to_contain_text(["images, mail"])
+            expect(rows(page)).to_have_count(1)

@@ -1,5 +1,6 @@
 """Topics: creating, changing and deleting them, and reading, searching and sending their messages."""
 
+import csv
 import json
 
 from playwright.sync_api import expect
@@ -177,3 +178,23 @@ def test_a_reader_sees_no_button_that_changes_anything(console, gateway):
     expect(page.get_by_text("retention_ms", exact=True).first).to_be_visible()
     for label in ("Send", "Add", "Delete", "Change"):
         expect(page.get_by_role("button", name=label)).to_have_count(0)
+
+
+def test_found_messages_are_downloaded_and_stay_text_in_a_spreadsheet(console, gateway):
+    topic = gateway.topic()
+    keys = {"=1+1": "'=1+1", " @x": "' @x", "007": "'007", "a;-b": "a;'-b", 'Mü,"x"': 'Mü,"x"'}
+    sent = [{"key": key, "value": json.dumps({"user": {"name": "Müller"}})} for key in keys]
+    more = [{"value": {"user": {"name": name}}} for name in ("Müller", "Maier") for _ in range(60)]
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", sent + more)
+    page = console.open(f"/topics/{topic}?tab=messages&from=oldest")
+    page.get_by_label("JSON field").fill("user.name=müller")
+    page.get_by_role("button", name="Search", exact=True).click()
+    page.wait_for_url(lambda url: "field=" in url)
+
+    def download(kind):
+        with page.expect_download() as started:
+            page.get_by_role("button", name=f"Download {kind}").click()
+        return started.value.path().read_text(encoding="utf-8-sig").splitlines()
+
+    assert [row["key"] for row in csv.DictReader(download("CSV"))] == [*keys.values(), *[""] * 60]
+    assert [json.loads(line)["key"] for line in download("JSON")] == [*keys, *[None] * 60]

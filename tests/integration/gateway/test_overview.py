@@ -15,6 +15,7 @@ def test_dead_letters_without_a_worker_need_attention_until_they_are_purged(gate
     with_dead_letters(gateway, name, ["KeyError: 'a'\nmore"] * 3, more=2)
     dead, unattended = gateway.ok("GET", f"/v1/attention?search={name}")["items"]
     assert (dead["kind"], dead["count"], dead["topic"], dead["group"]) == ("dead_letters", 3, name, "g")
+    assert dead["severity"] == "warning"
     assert dead["cause"].endswith("KeyError: 'a'")
     assert (unattended["kind"], unattended["count"]) == ("no_workers", 2)
     gateway.ok("POST", f"/v1/queues/{name}/redrive?limit=1")
@@ -23,6 +24,20 @@ def test_dead_letters_without_a_worker_need_attention_until_they_are_purged(gate
     gateway.ok("POST", f"/v1/queues/{name}/purge")
     gateway.ok("POST", f"/v1/queues/{name}/purge?state=dead")
     assert gateway.ok("GET", f"/v1/attention?search={name}")["items"] == []
+
+
+def test_refused_writes_need_attention(gateway, cluster, name):
+    gateway.ok("POST", "/v1/topics", {"name": name, "partitions": 1})
+    gateway.ok("POST", "/v1/queues", {"topic": name, "group": "g", "depth": 2})
+
+    def kinds():
+        return {each["kind"]: each for each in gateway.ok("GET", f"/v1/attention?search={name}")["items"]}
+
+    block_until(lambda: gateway.call("POST", f"/v1/topics/{name}/messages", {"value": "v"}).status >= 400)
+    assert set(kinds()) == {"queue_at_depth", "no_workers"}
+    gateway.ok("POST", f"/v1/queues/{name}/purge")
+    assert set(kinds()) == {"writes_refused"}
+    assert "QUEUE_FULL" in kinds()["writes_refused"]["text"]
 
 
 def test_the_last_hour_has_rates_backlog_and_latency(gateway, name):
@@ -36,6 +51,7 @@ def test_the_last_hour_has_rates_backlog_and_latency(gateway, name):
     found = block_until(series)
     assert found["dead"][-1] == 1
     assert all(any(found[each]) for each in ("records_in", "bytes_in", "failed", "write_ms")), found
+    assert max(filter(None, found["write_p99_ms"])) > max(filter(None, found["write_p50_ms"]))
     assert not any(gateway.ok("GET", f"/v1/history?topic={name}-other")["series"]["records_in"])
 
 
@@ -147,6 +163,10 @@ def test_the_shares_of_three_brokers_add_up_and_a_lost_one_needs_attention():
             return {(each["kind"], each["broker"]) for each in found}
 
         block_until(lambda: findings() >= {("broker_down", 3), ("under_replicated", None)})
+        down, *others = gateway.ok("GET", "/v1/attention?fold=true")["items"]
+        assert "under_replicated" in {each["kind"] for each in down["effects"]}
+        assert "under_replicated" not in {each["kind"] for each in others}
+        assert "with a copy missing" in down["cause"]
 
 
 def test_callers_learn_their_own_rights_and_only_administrators_those_of_others(guarded):

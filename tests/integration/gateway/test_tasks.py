@@ -13,6 +13,7 @@ import millpond.sync
 from millpond.tasks import App, current
 from millpond.testing import LocalCluster
 from tests.support.gateway import Gateway, running
+from tests.support.waiting import block_until
 
 
 @pytest.fixture
@@ -109,3 +110,16 @@ def test_callers_have_their_own_rights_to_an_app():
 async def declare(app):
     async with app.running():
         pass
+
+
+async def test_latencies_are_told_by_task_and_failures_in_the_words_of_tasks(call, gateway, name):
+    for b in (1, 2, 0):
+        job = (await call("POST", "/jobs", {"task": "shop.divide", "arguments": {"a": 1, "b": b}})).json
+        await call("GET", f"/jobs/{job['id']}?wait=25")
+    (task,) = (await call("GET", "/latencies")).json["tasks"]
+    assert (task["task"], task["jobs"]) == ("shop.divide", 2)
+    assert all(0 <= task[each]["p50"] <= task[each]["p99"] for each in ("wait_ms", "run_ms"))
+    assert [job["result"] for job in (await call("GET", "/search?field=b%3D2")).json["jobs"]] == [0.5]
+    path = f"/v1/attention?search={name}"
+    (finding,) = await asyncio.to_thread(block_until, lambda: gateway.ok("GET", path)["items"])
+    assert finding["text"] == f"App {name} has 1 failed job in its queue default."

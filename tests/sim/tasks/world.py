@@ -18,7 +18,7 @@ LEASE_MS = 10_000
 CALLS = [
     name
     for name, it in vars(Port).items()
-    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "put_both")
+    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "put_both", "outlook")
 ]
 
 

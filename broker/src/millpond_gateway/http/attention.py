@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 import msgspec
 
 from millpond.admin import ClusterStatus
-from millpond.admin.activity import Figures, GroupFigures, QueueFigures, TopicFigures
-from millpond.tasks import app_of_queue
+from millpond.admin.activity import Figures, GroupFigures, QueueFigures, TopicFigures, explain_refusal
+from millpond.tasks import app_in, app_of_queue
 
 LATE_SECONDS: Final = 60.0
 """How long a group may be behind, a scheduled message overdue, or a message without a worker."""
@@ -23,6 +24,9 @@ Kind = Literal[
     "broker_down",
     "broker_trouble",
     "partitions_offline",
+    "under_min_insync",
+    "queue_at_depth",
+    "writes_refused",
     "dead_letters",
     "no_workers",
     "queue_full",
@@ -36,9 +40,18 @@ Kind = Literal[
 ]
 """In the order in which findings of one severity are listed."""
 
+_EFFECTS: Final[dict[Kind, str]] = {
+    "partitions_offline": "without a leader",
+    "under_min_insync": "refusing writes",
+    "under_replicated": "with a copy missing",
+}
+"""What a broker that is down does to partitions."""
+
 
 class Finding(msgspec.Struct):
-    """Something that needs attention. `cause` says more, and may be empty. The last four say where it is."""
+    """Something that needs attention. `cause` says more, and may be empty. `topic`, `group`, `app` and
+    `broker` say where it is, `trouble` what kind a broker reports, and `effects` what follows from it.
+    """
 
     kind: Kind
     severity: Severity
@@ -49,13 +62,17 @@ class Finding(msgspec.Struct):
     group: str | None = None
     app: str | None = None
     broker: int | None = None
+    trouble: str | None = None
+    effects: list[Finding] = []
 
 
 def findings(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
     """Yield all that needs attention, in no order."""
     yield from _of_brokers(status, figures)
+    full = {queue.topic for queue in figures.queues if queue.is_at_depth}
     for topic in figures.topics:
         yield from _of_topic(topic)
+        yield from _of_refusals(topic, is_known_full=topic.owner in full)
     for queue in figures.queues:
         yield from _of_queue(queue, is_complete=figures.complete)
     for group in figures.groups:
@@ -63,6 +80,54 @@ def findings(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
     if not figures.complete:
         cause = "A broker does not answer in time, or runs an earlier version."
         yield Finding("not_measured", "warning", "Some figures are missing.", cause, 1)
+
+
+def rank_of(finding: Finding) -> tuple[str, int, str, str, str]:
+    """Return what sorts findings, the worst first."""
+    kind = get_args(Kind).index(finding.kind)
+    return finding.severity, kind, finding.topic or "", finding.group or "", finding.text
+
+
+def folded(found: list[Finding], figures: Figures) -> list[Finding]:
+    """Move what brokers that are down explain into the `effects` of the first of them."""
+    down = {each.broker: each for each in found if each.kind == "broker_down" and each.broker is not None}
+    lacking = {topic.name: set(topic.lacking) for topic in figures.topics}
+    short = [lacking[topic.name] for topic in figures.topics if topic.under_min_insync]
+
+    def cause_of(finding: Finding) -> int | None:
+        missed = lacking.get(finding.topic or "", set())
+        if finding.trouble == "too_few_in_sync" and not all(each & down.keys() for each in short):
+            return None
+        if finding.kind == "not_measured" or finding.trouble == "too_few_in_sync":
+            return min(down, default=None)
+        if finding.kind == "under_replicated" and not missed <= down.keys():  # a running broker lags, too
+            return None
+        is_of_replicas = finding.kind in _EFFECTS or finding.cause == explain_refusal("NOT_ENOUGH_REPLICAS")
+        return min(missed & down.keys(), default=None) if is_of_replicas else None
+
+    rest: list[Finding] = []
+    for finding in sorted(found, key=rank_of):
+        (rest if (broker := cause_of(finding)) is None else down[broker].effects).append(finding)
+    is_alone = len(down) == 1 and all(each.kind != "no_controller" for each in found)
+    for finding in down.values():
+        if finding.effects:
+            finding.cause = _cost_of(finding, is_alone=is_alone)
+    return rest
+
+
+def _cost_of(broker: Finding, *, is_alone: bool) -> str:
+    """Sum up what a broker's absence does. `is_alone`: the rest of the cluster is there."""
+    counts: Counter[Kind] = Counter()
+    for effect in broker.effects:
+        counts[effect.kind] += effect.count
+    harm = [f"{_counted(counts[kind], 'partition')} {how}" for kind, how in _EFFECTS.items() if counts[kind]]
+    is_mild = is_alone and counts.keys() == {"under_replicated"}
+    sentences = (
+        _capital(broker.cause).rstrip("."),
+        harm and f"That leaves {', '.join(harm)}" + (", but writes and reads go on" if is_mild else ""),
+        "Start it, or read its log if it runs",
+    )
+    return " ".join(f"{each}." for each in sentences if each)
 
 
 def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
@@ -77,51 +142,96 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
             yield Finding("broker_down", "critical", f"Broker {broker.id} {what}.", why, 1, broker=broker.id)
         for each in status.troubles.get(broker.id, ()):
             text = f"Broker {broker.id} reports a problem: {each.kind.replace('_', ' ')}."
-            yield Finding("broker_trouble", "critical", text, each.text, each.partitions, broker=broker.id)
+            yield Finding(
+                "broker_trouble",
+                "critical",
+                text,
+                each.text,
+                each.partitions,
+                broker=broker.id,
+                trouble=each.kind,
+            )
+
+
+def _name_of(topic: str) -> str:
+    """Name a topic as its users know it, for the middle of a sentence."""
+    if (app := app_of_queue(topic)) is not None:
+        queue, _, task = topic.removeprefix(f"tasks.{app}.queue-").partition(".task-")
+        return f"queue {queue} of app {app}" + (f" (task {task})" if task else "")
+    return f"topic {topic}" if (app := app_in(topic)) is None else f"the result store of app {app}"
+
+
+def _capital(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def _subject_of(topic: TopicFigures) -> str:
+    if topic.owner == topic.name or app_of_queue(topic.owner) is None:
+        return _name_of(topic.name)
+    part = topic.name.removeprefix(f"{topic.owner}.").replace("dlq", "failed").replace(".", ", ")
+    return f"{_name_of(topic.owner)} ({part} jobs)"
 
 
 def _of_topic(topic: TopicFigures) -> Iterator[Finding]:
-    finding, name = partial(Finding, topic=topic.name), topic.name
+    finding, name = partial(Finding, topic=topic.name), _capital(_subject_of(topic))
     if count := topic.offline:
-        text = f"Topic {name} has {_counted(count, 'partition')} without a leader."
+        text = f"{name} has {_counted(count, 'partition')} without a leader."
         yield finding("partitions_offline", "critical", text, "No replica with all records runs.", count)
+    if count := topic.under_min_insync:
+        text = f"{name} has {_counted(count, 'partition')} with too few replicas to take writes."
+        yield finding("under_min_insync", "critical", text, explain_refusal("NOT_ENOUGH_REPLICAS"), count)
     if count := topic.under_replicated:
-        text = f"Topic {name} has {_counted(count, 'partition')} with replicas out of sync."
+        text = f"{name} has {_counted(count, 'partition')} with replicas out of sync."
         yield finding("under_replicated", "warning", text, "A broker is away, or is catching up.", count)
+    noun = "scheduled message" if app_of_queue(topic.owner) is None else "scheduled job"
     if count := topic.set_aside:
-        text = f"Topic {name} refuses {_counted(count, 'scheduled message')}."
+        text = f"{name} refuses {_counted(count, noun)}."
         yield finding("schedule_late", "warning", text, "Each one is listed with the reason.", count)
     elif topic.late_seconds >= LATE_SECONDS:
         cause = f"The first has been due for {_duration(topic.late_seconds)}."
-        yield finding("schedule_late", "warning", f"Scheduled messages for {name} are late.", cause, 1)
+        text = f"{_capital(noun)}s for {_subject_of(topic)} are late."
+        yield finding("schedule_late", "warning", text, cause, 1)
+
+
+def _of_refusals(topic: TopicFigures, *, is_known_full: bool) -> Iterator[Finding]:
+    for code, count in topic.refused.items():
+        if code != "QUEUE_FULL" or not is_known_full:
+            text = f"{_capital(_subject_of(topic))} has just refused {_counted(count, 'write')} ({code})."
+            severity: Severity = "critical" if code.startswith("STORAGE_") else "warning"
+            yield Finding("writes_refused", severity, text, explain_refusal(code), count, topic=topic.name)
 
 
 def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
-    app = app_of_queue(queue.topic)
+    app = app_of_queue(queue.topic) if queue.group == queue.topic else None
     finding = partial(Finding, topic=queue.topic, group=queue.group, app=app)
     name = f"Queue {queue.topic}" if queue.group == queue.topic else f"Queue {queue.group} on {queue.topic}"
+    name, noun = (name, "message") if app is None else (_capital(_name_of(queue.topic)), "job")
     backlog = queue.ready + queue.waiting
-    age = f"The oldest message has waited for {_duration(queue.oldest_seconds)}." if backlog else ""
+    age = f"The oldest {noun} has waited for {_duration(queue.oldest_seconds)}." if backlog else ""
     reason = queue.reason.partition("\n")[0]
     cause = reason and f"The most frequent failure so far: {reason}"
     if count := queue.dead:
-        yield finding(
-            "dead_letters", "critical", f"{name} has {_counted(count, 'dead letter')}.", cause, count
-        )
+        text = f"{name} has {_counted(count, 'dead letter')}."
+        if app is not None:
+            where = _name_of(queue.topic).replace(f" of app {app}", "")
+            text = f"App {app} has {_counted(count, 'failed job')} in its {where}."
+        yield finding("dead_letters", "warning", text, cause, count)
+    if queue.is_at_depth:
+        advice = f"Its depth is {_counted(queue.depth or 0, noun)}. Let workers catch up, or raise the depth."
+        text = f"{name} is full, and refuses new {noun}s."
+        yield finding("queue_at_depth", "critical", text, advice, backlog + queue.leased)
     if queue.full:
-        text = f"{name} delivers no new messages, because too many are with workers."
+        text = f"{name} delivers no new {noun}s, because too many are with workers."
         yield finding("queue_full", "critical", text, cause, queue.waiting)
     if queue.paused:
         yield finding("queue_paused", "warning", f"{name} is paused.", age, backlog)
     elif not (queue.workers or queue.leased):  # callers over HTTP hold messages without being workers
         if backlog or (queue.dead and is_complete):
             severity: Severity = "critical" if backlog and queue.oldest_seconds >= LATE_SECONDS else "warning"
-            text = f"{name} has no worker" + (f" for {_counted(backlog, 'message')}." if backlog else ".")
+            text = f"{name} has no worker" + (f" for {_counted(backlog, noun)}." if backlog else ".")
             yield finding("no_workers", severity, text, age, backlog)
     elif queue.ready > queue.waiting and queue.oldest_seconds >= SLOW_SECONDS:
-        yield finding(
-            "queue_slow", "warning", f"{name} is {_counted(backlog, 'message')} behind.", age, backlog
-        )
+        yield finding("queue_slow", "warning", f"{name} is {_counted(backlog, noun)} behind.", age, backlog)
 
 
 def _of_group(group: GroupFigures) -> Iterator[Finding]:

@@ -25,6 +25,9 @@ EACH_MAX: Final = 5000
 
 Scanned = Annotated[int, msgspec.Meta(description="How many messages this request has looked at.")]
 Needle = Annotated[str, msgspec.Meta(max_length=1000)]
+JsonField = Annotated[
+    str, msgspec.Meta(max_length=1000, description="A field of JSON: PATH, or PATH=VALUE, as in user.id=7.")
+]
 Most = Annotated[
     Annotated[int, msgspec.Meta(ge=1)] | None,
     msgspec.Meta(description="The most that this step takes. Once it has that many, there is no `next`."),
@@ -136,13 +139,3 @@ class Walk(Generic[T]):
                             self.go_on_after(taken)
                             return rows
         return rows
-
-
-def has_text(text: str, *parts: bytes | str | None) -> bool:
-    """Whether one of the parts contains a text, in any case."""
-    text = text.casefold()
-    return not text or any(
-        text in (part if isinstance(part, str) else part.decode(errors="replace")).casefold()
-        for part in parts
-        if part
-    )

@@ -21,7 +21,7 @@ class MessageStatus:
     """A message that was found by its key. The fields are those of `QueueMessage`, but the `state` can also
     be "settled": the message is done, or was cancelled, purged or expired. `has_begun` says that the message
     is leased, and as far as the broker knows not merely prefetched. `is_cancelled` says that its holder has
-    yet to stop.
+    yet to stop, and `is_parked` that it waits for a slot of its limit, or for its key's rate.
     """
 
     id: str
@@ -33,6 +33,7 @@ class MessageStatus:
     record: Record[bytes | None, bytes | None]
     has_begun: bool = False
     is_cancelled: bool = False
+    is_parked: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

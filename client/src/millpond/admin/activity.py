@@ -4,30 +4,35 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration
 from millpond._core.queue_topics import owner_of
+from millpond._core.refusals import explain_refusal as explain_refusal  # noqa: PLC0414 - its public place
 from millpond._transport.admin import activity as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond.admin.groups import GroupAdmin, GroupListing
 from millpond.admin.queues import QueueAdmin, QueueListing
-from millpond.wire.activity import STEP_MS, STEPS
+from millpond.wire.activity import STEP_MS, STEPS, percentile
 from millpond.wire.errors import MillpondError
 
 _SUMMED: Final = ("records_in", "bytes_in", "bytes_out", "settled", "failed", "backlog", "dead", "lag")
 _MEANS: Final = {"write_ms": "writes", "wait_ms": "waits"}
 """Series that are means, each with the series that counts what it is a mean of."""
+_PERCENTILES: Final = {
+    f"{what}_p{rank}_ms": (f"{what}_ms", rank / 100) for what in ("write", "wait") for rank in (50, 99)
+}
 
 
 @dataclass(frozen=True, kw_only=True)
 class TopicFigures:
     """A topic. `owner` is the topic itself, or the one that it is a companion of. `messages` counts offsets,
-    `size_bytes` is without replicas, and `records_in` is per second. `offline` and `under_replicated` count
-    partitions. Of the `scheduled` messages, the topic refuses those `set_aside`, and the first has been due
-    for `late_seconds`.
+    `size_bytes` is without replicas, and `records_in` is per second. `offline`, `under_replicated` and
+    `under_min_insync` count partitions, which miss the brokers in `lacking`. Of the `scheduled` messages, the
+    topic refuses those `set_aside`, and the first has been due for `late_seconds`. `refused` counts refused
+    writes by error code, until there has been none for a minute.
     """
 
     name: str
@@ -43,11 +48,16 @@ class TopicFigures:
     scheduled: int
     set_aside: int
     late_seconds: float
+    under_min_insync: int = 0
+    lacking: tuple[int, ...] = ()
+    refused: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
 class QueueFigures:
-    """A queue, with the counts of `QueueDescription`. `reason` is that of most failures so far."""
+    """A queue, with the counts of `QueueDescription`. `reason` is that of most failures so far.
+    `processes` names the workers of tasks, each of which may serve several queues.
+    """
 
     topic: str
     group: str
@@ -60,6 +70,13 @@ class QueueFigures:
     oldest_seconds: float
     full: int
     reason: str
+    depth: int | None = None
+    processes: tuple[str, ...] = ()
+
+    @property
+    def is_at_depth(self) -> bool:
+        """Whether the queue has as many unsettled messages as it may have, and so refuses more."""
+        return self.depth is not None and self.ready + self.leased + self.waiting >= self.depth
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,7 +122,8 @@ class History:
     `records_in`, `bytes_in`, `bytes_out`, and the `settled` messages and `failed` attempts of queues are per
     second. `backlog` counts the unsettled messages of queues, `dead` their dead letters, and `lag` the
     records that groups have not committed. `write_ms` is the mean time until a batch is acknowledged, and
-    `wait_ms` that from a send until the first delivery to a worker.
+    `wait_ms` that from a send until the first delivery to a worker. `write_p50_ms`, `write_p99_ms`,
+    `wait_p50_ms` and `wait_p99_ms` are percentiles of the same, estimated from buckets.
     """
 
     step_seconds: int
@@ -185,7 +203,10 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
         return History(
             step_seconds=STEP_MS // 1000,
             times=[step * STEP_MS for step in steps],
-            series={name: [_value(name, sums.get(step)) for step in steps] for name in (*_SUMMED, *_MEANS)},
+            series={
+                name: [_value(name, sums.get(step)) for step in steps]
+                for name in (*_SUMMED, *_MEANS, *_PERCENTILES)
+            },
             complete=is_complete,
         )
 
@@ -193,6 +214,9 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
 def _value(name: str, sums: Mapping[str, float] | None) -> float | None:
     if sums is None:
         return None
+    if name in _PERCENTILES:
+        histogram, share = _PERCENTILES[name]
+        return None if (found := percentile(histogram, sums, share)) is None else round(found, 3)
     if name not in _MEANS:
         return round(max(0.0, sums[name]), 3)
     return round(sums[name] / count, 3) if (count := sums[_MEANS[name]]) else None
@@ -200,6 +224,8 @@ def _value(name: str, sums: Mapping[str, float] | None) -> float | None:
 
 def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> TopicFigures:
     led = [each for each in topic.partitions if each.leader is not None]
+    lacking = {at for each in led for at in each.replicas if at not in (*each.isr, *each.adding)}
+    lacking.update(at for each in topic.partitions if each.leader is None for at in each.replicas)
     return TopicFigures(
         name=topic.name,
         owner=owner,
@@ -214,6 +240,9 @@ def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> Topic
         scheduled=sum(each.scheduled for each in shares),
         set_aside=sum(each.set_aside for each in shares),
         late_seconds=max((each.late_ms for each in shares), default=0) / 1000,
+        under_min_insync=sum(len(each.isr) < min(topic.min_insync, len(each.replicas)) for each in led),
+        lacking=tuple(sorted(lacking)),
+        refused=dict(sum((Counter(dict(each.refused)) for each in shares), Counter[str]())),
     )
 
 
@@ -236,6 +265,8 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any]) -> QueueFigures:
         oldest_seconds=max((each.oldest_ms for each in shares), default=0) / 1000,
         full=sum(each.full for each in shares),
         reason=next((text for text, _ in reasons.most_common() if text != "other"), ""),
+        depth=queue.settings.depth,
+        processes=tuple(sorted({name for each in shares for name in each.processes})),
     )
 
 

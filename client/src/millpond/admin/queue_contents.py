@@ -50,7 +50,8 @@ Stored = Record[bytes | None, bytes | None]
 @dataclass(frozen=True, kw_only=True)
 class QueueWorker:
     """A connected worker. `leased` is the number of messages that it holds. `order`, `retries`, `rate` and
-    `fair` are the worker's own settings; None means that it follows those of the queue.
+    `fair` are the worker's own settings; None means that it follows those of the queue. `process` is the
+    host and process id of a worker of tasks, which is the same in all of its queues.
     """
 
     id: str
@@ -62,6 +63,7 @@ class QueueWorker:
     retries: tuple[float, ...] | None = None
     rate: float | None = None
     fair: str | None = None
+    process: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +73,8 @@ class QueueDescription(AsDict):
     and `expired` the messages that were past their time to live, so far. `oldest_seconds` is the age of the
     oldest message that is not settled; 0 if there is none. `reasons` counts the failure reasons of waiting
     and dead messages so far. `members` lists the workers. `full` is the number of partitions that deliver no
-    new messages, because 10,000 of their messages are with workers.
+    new messages, because 10,000 of their messages are with workers. With `depth` unsettled messages, the
+    queue refuses more.
     """
 
     topic: str
@@ -87,6 +90,7 @@ class QueueDescription(AsDict):
     reasons: Mapping[str, int]
     members: tuple[QueueWorker, ...]
     full: int = 0
+    depth: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -176,6 +180,7 @@ class QueueContents(QueueAdmin):
             reasons=dict(reasons.most_common()) if counts["waiting"] or counts["dead"] > 0 else {},
             members=members,
             full=sum(answer.full for answer in found.values()),
+            depth=queue.settings.depth,
         )
 
     async def delete_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
@@ -547,6 +552,7 @@ def _merge_workers(answers: Iterable[Any]) -> tuple[QueueWorker, ...]:
             retries=_retry_delays(found[name]),
             rate=found[name].rate or None,
             fair=found[name].fair or None,
+            process=found[name].process,
         )
         for name in sorted(found)
     )

@@ -9,6 +9,11 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
+from millpond._core.failure_kinds import FailureKind as FailureKind  # noqa: PLC0414 - public here
+from millpond._core.failure_kinds import first_line as first_line  # noqa: PLC0414 - public here
+from millpond._core.failure_kinds import kind_of_reason as kind_of_reason  # noqa: PLC0414 - public here
+from millpond._core.matching import has_field as has_field  # noqa: PLC0414 - its public place
+from millpond._core.matching import has_text as has_text  # noqa: PLC0414 - its public place
 from millpond._core.queue_topics import dead_letter, dead_letters, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._core.scans import Cursor as Cursor  # noqa: PLC0414 - its public place

@@ -12,10 +12,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond._core.rebalance import is_left
+from millpond._core.refusals import explain_refusal
 from millpond.cli.output import counted
 
 if TYPE_CHECKING:
     from millpond.admin import BrokerDescription, ClusterStatus, PartitionDescription, TopicDescription
+    from millpond.admin.activity import Figures
 
 NAMED_MAX: Final = 5
 """How many partitions or brokers of a problem are named."""
@@ -43,6 +45,28 @@ class Problem:
         """The description of the problem, followed by the first affected items."""
         more = f", and {self.count - len(self.first):,} more" if self.count > len(self.first) else ""
         return f"{self.says}: {', '.join(self.first)}{more}" if self.first else self.says
+
+
+def refusals_of(figures: Figures) -> list[Problem]:
+    """Return a problem for each cause for which topics refuse writes."""
+    topics: dict[str, set[str]] = {}
+    for topic in figures.topics:
+        for code in topic.refused:
+            topics.setdefault(code, set()).add(topic.owner)
+    for queue in figures.queues:
+        if queue.is_at_depth:
+            topics.setdefault("QUEUE_FULL", set()).add(queue.topic)
+    return [
+        Problem(
+            name=code.lower(),
+            count=len(names),
+            says=f"writes to {counted(len(names), 'topic')} are refused with {code}",
+            do=explain_refusal(code),
+            first=tuple(sorted(names)[:NAMED_MAX]),
+            harmful=False,
+        )
+        for code, names in sorted(topics.items())
+    ]
 
 
 def min_insync_of(topic: TopicDescription, partition: PartitionDescription) -> int:

@@ -323,6 +323,7 @@ def _status_of(record: RawRecord, located: Located, place: int) -> MessageStatus
         worker=listed.worker,
         record=record,
         has_begun=located.has_begun,
+        is_parked=located.is_parked,
         is_cancelled=located.is_cancelled,
     )
 

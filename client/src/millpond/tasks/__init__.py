@@ -15,8 +15,9 @@ this package loads neither gRPC nor asyncio.
 from millpond._core.durations import Backoff
 from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.filters import JobFilter, failure_kind
 from millpond._core.tasks.schedules import ScheduleInfo
-from millpond._core.tasks.status import STATES, JobError, JobInfo, Progress, State
+from millpond._core.tasks.status import STATES, JobError, JobEvent, JobInfo, Progress, State
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._schedules import Schedules
 from millpond.tasks.admin import TaskAdmin, list_apps
@@ -41,7 +42,9 @@ __all__ = [
     "InvalidArguments",
     "Job",
     "JobError",
+    "JobEvent",
     "JobFailed",
+    "JobFilter",
     "JobInfo",
     "Parameter",
     "Prepared",
@@ -59,5 +62,6 @@ __all__ = [
     "app_in",
     "app_of_queue",
     "current",
+    "failure_kind",
     "list_apps",
 ]

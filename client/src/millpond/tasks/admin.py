@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.filters import JobFilter, states_for
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.listing import count_jobs, list_jobs
+from millpond._core.tasks.listing import PEEK_MAX, count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_tasks, task_named
 from millpond._core.tasks.schedules import (
     ScheduleInfo,
@@ -30,11 +32,14 @@ from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob
 from millpond.tasks.session import Session
 from millpond.wire.companions import Priority
-from millpond.wire.errors import InvalidConfig
+from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob
 
 if TYPE_CHECKING:
     from millpond.client import Client
     from millpond.producer import Producer
+
+CHANGE_EACH: Final = 500
+"""The most jobs of one partition that `change_matching` holds at a time."""
 
 
 async def list_apps(client: Client) -> list[str]:
@@ -53,15 +58,14 @@ class JobCalls:
         return await declared_tasks(self._jobs.port)
 
     async def info(self, id: str) -> JobInfo:  # noqa: A002 - as jobs call it
-        """Describe one job. Raises UnknownJob."""
+        """Describe one job, and say why it waits. Raises UnknownJob."""
         return await self._jobs.info(id)
 
     async def wait(self, id: str, timeout: Duration | None = None) -> JobInfo:  # noqa: A002 - as above
         """Describe a job when it has ended, or as it is after `timeout`. Raises UnknownJob."""
         seconds = Session().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
-        view = await wait(self._jobs, id, None, until_ms)
-        return (await self._jobs.described([view]))[0]
+        return await self._jobs.explained(await wait(self._jobs, id, None, until_ms))
 
     async def jobs(
         self,
@@ -105,6 +109,31 @@ class JobCalls:
     async def retry(self, id: str) -> State:  # noqa: A002 - as above
         """Run a job again, as `Job.retry` does."""
         return (await self._jobs.retry(id)).state
+
+    async def change_matching(
+        self, action: Literal["retry", "cancel"], wanted: JobFilter, *, dry_run: bool = False
+    ) -> int:
+        """Retry or cancel all jobs that match, and return how many. With `dry_run` they are only counted.
+
+        Without a state, `retry` takes the failed jobs, and `cancel` all that wait. Raises InvalidConfig.
+        """
+        states = states_for(action, wanted.state)
+        return sum([await self._change_in(state, action, wanted, dry_run) for state in states])
+
+    async def _change_in(self, state: State, action: Action, wanted: JobFilter, dry_run: bool) -> int:
+        ids, before, count = list[str](), None, 0
+        while True:
+            page = await self.jobs(state=state, queue=wanted.queue, limit=PEEK_MAX, before=before)
+            ids += [info.id for info in page if wanted.matches(info)]
+            if len(page) < PEEK_MAX:
+                break
+            before = page[-1].id
+        for job in () if dry_run else ids:
+            with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
+                if action == "retry":
+                    await self.retry(job)
+                count += action == "retry" or await self.cancel(job) in ("cancelled", "running")
+        return len(ids) if dry_run else count
 
     async def purge_failed(self, *, queue: str | None = None) -> int:
         """Discard the dead letters of failed jobs, in all queues or in one, and return how many there were.
@@ -210,6 +239,15 @@ class TaskAdmin(JobCalls):
         the action does not apply are skipped. Returns how many were changed.
         """
         return await self._scans.change(jobs, action)
+
+    async def _change_in(self, state: State, action: Action, wanted: JobFilter, dry_run: bool) -> int:
+        count, cursor = 0, None
+        while True:
+            step = await self.scan(state=state, queue=wanted.queue, after=cursor, each=CHANGE_EACH)
+            jobs = [job for job in step.items if job is not None and wanted.matches(job.info)]
+            count += len(jobs) if dry_run else await self.change(jobs, action)
+            if (cursor := step.rest(len(step.items))) is None:
+                return count
 
     async def close(self) -> None:
         """Close the producer, if one was opened."""

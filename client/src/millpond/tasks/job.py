@@ -96,7 +96,7 @@ class Job(Generic[R]):
         return work
 
     def info(self) -> JobInfo:
-        """Return the job's state, attempts, errors, progress and times."""
+        """Return the job's state, attempts, errors, progress and times, and why it waits."""
         return self._app.session.call(self._doing(Jobs.info), repeats=True)
 
     async def ainfo(self) -> JobInfo:

@@ -10,13 +10,13 @@ import msgspec
 
 from millpond import TopicPartition
 from millpond.admin import Admin
-from millpond.admin.scans import Cursor, Scan, cursor_of
+from millpond.admin.scans import Cursor, Scan, cursor_of, has_field, has_text
 from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Offset, Operation, Partition, Time, Wait, milliseconds_of
 from millpond_gateway.http.pages import Next, Rows, decode_cursor, encode_opaque
 from millpond_gateway.http.readers import AnyRecord
-from millpond_gateway.http.steps import Needle, Walk, has_text
+from millpond_gateway.http.steps import JsonField, Needle, Walk
 from millpond_gateway.http.values import Message, message_of
 
 POLL_SECONDS: Final = 0.25
@@ -33,6 +33,7 @@ class Browse(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     key: Annotated[str | None, msgspec.Meta(description="The whole key.")] = None
     header: Annotated[str | None, msgspec.Meta(description="NAME, or NAME=VALUE.")] = None
     text: Annotated[Needle, msgspec.Meta(description="In key, headers or value, in any case.")] = ""
+    field: JsonField = ""
     limit: Rows = 50
     after: Annotated[str | None, msgspec.Meta(description="The `next` or `tail` of an answer.")] = None
     wait: Wait = 0
@@ -102,7 +103,7 @@ def _matches(wanted: Browse, record: AnyRecord, decoded: bytes | None) -> bool:
         name, has_value, value = wanted.header.partition("=")
         if not any(its[0] == name and (not has_value or its[1] == value.encode()) for its in headers):
             return False
-    return has_text(
+    return has_field(wanted.field, decoded or record.value) and has_text(
         wanted.text, record.key, decoded or record.value, *(it for pair in headers for it in pair)
     )
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -10,14 +12,14 @@ import msgspec
 from millpond import Record
 from millpond.admin.scans import Cursor, Scan
 from millpond.errors import InvalidRequest
-from millpond.tasks import ScannedJob, State, TaskAdmin
-from millpond_gateway.http.errors import encode
+from millpond.tasks import JobFilter as ChosenJobs
+from millpond.tasks import ScannedJob, State, TaskAdmin, failure_kind
 from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, to_milliseconds
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
-from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, job_of, kind_of_job, tasks_of
-from millpond_gateway.http.steps import Affected, Counted, Most, Needle, Reach, Scanned, Walk, has_text
+from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, job_of, tasks_of
+from millpond_gateway.http.steps import Affected, Counted, JsonField, Most, Needle, Reach, Scanned, Walk
 
 READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
@@ -40,6 +42,7 @@ class JobFilter(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     queue: str | None = None
     failure: FailureId = None
     text: Annotated[Needle, msgspec.Meta(description="In id, task, arguments or error, in any case.")] = ""
+    field: JsonField = ""
     id: str | None = None
     after: After = None
 
@@ -69,6 +72,32 @@ class FoundJobs(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+class Percentiles(msgspec.Struct):
+    """Milliseconds within which half, 95 % and 99 % of the jobs lie."""
+
+    p50: int
+    p95: int
+    p99: int
+
+
+class TaskLatency(msgspec.Struct, kw_only=True):
+    """How long a task's jobs waited from being due until they began, and how long they ran. The wait counts
+    only jobs that needed one attempt.
+    """
+
+    task: str
+    jobs: int
+    wait_ms: Percentiles | None
+    run_ms: Percentiles | None
+
+
+class Latencies(msgspec.Struct, kw_only=True):
+    """Latencies by task, of the newest jobs that are done. `complete`: of all that are still kept."""
+
+    tasks: list[TaskLatency]
+    complete: bool
+
+
 class JobMessage(msgspec.Struct, kw_only=True):
     """A job's queue, and the `id` of its message there, for a trace. It is null if there is no message."""
 
@@ -78,15 +107,14 @@ class JobMessage(msgspec.Struct, kw_only=True):
 
 
 def _matches(wanted: JobFilter, job: ScannedJob) -> bool:
-    info = job.info
-    if wanted.state not in (None, info.state) or wanted.queue not in (None, info.queue):
-        return False
-    if wanted.task not in (None, info.task, info.task.rpartition(".")[2]):
-        return False
-    if wanted.failure is not None and ((kind := kind_of_job(info)) is None or kind.id != wanted.failure):
-        return False
-    errors = (f"{each.type}: {each.message}" for each in info.errors)
-    return not wanted.text or has_text(wanted.text, info.id, info.task, encode(info.arguments), *errors)
+    return ChosenJobs(
+        state=wanted.state,
+        task=wanted.task,
+        queue=wanted.queue,
+        failure=wanted.failure,
+        text=wanted.text,
+        field=wanted.field,
+    ).matches(job.info)
 
 
 def _place(job: ScannedJob) -> Record[Any, Any] | int:
@@ -132,7 +160,7 @@ async def job_failures(gateway: Gateway, call: Call) -> FailureGroups:
         walk = _walk(await tasks_of(gateway, call), wanted, wanted.state or "failed")
         async for jobs in walk.all():
             for job in jobs:
-                if job is not None and _matches(wanted, job) and (kind := kind_of_job(job.info)) is not None:
+                if job is not None and _matches(wanted, job) and (kind := failure_kind(job.info)) is not None:
                     error = job.info.errors[-1]
                     tally.add(kind, error.message, to_milliseconds(error.at), job.info.id)
     return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
@@ -178,6 +206,31 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
     return Affected(count=count, scanned=walk.scanned, counted=counted, next=walk.next)
 
 
+def _percentiles(spans: list[timedelta]) -> Percentiles | None:
+    ordered = sorted(max(0, round(1000 * span.total_seconds())) for span in spans)
+    ranks = (-(-len(ordered) * percent // 100) for percent in (50, 95, 99))
+    return Percentiles(*(ordered[rank - 1] for rank in ranks)) if ordered else None
+
+
+async def latencies(gateway: Gateway, call: Call) -> Latencies:
+    """Return percentiles of waiting and running by task, from as many jobs as can be read in a second."""
+    waits, runs = defaultdict[str, list[timedelta]](list), defaultdict[str, list[timedelta]](list)
+    with gateway.readers.count_reader():
+        walk = _walk(await tasks_of(gateway, call), JobFilter(), "done")
+        async for jobs in walk.all():
+            for info in (job.info for job in jobs if job is not None):
+                if info.started_at is not None and info.finished_at is not None:
+                    runs[info.task].append(info.finished_at - info.started_at)
+                    if info.attempts == 1:
+                        due_at = max(info.enqueued_at, info.due_at or info.enqueued_at)
+                        waits[info.task].append(info.started_at - due_at)
+    tasks = [
+        TaskLatency(task=task, jobs=len(its), wait_ms=_percentiles(waits[task]), run_ms=_percentiles(its))
+        for task, its in sorted(runs.items())
+    ]
+    return Latencies(tasks=tasks, complete=walk.next is None)
+
+
 async def job_message(gateway: Gateway, call: Call) -> JobMessage:
     """Say in which queue a job is, and which message it is there."""
     job = await (await tasks_of(gateway, call)).locate(call.path.job)
@@ -186,6 +239,7 @@ async def job_message(gateway: Gateway, call: Call) -> JobMessage:
 
 _APP = "/v1/apps/{app}"
 OPERATIONS = (
+    Operation(method="GET", path=f"{_APP}/latencies", run=latencies, answer=Latencies, path_types=AppPath),
     Operation(
         method="GET",
         path=f"{_APP}/search",

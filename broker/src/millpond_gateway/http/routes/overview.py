@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import get_args
-
 import msgspec
 
 from millpond.admin.activity import History
-from millpond_gateway.http.attention import Finding, Kind, findings
+from millpond_gateway.http.attention import Finding, findings, folded, rank_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
@@ -19,6 +17,12 @@ class Findings(msgspec.Struct, kw_only=True):
     items: list[Finding]
     total: Total
     next: Next = None
+
+
+class FindingListing(Listing, kw_only=True, forbid_unknown_fields=True):
+    """Which findings. With `fold`, what follows from a broker that is down is among its `effects`."""
+
+    fold: bool = False
 
 
 class HistoryOf(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -69,14 +73,11 @@ class BrokerSummaries(msgspec.Struct, kw_only=True):
 async def attention(gateway: Gateway, call: Call) -> Findings:
     """List what needs attention, such as dead letters, queues without workers and troubles of brokers."""
     admin = await gateway.admin()
-    found = findings(await admin.status(topics=False), await admin.measure())
-    kinds = get_args(Kind)
-    items, after, total = listing_of(
-        found,
-        call.query,
-        lambda it: (it.severity, kinds.index(it.kind), it.topic or "", it.group or "", it.text),
-        tuple[str, int, str, str, str],
-    )
+    status, figures = await admin.status(topics=False), await admin.measure()
+    found = list(findings(status, figures))
+    if call.query.fold and not call.query.search:
+        found = folded(found, figures)
+    items, after, total = listing_of(found, call.query, rank_of, tuple[str, int, str, str, str])
     return Findings(items=items, total=total, next=after)
 
 
@@ -120,7 +121,7 @@ async def list_brokers(gateway: Gateway, call: Call) -> BrokerSummaries:
 
 
 OPERATIONS = (
-    Operation(method="GET", path="/v1/attention", run=attention, query=Listing, answer=Findings),
+    Operation(method="GET", path="/v1/attention", run=attention, query=FindingListing, answer=Findings),
     Operation(method="GET", path="/v1/history", run=history, query=HistoryOf, answer=History),
     Operation(method="GET", path="/v1/brokers", run=list_brokers, query=Listing, answer=BrokerSummaries),
 )

@@ -8,13 +8,14 @@ from typing import Annotated, Literal
 import msgspec
 
 from millpond.admin.queue_contents import QueueMessage
+from millpond.admin.scans import has_field, has_text, kind_of_reason
 from millpond.errors import InvalidRequest
-from millpond_gateway.http.failures import FailureGroups, FailureId, Tally, kind_of_reason
+from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, Time, milliseconds_of
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
-from millpond_gateway.http.steps import Affected, Counted, Most, Needle, Reach, Scanned, Walk, has_text
+from millpond_gateway.http.steps import Affected, Counted, JsonField, Most, Needle, Reach, Scanned, Walk
 from millpond_gateway.http.values import message_of
 
 
@@ -25,6 +26,7 @@ class MessageFilter(OfGroup, kw_only=True, forbid_unknown_fields=True):
     failure: FailureId = None
     text: Annotated[Needle, msgspec.Meta(description="In id, key, value or reason, in any case.")] = ""
     id: Annotated[str | None, msgspec.Meta(description="The `id` of a message, or its `ref`.")] = None
+    field: JsonField = ""
     since: Time | None = None
     after: After = None
 
@@ -73,7 +75,7 @@ def _matches(wanted: MessageFilter, message: QueueMessage, decoded: bytes | None
         return False
     if wanted.failure is not None and wanted.failure != _failure_of(message):
         return False
-    return has_text(
+    return has_field(wanted.field, decoded or message.record.value) and has_text(
         wanted.text, message.id, message.reason, message.record.key, decoded or message.record.value
     )
 
@@ -81,7 +83,7 @@ def _matches(wanted: MessageFilter, message: QueueMessage, decoded: bytes | None
 async def _matching(
     gateway: Gateway, wanted: MessageFilter, messages: list[QueueMessage]
 ) -> list[QueueMessage]:
-    values = [message.record.value if wanted.text else None for message in messages]
+    values = [message.record.value if wanted.text or wanted.field else None for message in messages]
     pairs = zip(messages, await (await gateway.converter()).to_json(values), strict=True)
     return [message for message, decoded in pairs if _matches(wanted, message, decoded)]
 

@@ -7,13 +7,14 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from millpond.admin.scans import has_text
 from millpond.schedules import ScheduledMessage
 from millpond.tasks import app_of_queue
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Count, Operation, TopicName, to_milliseconds
 from millpond_gateway.http.pages import After, Listing, Next, decode_cursor, encode_opaque
-from millpond_gateway.http.steps import Walk, has_text
+from millpond_gateway.http.steps import Walk
 from millpond_gateway.http.values import Text, json_of
 
 LIST_MAX: Final = 10_000

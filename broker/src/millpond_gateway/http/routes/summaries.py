@@ -56,6 +56,8 @@ class QueueSummary(msgspec.Struct, kw_only=True):
     workers: int
     paused: bool
     oldest_seconds: float
+    depth: int | None
+    processes: list[str]
 
 
 class QueueSummaries(msgspec.Struct, kw_only=True):
@@ -68,7 +70,7 @@ class QueueSummaries(msgspec.Struct, kw_only=True):
 
 
 class AppSummary(msgspec.Struct, kw_only=True):
-    """An app, with the messages of all its queues. `workers` are those of the queue that has most."""
+    """An app, with the messages of all its queues. A worker of several queues counts once."""
 
     app: str
     queues: int
@@ -149,6 +151,12 @@ async def summarize_queues(gateway: Gateway, call: Call) -> QueueSummaries:
     return QueueSummaries(queues=queues, complete=figures.complete, total=total, next=after)
 
 
+def _count_workers(queues: list[QueueFigures]) -> int:
+    """Workers of earlier releases do not name their process, so each queue may have the same ones."""
+    named = {name for queue in queues for name in queue.processes}
+    return len(named) + max((max(0, queue.workers - len(queue.processes)) for queue in queues), default=0)
+
+
 async def summarize_apps(gateway: Gateway, call: Call) -> AppSummaries:
     """List the apps of tasks with the counts of their queues. No result of a job is read."""
     figures = await (await gateway.admin()).measure(groups=False)
@@ -170,7 +178,7 @@ async def summarize_apps(gateway: Gateway, call: Call) -> AppSummaries:
             waiting=sum(each.waiting for each in queues[app]),
             dead=sum(each.dead for each in queues[app]),
             scheduled=scheduled[app],
-            workers=max((each.workers for each in queues[app]), default=0),
+            workers=_count_workers(queues[app]),
         )
         for app in page
     ]

@@ -10,9 +10,8 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from millpond.errors import InvalidRequest, MillpondError
-from millpond.tasks import JobInfo, State, TaskAdmin, list_apps
+from millpond.tasks import JobInfo, State, TaskAdmin, failure_kind, list_apps
 from millpond_gateway.http.errors import encode
-from millpond_gateway.http.failures import Kind, kind_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     Call,
@@ -114,6 +113,13 @@ class JobProgress(msgspec.Struct, kw_only=True):
     note: str
 
 
+class JobEvent(msgspec.Struct, kw_only=True):
+    """A step in the life of a job, which may be only planned."""
+
+    at: int | None
+    what: str
+
+
 class Job(msgspec.Struct, kw_only=True):
     """A job. Times are milliseconds since 1970. `result` counts only if the state is `done`."""
 
@@ -135,6 +141,9 @@ class Job(msgspec.Struct, kw_only=True):
     batch: str | None
     failure: Annotated[str | None, msgspec.Meta(description="The group of its latest failure.")]
     place: Annotated[str, msgspec.Meta(description="Where that was raised.")]
+    why: Annotated[str, msgspec.Meta(description="Why it waits, as a sentence. Empty in lists.")]
+    waits_for: Annotated[str | None, msgspec.Meta(description="The same as a word, such as `worker`.")]
+    timeline: list[JobEvent]
 
 
 class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -292,17 +301,9 @@ def _milliseconds(at: datetime | None) -> int | None:
     return None if at is None else round(1000 * at.timestamp())
 
 
-def kind_of_job(info: JobInfo) -> Kind | None:
-    """Return the kind of a job's latest failure, if it has had one."""
-    if not info.errors:
-        return None
-    last = info.errors[-1]
-    return kind_of(info.task, last.type, last.message, last.traceback)
-
-
 def job_of(info: JobInfo) -> Job:
     """Convert a job to its response."""
-    kind = kind_of_job(info)
+    kind = failure_kind(info)
     errors = [
         FailedAttempt(
             attempt=each.attempt,
@@ -333,6 +334,9 @@ def job_of(info: JobInfo) -> Job:
         batch=info.batch,
         failure=None if kind is None else kind.id,
         place="" if kind is None else kind.place,
+        why=info.why,
+        waits_for=info.waits_for,
+        timeline=[JobEvent(at=_milliseconds(each.at), what=each.what) for each in info.timeline],
     )
 
 

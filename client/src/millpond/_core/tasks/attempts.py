@@ -22,14 +22,12 @@ from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.schedules import run_schedule
-from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of
+from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled, has_expired, put_of
 from millpond._core.tasks.ticks import enqueue_run
 from millpond.wire.errors import LeaseLost, UnknownJob
 
-UNFIT_MS: Final = 3_600_000
-"""How long a job waits for a release that knows its task and takes its arguments."""
 UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
-"""The least and the most time between two tries of such a job, or of an errand."""
+"""The least and the most time between two tries of a job that waits for a release, or of an errand."""
 
 
 class Ending(NamedTuple):

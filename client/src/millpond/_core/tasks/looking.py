@@ -13,6 +13,7 @@ from millpond._core.tasks.call import Call, Claim, decode_call, is_id
 from millpond._core.tasks.claims import Claims
 from millpond._core.tasks.members import member_ids
 from millpond._core.tasks.port import ROUNDS_MAX, Found, too_many_conflicts
+from millpond._core.tasks.reasons import own_reason, queue_reason
 from millpond._core.tasks.status import (
     DONE_MS_MIN,
     JobInfo,
@@ -22,7 +23,7 @@ from millpond._core.tasks.status import (
     info_of,
     time_of,
 )
-from millpond.wire.errors import Forbidden, UnknownJob
+from millpond.wire.errors import Forbidden, MillpondError, UnknownJob
 
 _decode_progress: Final = json.Decoder(Progress).decode
 
@@ -59,8 +60,20 @@ class Looking(Claims):
         raise too_many_conflicts()
 
     async def info(self, job: str, lane: str | None = None) -> JobInfo:
-        view = await self.look(job, lane)
-        return (await self.described([view]))[0]
+        return await self.explained(await self.look(job, lane))
+
+    async def explained(self, view: View) -> JobInfo:
+        """Describe one job, and say why it waits if it does."""
+        (info,), call = await self.described([view]), view.status.call
+        if info.is_final or info.state == "running":
+            return info
+        if (reason := own_reason(view, info, self.port.now_ms())) is None:
+            try:
+                outlook = await self.port.outlook(call.lane, call.message_key)
+            except MillpondError as error:  # the rest of the answer still holds
+                return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
+            reason = queue_reason(view, outlook, self.port.now_ms())
+        return dataclasses.replace(info, waits_for=reason.waits_for, why=reason.why)
 
     async def described(self, views: Sequence[View]) -> list[JobInfo]:
         """Describe jobs, with the start and the progress of those that run, and the counts of batches."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from millpond._core.tasks.call import queue_of
 from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidRequest
 
@@ -13,6 +14,8 @@ T = TypeVar("T")
 ROUNDS_MAX: Final = 1000
 """How often a conditional write is tried. Each conflict means that somebody else has made progress."""
 PEEKED_MAX: Final = 10_000
+AHEAD_MAX: Final = 100
+"""How many messages are read to find the place of one among them. Programs poll for it."""
 
 Place: TypeAlias = Literal["scheduled", "ready", "leased", "waiting", "dead", "settled"]
 
@@ -46,6 +49,20 @@ class Found(NamedTuple):
     worker: str = ""
     has_begun: bool = False
     """False for a leased message that its worker has only prefetched."""
+
+
+class Outlook(NamedTuple):
+    """What stands between a message and a worker."""
+
+    is_paused: bool = False
+    workers: int | None = 0
+    """None: there are some, but the backend does not count them."""
+    is_busy: bool = False
+    """Whether the workers hold as many of the lane's messages as they run at once."""
+    rate: float | None = None
+    ready: int = 0
+    ahead: int | None = None
+    """About how many messages begin first. None if that is not known, as when they take turns."""
 
 
 class Withdrawal(NamedTuple):
@@ -142,6 +159,9 @@ class Port(Protocol):
     async def count(self, lane: str) -> dict[Place, int]:
         """Return how many messages are ready, leased and waiting."""
 
+    async def outlook(self, lane: str, key: str, /) -> Outlook:
+        """Return what the message with this key has to wait for. It changes nothing."""
+
     # --- keys -------------------------------------------------------------------------------------------
 
     async def get(self, keys: list[str]) -> list[Stored]:
@@ -192,6 +212,16 @@ async def peeked_page(port: Port, lane: str, place: Place) -> Page:
         return {key: it.may_have_run for key, it in zip(keys, ends, strict=True) if it.is_cancelled}
 
     return Page(await port.peek(lane, place, PEEKED_MAX), withdraw)
+
+
+async def peeked_outlook(port: Port, lane: str, key: str) -> Outlook:
+    """Return the outlook in a backend that does not list its workers: only their leases show them."""
+    counts = {each: await port.count(each) for each in {lane, *await port.lanes()}}
+    is_busy = any(its["leased"] for each, its in counts.items() if queue_of(each) == queue_of(lane))
+    own, first = await port.find(lane, key), await port.peek(lane, "ready", AHEAD_MAX)
+    ahead = next((at for at, each in enumerate(first) if own and each.value == own.value), None)
+    may_be_held = is_busy or lane != queue_of(lane)  # by its task's rate
+    return Outlook(False, None if may_be_held else 0, is_busy, None, counts[lane]["ready"], ahead)
 
 
 async def update(

@@ -5,14 +5,14 @@ An ordinary job has no status until it ends or fails. A final status changes onl
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
-from millpond._core.as_dict import AsDict
+from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.tasks.call import NULL, Call, encode
 from millpond._core.tasks.port import Found, Put
 from millpond.wire.errors import JobFailed
@@ -24,6 +24,9 @@ Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancell
 """`held`: it waits for its batch, without a message. `open`: its message says the state. `failing`: its last
 attempt has failed, and its message is to become a dead letter.
 """
+WaitsFor: TypeAlias = Literal[
+    "time", "retry", "batch", "queue", "resume", "worker", "release", "limit", "turn"
+]
 STATES: Final[tuple[State, ...]] = get_args(State)
 FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
 
@@ -36,6 +39,8 @@ DONE_MS_MIN: Final = 3_600_000
 """The least time for which a done job is remembered, so that its message finds it if it comes again."""
 FAILED_MS: Final = 30 * 86_400_000
 """How long a job that was not done is remembered: as long as its dead letter, or a late message, may live."""
+UNFIT_MS: Final = 3_600_000
+"""How long a job waits for a release that knows its task and takes its arguments."""
 CANCEL_MS: Final = 5000
 """How long others leave it to the caller of `cancel`, which knows more, to write the final status."""
 
@@ -203,6 +208,15 @@ class JobError:
     traceback: str
     at: datetime
     worker: str
+    started_at: datetime | None = None
+
+
+@dataclass(frozen=True)
+class JobEvent:
+    """A step in the life of a job, such as `attempt 2 began`."""
+
+    at: datetime
+    what: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -211,6 +225,9 @@ class JobInfo(AsDict):
     that runs, and `errors` has those of the last ten. `due_at` is when the job, or its retry, is planned.
     `started_at` is when the last attempt began; in a running attempt's first second it can be None.
     `batch` is the id of the job that continues this job's batch.
+
+    `why` says in a sentence why the job waits, and `waits_for` in a word. They are set only if one job was
+    asked for, not in lists.
     """
 
     id: str
@@ -229,11 +246,40 @@ class JobInfo(AsDict):
     finished_at: datetime | None
     worker: str
     batch: str | None
+    waits_for: WaitsFor | None = field(default=None, compare=False)
+    why: str = field(default="", compare=False)
 
     @property
     def is_final(self) -> bool:
         """Whether the job is done, failed, cancelled or expired."""
         return self.state in FINAL
+
+    @property
+    def timeline(self) -> tuple[JobEvent, ...]:
+        """What has happened to the job and what is planned, in the order of time."""
+        events = [JobEvent(self.enqueued_at, "enqueued")]
+        for error in self.errors:
+            if error.started_at is not None:
+                events.append(JobEvent(error.started_at, f"attempt {error.attempt} began on {error.worker}"))
+            what = (
+                f"attempt {error.attempt} failed" if error.started_at or error.attempt else "could not begin"
+            )
+            events.append(JobEvent(error.at, f"{what}: {error.type}"))
+        if self.started_at is not None and all(self.started_at != each.started_at for each in self.errors):
+            where = "" if self.state == "running" else f" on {self.worker}"
+            events.append(JobEvent(self.started_at, f"attempt {self.attempts} began{where}"))
+        if self.due_at is not None and (self.finished_at is None or self.due_at <= self.finished_at):
+            is_retry = bool(self.errors) and self.due_at > self.errors[-1].at
+            events.insert(1, JobEvent(self.due_at, "next attempt due" if is_retry else "due"))
+        if self.finished_at is not None:
+            events.append(
+                JobEvent(self.finished_at, "failed for good" if self.state == "failed" else self.state)
+            )
+        return tuple(sorted(events, key=lambda event: event.at))
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return dict_of(self) | {"timeline": [dict_of(event) for event in self.timeline]}
 
 
 def info_of(view: View) -> JobInfo:
@@ -273,6 +319,7 @@ def _error_of(failure: Failure) -> JobError:
         traceback=failure.traceback,
         at=time_of(failure.at_ms),
         worker=failure.worker,
+        started_at=None if failure.started_ms is None else time_of(failure.started_ms),
     )
 
 

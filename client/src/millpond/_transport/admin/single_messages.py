@@ -17,7 +17,8 @@ from millpond._core.queue_messages import (
 from millpond._core.queue_topics import dead_letter, dead_letters, tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import catch_up
-from millpond._transport.admin.work import ask_leaders, change, queue_request_fields
+from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.work import ask_leaders, change, describe, queue_request_fields
 from millpond._transport.connection import Connection
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import decode_batch, parse_batch
@@ -63,6 +64,25 @@ async def find(
     await connection.until(lambda view: expected <= view.topics.keys(), deadline, "waiting for metadata")
     answers = await _ask(connection, dead_letters(topic, connection.view.topics), group, key, deadline)
     return with_letter(found, [_status_of(connection, *each) for each in answers.items()])
+
+
+async def count_ahead(
+    connection: Connection, topic: str, group: str, record: Record[bytes | None, bytes | None]
+) -> tuple[int, int]:
+    """Count the ready and the leased messages that are more urgent than this one, or as urgent and older."""
+    known, deadline = connection.view.topics, connection.deadline(None)
+    names, own = tiers(topic, known), TopicPartition(record.topic, record.partition)
+    tier = record.topic if record.topic in names else record.topic.removesuffix(DEAD_LETTERS)
+    urgent = names[: names.index(tier) + 1] if tier in names else names
+    ends: dict[TopicPartition, int | None] = {
+        TopicPartition(name, number): None for name in urgent for number in range(len(known[name].partitions))
+    }
+    questions = [
+        OffsetQuestion(known[tier], it.partition, record.timestamp) for it in ends if it.topic == tier
+    ]
+    ends |= {key: it.of_time for key, it in (await list_offsets(connection, questions, deadline)).items()}
+    answers = (await describe(connection, group, ends | {own: record.offset}, deadline)).values()
+    return sum(each.ready for each in answers), sum(each.leased for each in answers)
 
 
 async def redrive(
@@ -162,5 +182,6 @@ def _status_of(connection: Connection, place: TopicPartition, answer: pb.FindWor
         worker=listed.worker_id,
         record=record,
         has_begun=answer.begun,
+        is_parked=answer.parked,
         is_cancelled=answer.cancelled,
     )

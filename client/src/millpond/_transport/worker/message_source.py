@@ -85,6 +85,7 @@ class MessageSource:
         self._working = WorkerStreams(
             connection, self._prefetcher, topics, options, self._progress, cancelled=self._stop_cancelled
         )
+        self.name_process = self._working.name_process
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
         self._changed = asyncio.Event()

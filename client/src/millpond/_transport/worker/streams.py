@@ -151,6 +151,10 @@ class WorkerStreams:
         self._looking: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
 
+    def name_process(self, name: str) -> None:
+        """Tell brokers which process this worker is a part of. Call it before the streams open."""
+        self._worker.process = name
+
     def start(self) -> None:
         """Begin to take messages."""
         self._tasks.keep(self._supervise, "work")

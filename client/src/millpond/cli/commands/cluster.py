@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from millpond.cli.app import CommandGroup
-from millpond.cli.health import age_of, min_insync_of, problems_of, seen_of
+from millpond.cli.health import Problem, age_of, min_insync_of, problems_of, refusals_of, seen_of
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import move_bar
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.wire.errors import MillpondError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -21,6 +24,9 @@ if TYPE_CHECKING:
     from millpond.admin import BrokerDescription, ClusterStatus, TopicDescription
     from millpond.client import Client
     from millpond.wire.record import TopicPartition
+
+MEASURE_SECONDS: Final = 2.0
+"""How long `status` waits to hear what brokers refuse: no longer than for their state."""
 
 
 @click.group("cluster", cls=CommandGroup)
@@ -74,15 +80,23 @@ def status(common: CommonOptions) -> None:
     A partition is under-replicated while some of its replicas are not in sync, and under min-insync while it
     refuses records with acks=all because too few are. Each broker is asked directly, for two seconds at most.
     If no majority of the voters can be reached, the last known state is shown. The exit status is 0 whether
-    or not the cluster is healthy, and 1 if no broker answers.
+    or not the cluster is healthy, and 1 if no broker answers. It also names full queues, and topics that have
+    refused writes in the last minute. Those alone leave the cluster healthy.
 
     Examples:
       millpond cluster status
       test "$(millpond cluster status -o json | jq .healthy)" = true
     """
+    refusals: list[Problem] = []
+
+    async def note_refusals(client: Client) -> None:
+        with suppress(MillpondError):  # the status says what is wrong with the brokers
+            refusals.extend(refusals_of(await client.admin.measure(groups=False, timeout=MEASURE_SECONDS)))
 
     async def work(client: Client) -> ClusterStatus:
-        return await client.admin.status()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(note_refusals(client))
+            return await client.admin.status()
 
     found = with_client(common, work)
     topics = seen_of(found)
@@ -91,7 +105,8 @@ def status(common: CommonOptions) -> None:
     if common.as_objects:
         age = {"told_by": found.told_by, "unheard_seconds": round(found.unheard_seconds, 3)}
         told = [{**problem.as_dict(), "do": here(problem.do)} for problem in problems]
-        common.print_object({"healthy": healthy, "current": found.current, **age, **facts, "problems": told})
+        lists = {"problems": told, "refusals": [{**it.as_dict(), "do": here(it.do)} for it in refusals]}
+        common.print_object({"healthy": healthy, "current": found.current, **age, **facts, **lists})
         return
     for name, value in {"healthy": "yes" if healthy else "no", **facts}.items():
         print(f"{name.replace('_', ' ') + ':':<20}{'-' if value is None else value}")
@@ -99,7 +114,7 @@ def status(common: CommonOptions) -> None:
         print(f"\n{_stale_status_text(found)}, except for ANSWERS")
     print()
     print_table("ID ADDRESS STATE ANSWERS CONTROLLER LEADS REPLICAS".split(), _broker_rows(found, topics))
-    for problem in problems:
+    for problem in (*problems, *refusals):
         print(f"\n{problem.line}\n    {here(problem.do)}")
 
 

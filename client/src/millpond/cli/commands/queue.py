@@ -182,6 +182,8 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
         columns = "GROUP WORKER ADDRESS CONCURRENCY LEASED ORDER RETRIES RATE FAIR".split()
         print_table(columns, workers)
     for each in found:
+        if each.depth is not None and each.ready + each.leased + each.waiting >= each.depth:
+            print(f"\n{each.group} is full, and refuses new messages: its depth is {each.depth:,}.")
         if each.full:
             print(
                 f"\nNothing new begins in {counted(each.full, 'partition')} of {each.group}: 10,000 messages "
@@ -204,7 +206,7 @@ def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorke
 
 
 def _worker_row(member: Any) -> tuple[object, ...]:
-    who = f"{member.client_id or 'worker'} ({member.id[:8]})"
+    who = f"{member.process or member.client_id or 'worker'} ({member.id[:8]})"
     retries = None if member.retries is None else _format_delays(member.retries)
     return (
         who,

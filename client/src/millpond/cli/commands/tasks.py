@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import click
 
@@ -191,7 +191,7 @@ def _last_error(job: JobInfo) -> str:
 )
 @common
 def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | None) -> None:
-    """Show a job: its state, arguments, result, and the errors of its attempts.
+    """Show a job: its state, why it waits, its arguments, result and time line, and its errors.
 
     Examples:
       millpond tasks show shop 18c5e0a3f2b7d4109a4c1e7f03b2d865
@@ -202,11 +202,15 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
     if common.as_objects:
         common.print_object(info.as_dict())
         return
+    from millpond.tasks import failure_kind  # noqa: PLC0415 - --help does not need it
+
+    kind = failure_kind(info)
     facts = {
         "id": info.id,
         "task": info.task,
         "queue": f"{info.queue}, priority {info.priority}",
         "state": info.state,
+        "why": info.why,
         "arguments": json.dumps(info.arguments, ensure_ascii=False),
         "result": json.dumps(info.result, ensure_ascii=False) if info.state == "done" else None,
         "progress": info.progress and _progress_text(info.progress),
@@ -217,10 +221,14 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
         "started": _time_text(info.started_at),
         "finished": _time_text(info.finished_at),
         "batch": info.batch,
+        "failure": kind and kind.id,
     }
     for label, text in facts.items():
         if text:
             print(f"{label:10} {printable(text).rstrip()}")
+    print()
+    for event in info.timeline:
+        print(f"{_time_text(event.at)}  {printable(event.what)}")
     for error in info.errors:
         print(f"\nattempt {error.attempt} failed at {_time_text(error.at)}:")
         for line in (error.traceback or f"{error.type}: {error.message}").splitlines():
@@ -232,36 +240,82 @@ def _progress_text(progress: Progress) -> str:
     return f"{progress.done:g}{whole} {progress.note}"
 
 
-@command.command("cancel")
-@_job
-@common
-def cancel(common: CommonOptions, job: tuple[str | None, str]) -> None:
-    """Cancel a job. The status is 1 if it had ended in another way.
+def _job_or_filters(function: Callable[..., None]) -> Callable[..., None]:
+    for option in (
+        click.option("--dry-run", is_flag=True, help="Count the jobs that match, and change nothing."),
+        click.option("--failure", metavar="ID", help="Jobs that failed alike; `show` prints the id."),
+        click.option("--field", metavar="NAME=VALUE", help="Jobs with this argument, such as order.id=17."),
+        click.option("--text", metavar="TEXT", help="Jobs with this in their id, task, arguments or errors."),
+        click.option("--queue", metavar="QUEUE", help="Jobs of this queue."),
+        click.option("--task", metavar="NAME", help="Jobs of this task: its full name, or the last part."),
+        click.option("--state", type=click.Choice(STATES), help="Jobs in this state."),
+        click.argument("words", nargs=-1, metavar="[APP] [ID]"),
+    ):
+        function = option(function)
+    return function
 
-    A job that has not begun never does. A running one is told to stop, and a thread may take a while.
+
+def _change(
+    common: CommonOptions, action: Literal["retry", "cancel"], words: tuple[str, ...], options: dict[str, Any]
+) -> str | None:
+    """Change one job and return its state, or else all that the filters choose."""
+    dry_run = options.pop("dry_run")
+    filters = {name: value for name, value in options.items() if value is not None}
+    for name in (name for name, value in filters.items() if not value.strip()):
+        raise click.UsageError(f"--{name} is empty")  # as from an unset variable; it would match all jobs
+    if len(words) > (1 if filters else 2) or (not filters and (dry_run or not words)):
+        raise click.UsageError(
+            "give either the id of a job, or filters such as --task; --dry-run needs those"
+        )
+    if not filters:
+        app, job = words[0] if len(words) == 2 else None, words[-1]
+        state = _with_jobs(
+            common, app, lambda tasks: (tasks.retry if action == "retry" else tasks.cancel)(job)
+        )
+        _print_state(common, job, state)
+        return state
+    from millpond.tasks import JobFilter  # noqa: PLC0415 - --help does not need it
+
+    app, wanted = words[0] if words else None, JobFilter(**filters)
+    count = _with_jobs(common, app, lambda tasks: tasks.change_matching(action, wanted, dry_run=dry_run))
+    past = "retried" if action == "retry" else "cancelled"
+    if common.as_objects:
+        common.print_object({past: count, "dry_run": dry_run})
+    else:
+        print(f"{f'would {action}' if dry_run else past} {counted(count, 'job')}")
+    return None
+
+
+@command.command("cancel")
+@_job_or_filters
+@common
+def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
+    """Cancel a job, or all that match the filters. The status is 1 if the one job had ended in another way.
+
+    A job that has not begun never does. A running one is told to stop, and a thread may take a while. Filters
+    take the jobs that wait, unless --state says otherwise.
 
     Examples:
       millpond tasks cancel shop order-17
+      millpond tasks cancel shop --task newsletter --dry-run
     """
-    app, name = job
-    state = _with_jobs(common, app, lambda tasks: tasks.cancel(name))
-    _print_state(common, name, state)
-    if state in ("done", "failed", "expired"):
-        raise click.ClickException(f"it is too late to cancel job {name!r}")
+    if _change(common, "cancel", words, options) in ("done", "failed", "expired"):
+        raise click.ClickException(f"it is too late to cancel job {words[-1]!r}")
 
 
 @command.command("retry")
-@_job
+@_job_or_filters
 @common
-def retry(common: CommonOptions, job: tuple[str | None, str]) -> None:
-    """Run a job again that has failed, was cancelled or has expired. It keeps its id.
+def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
+    """Run a job again that has failed, was cancelled or has expired, or all that match the filters.
+
+    Jobs keep their ids. Filters take the failed jobs, unless --state says otherwise.
 
     Examples:
       millpond tasks retry shop order-17
+      millpond tasks retry shop --task mail --text "connection refused"
     """
-    app, name = job
-    _print_state(common, name, state := _with_jobs(common, app, lambda tasks: tasks.retry(name)))
-    if state == "failed" and not common.as_objects:
+    if _change(common, "retry", words, options) == "failed" and not common.as_objects:
         say("it was retried, and has failed again")
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from millpond._core.durations import RETRIES_MAX
 from millpond._core.keys.entries import Write
-from millpond._core.tasks.port import ABSENT, Found, Port, Put, Stored
+from millpond._core.tasks.port import ABSENT, Found, Outlook, Port, Put, Stored, peeked_outlook
 from millpond._core.worker.messages import Message
 from millpond.tasks import session
 from millpond.wire.errors import VersionConflict
@@ -80,6 +80,9 @@ class RealPort:
                 raise each
         return results
 
+    async def outlook(self: Any, lane: str, key: str, /) -> Outlook:
+        return await peeked_outlook(self, lane, key)
+
     async def put_both(self: Any, first: Put, _second: Put, /) -> list[Stored]:
         return [*await self.put([first]), ABSENT]
 
@@ -103,8 +106,17 @@ def stored_after(writes: Sequence[Put], outcomes: Sequence[int | VersionConflict
 
 
 def found_of(message: Any) -> Found:
-    """Convert what `find_message` or `peek` has found. The latter does not tell prefetched from begun."""
+    """Convert what `find_message` or `peek` has found. The latter tells neither prefetched from begun,
+    nor parked from ready.
+    """
     value, has_begun = message.record.value or b"", getattr(message, "has_begun", True)
+    is_parked = message.state == "ready" and getattr(message, "is_parked", False)
     return Found(
-        message.state, value, message.attempts, message.reason, message.due, message.worker, has_begun
+        "waiting" if is_parked else message.state,
+        value,
+        message.attempts,
+        message.reason,
+        message.due,
+        message.worker,
+        has_begun,
     )

@@ -19,6 +19,7 @@ from millpond._core.tasks.port import (
     Found,
     History,
     Outgoing,
+    Outlook,
     Page,
     Place,
     Put,
@@ -27,8 +28,9 @@ from millpond._core.tasks.port import (
     Withdrawal,
 )
 from millpond._tracing.current import current_trace
-from millpond._transport.admin.single_messages import cancel_unheld
-from millpond.admin.queue_contents import QueueMessage
+from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
+from millpond.admin.queue_contents import QueueMessage, QueueWorker
+from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.tasks.backends.base import (
@@ -42,7 +44,7 @@ from millpond.tasks.backends.base import (
     writes_of,
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
-from millpond.tasks.session import partition_in_turn
+from millpond.tasks.session import partition_in_turn, worker_name
 from millpond.wire.companions import Priority
 from millpond.wire.errors import (
     Forbidden,
@@ -66,6 +68,8 @@ PAGE_MESSAGES: Final = 500
 """How many messages of each partition a page of a queue has."""
 PAGE_BYTES_MAX: Final = 4 << 20
 """The read-ahead of each partition while a page is read."""
+OUTLOOK_SECONDS: Final = 5.0
+"""How long the reason for a wait may hold up the rest of a job's description."""
 
 
 class ClusterPort(RealPort):
@@ -218,7 +222,7 @@ class ClusterPort(RealPort):
             message = await admin.find_message(topic, topic, key=key.encode())
             if message is None:
                 if (scheduled := await admin.find_scheduled(topic, key)) is not None:
-                    return Found("scheduled", scheduled.value or b"")
+                    return Found("scheduled", scheduled.value or b"", reason=scheduled.reason)
                 message = await admin.find_message(topic, topic, key=key.encode())
             return None if message is None else found_of(message)
         return None
@@ -280,6 +284,33 @@ class ClusterPort(RealPort):
                 "dead": queue.dead,
             }
         return {"ready": 0, "leased": 0, "waiting": 0, "dead": 0}
+
+    async def outlook(self, lane: str, key: str, /) -> Outlook:
+        seconds = min(OUTLOOK_SECONDS, self._timeout / 2)
+        try:
+            async with asyncio.timeout(seconds):
+                return await self._outlook(lane, key)
+        except TimeoutError:
+            raise OperationTimeout(what="counting its jobs", timeout=seconds) from None
+
+    async def _outlook(self, lane: str, key: str) -> Outlook:
+        admin, topic, connection = self._client.admin, self._topic(lane), self._client.connection
+        try:
+            queue = await admin.describe_queue(topic, topic)
+        except (UnknownTopic, UnknownGroup):  # no worker has ever come
+            return Outlook()
+        if queue.paused or not queue.members:
+            return Outlook(queue.paused, queue.workers, ready=queue.ready)
+        settings = [each.settings for each in await admin.list_queues(topic) if each.group == topic]
+        terms: list[QueueWorker | QueueSettings] = [*queue.members, *settings]
+        places, ahead = sum(each.concurrency for each in queue.members), None
+        if not any(each.fair for each in terms) and (
+            message := await admin.find_message(topic, topic, key=key.encode())
+        ):
+            ready, leased = await count_ahead(connection, topic, topic, message.record)
+            ahead = ready + max(0, leased - places)  # the rest are prefetched
+        rate = next((each.rate for each in terms if each.rate), None)
+        return Outlook(False, queue.workers, queue.leased >= places, rate, queue.ready, ahead)
 
     # --- keys -------------------------------------------------------------------------------------------
 
@@ -373,7 +404,7 @@ class ClusterPort(RealPort):
     ) -> AsyncIterator[Taker]:
         await self._create(lane)
         topic = self._topic(lane)
-        async with self._client.worker(
+        worker = self._client.worker(
             topic,
             group=topic,
             concurrency=concurrency,
@@ -381,8 +412,10 @@ class ClusterPort(RealPort):
             time_limit=None,
             rate=rate,
             fair=fair,
-        ) as worker:
-            yield _Taker(worker)
+        )
+        taker = _Taker(worker)
+        async with worker:
+            yield taker
 
 
 async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[Any, Any]]) -> dict[str, bool]:
@@ -414,5 +447,6 @@ class _Taker:
 
     def __init__(self, worker: Worker[Any, Any]) -> None:
         source = worker._taking  # noqa: SLF001 - it is not for programs
+        source.name_process(worker_name())
         self.run, self.troubles = worker.run, worker.troubles
         self.pause, self.flush, self.look_ahead = source.pause, source.flush, source.look_ahead

@@ -16,12 +16,14 @@ from millpond._core.tasks.port import (
     Found,
     History,
     Outgoing,
+    Outlook,
     Page,
     Place,
     Put,
     Repeated,
     Stored,
     Withdrawal,
+    peeked_outlook,
     peeked_page,
 )
 from millpond._core.tasks.ticks import next_run
@@ -236,6 +238,9 @@ class MemoryPort:
     async def count(self, lane: str) -> dict[Place, int]:
         places: tuple[Place, ...] = ("ready", "leased", "waiting", "dead")
         return {place: len(await self.peek(lane, place, len(self.messages))) for place in places}
+
+    async def outlook(self, lane: str, key: str, /) -> Outlook:
+        return await peeked_outlook(self, lane, key)
 
     # --- keys -------------------------------------------------------------------------------------------
 

@@ -49,7 +49,7 @@ function signOut() {
 
 function Sidebar({ sections, me }) {
   const section = address.use().parts[0] ?? "";
-  const attention = useData(me ? "/v1/attention" : null, { limit: 1 }).data;
+  const attention = useData(me ? "/v1/attention" : null, { limit: 1, fold: true }).data;
   const troubles = attention?.total > 0 && html`
     <span class="badge ${attention.items[0].severity === "critical" ? "bad" : "warn"}">${count(attention.total)}<span class="unseen"> to attend to</span></span>`;
   return html`

@@ -3,6 +3,7 @@
 // A column is {label, cell(row), number, wide, sort(row)}. A `wide` one takes the remaining width and is clipped.
 import { address, useQuery } from "./address.js";
 import { api } from "./api.js";
+import { Download } from "./download.js";
 import { count } from "./format.js";
 import { Icon } from "./icons.js";
 import { Fragment, html, useEffect, useLayoutEffect, useRef, useState } from "./libraries.js";
@@ -59,7 +60,7 @@ export function Table({ label, columns, rows, rowKey = (_, index) => index, deta
 }
 
 // A field for the query's parameter `name`, which follows once the user pauses.
-export function Filter({ name, label, placeholder = label }) {
+export function Filter({ name, label, placeholder = label, type = "search" }) {
   const [query, setQuery] = useQuery();
   const [typed, setTyped] = useState(null);
   useEffect(() => {
@@ -73,7 +74,7 @@ export function Filter({ name, label, placeholder = label }) {
   return html`
     <div class="filter">
       <${Icon} name="search" />
-      <input type="search" aria-label=${label} placeholder=${placeholder} spellcheck=${false}
+      <input type=${type} aria-label=${label} placeholder=${placeholder} spellcheck=${false}
         value=${typed ?? query[name] ?? ""} onInput=${(event) => setTyped(event.target.value)} />
     </div>`;
 }
@@ -88,7 +89,7 @@ export function Choice({ name, label, options }) {
 }
 
 // `previous` and `next` are functions, or false at the ends. Their buttons stay, so that they keep the focus.
-function Pager({ skipped, shown, total, note, previous, next, previousLabel = "Previous", nextLabel = "Next" }) {
+function Pager({ skipped, shown, total, note, tools, previous, next, previousLabel = "Previous", nextLabel = "Next" }) {
   const pager = useRef();
   const range = shown > 0 && `${count(skipped + 1)}–${count(skipped + shown)}${(total ?? null) === null ? "" : ` of ${count(total)}`}`;
   const turn = (move) => () => {
@@ -100,6 +101,7 @@ function Pager({ skipped, shown, total, note, previous, next, previousLabel = "P
   return html`
     <div class="pager" ref=${pager}>
       <span>${[range, note].filter(Boolean).join(" · ")}</span>
+      ${tools}
       ${(previous || next) && html`
         <button type="button" class="small" aria-disabled=${!previous} onClick=${turn(previous)}>${previousLabel}</button>
         <button type="button" class="small" aria-disabled=${!next} onClick=${turn(next)}>${nextLabel}</button>`}
@@ -149,8 +151,8 @@ async function loadPage({ path, query, items, signal, show, isStopped }) {
 }
 
 // A list that the gateway filters and pages. `items` names the rows in its answer, and `filter` the parameter for
-// the filter's text. `progress(page)` says how far a search has come.
-export function PagedList({ name, path, query: fixed, items, filter = "search", total, empty, tools, every, progress, ...table }) {
+// the filter's text. `progress(page)` says how far a search has come. `download` is {file, fields}.
+export function PagedList({ name, path, query: fixed, items, filter = "search", total, empty, tools, every, progress, download, ...table }) {
   const [query, setQuery] = useQuery();
   const [wanted, after] = [filter && query[`${name}.q`], query[`${name}.after`]];
   const skipped = parseInt(query[`${name}.skipped`]) || 0;
@@ -192,6 +194,7 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
         <//>`}
       <//>
       <${Pager} skipped=${skipped} shown=${page?.rows.length} note=${!loading && searched}
+        tools=${download && html`<${Download} ...${download} path=${path} query=${{ ...asked, after: null }} items=${items} />`}
         total=${given ?? (page?.answer.scanned === undefined ? page?.answer.total : null)}
         previous=${Boolean(after) && (() => turnTo(earlier.current.get(after)))} previousLabel=${after && !earlier.current.has(after) ? "First" : undefined}
         next=${Boolean(page?.next) && !loading && next} nextLabel=${isShort && !loading ? "Search further" : undefined} />

@@ -1,9 +1,9 @@
-// One app of millpond.tasks: its jobs, failures, queues, workers and declared tasks.
-import { Badge, duration, href, html, List, Loaded, Page, steps, Tabs, url, useLoad, useRights, useTab } from "../frame/index.js";
+// One app of millpond.tasks: its jobs, failures, queues, workers, declared tasks and latencies.
+import { Badge, count, duration, href, html, List, Loaded, Page, REFRESH_MS, steps, Tabs, url, useData, useLoad, useRights, useTab } from "../frame/index.js";
 import { Failures } from "./failures.js";
 import { Jobs, useMayChange } from "./jobs.js";
-import { Pause, QUEUE_COLUMNS } from "./queues.js";
-import { Workers } from "./workers.js";
+import { isAtDepth, Pause, queueColumns } from "./queues.js";
+import { countWorkers, Workers } from "./workers.js";
 
 async function whole(path, items, query, signal) {
   const all = [];
@@ -16,14 +16,14 @@ async function load(app, signal) {
     whole(url`/v1/apps/${app}/tasks`, "tasks", {}, signal),
     whole("/v1/summaries/queues", "queues", { app }, signal),
   ]);
-  return { tasks, queues: queues.map((queue) => ({ ...queue, name: queue.topic.slice(`tasks.${app}.queue-`.length) })) };
+  return { tasks, queues: queues.map((queue) => ({ ...queue, name: queue.topic.slice(`tasks.${app}.queue-`.length).replace(/\.task-(.*)/, " (task $1)") })) };
 }
 
-function AppQueues({ queues }) {
+function AppQueues({ app, queues }) {
   const may = useRights();
   const columns = [
-    { label: "Queue", wide: true, cell: (row) => html`<a href=${href(["queues", row.topic, row.group])}>${row.name}</a>` },
-    ...QUEUE_COLUMNS,
+    { label: "Queue", wide: true, cell: (row) => html`<a href=${href(["tasks", app], { tab: "jobs", queue: row.name.split(" ")[0] })}>${row.name}</a>` },
+    ...queueColumns(),
     queues.some((row) => may("administer", "group", row.group)) && { label: "", cell: (row) => html`<${Pause} queue=${row} small />` },
   ].filter(Boolean);
   return html`<${List} name="queues" rows=${queues} columns=${columns} rowKey=${(row) => row.topic} text=${(row) => row.name} empty="The app has no queue yet." />`;
@@ -43,13 +43,30 @@ function DeclaredTasks({ app, tasks }) {
     empty="No worker has declared its tasks yet." />`;
 }
 
+function Latency({ app }) {
+  const times = (label, field) => [["p50", "median"], ["p95", "p95"], ["p99", "p99"]].map(([rank, name]) => ({
+    label: `${label}, ${name}`, number: true, cell: (row) => duration(row[field] && row[field][rank] / 1000), sort: (row) => row[field]?.[rank],
+  }));
+  const columns = [
+    { label: "Task", wide: true, cell: (row) => html`<a href=${href(["tasks", app], { tab: "jobs", task: row.task })}>${row.task}</a>`, sort: (row) => row.task },
+    { label: "Jobs", number: true, cell: (row) => count(row.jobs), sort: (row) => row.jobs },
+    ...times("Wait", "wait_ms"),
+    ...times("Run", "run_ms"),
+  ];
+  return html`<${Loaded} of=${useData(url`/v1/apps/${app}/latencies`, {}, { every: 6 * REFRESH_MS })}>${({ tasks, complete }) => html`
+    <${List} name="latencies" rows=${tasks} columns=${columns} rowKey=${(row) => row.task} text=${(row) => row.task} empty="No job is done yet." />
+    <small>Of ${complete ? "all" : "the newest"} jobs that are done and still kept. A job waits from being due until it begins.</small>
+  `}<//>`;
+}
+
 function Tab({ app, tasks, queues }) {
   const tab = useTab("jobs");
   const allowed = useMayChange(app)();
-  if (tab === "queues") return html`<${AppQueues} queues=${queues} />`;
+  if (tab === "queues") return html`<${AppQueues} app=${app} queues=${queues} />`;
   if (tab === "workers") return html`<${Workers} queues=${queues} />`;
+  if (tab === "latency") return html`<${Latency} app=${app} />`;
   if (tab === "tasks") return html`<${DeclaredTasks} app=${app} tasks=${tasks} />`;
-  if (tab !== "failures") return html`<${Jobs} app=${app} tasks=${tasks.map((task) => task.name)} queues=${queues.map((queue) => queue.name.split(".")[0])} />`;
+  if (tab !== "failures") return html`<${Jobs} app=${app} tasks=${tasks.map((task) => task.name)} queues=${queues.map((queue) => queue.name.split(" ")[0])} />`;
   return html`<${Failures} path=${url`/v1/apps/${app}`} filter=${{ state: "failed" }} noun="job" allowed=${allowed} hasTasks
     oneHref=${(id) => href(["tasks", app, id])} allHref=${(failure) => href(["tasks", app], { tab: "jobs", state: "failed", failure })} />`;
 }
@@ -60,12 +77,13 @@ export function App({ app }) {
   const sum = (field) => queues.reduce((total, queue) => total + queue[field], 0);
   const badges = html`
     ${queues.some((queue) => queue.paused) && html`<${Badge} tone="warn">a queue is paused<//>`}
+    ${queues.some(isAtDepth) && html`<${Badge} tone="bad">a queue is full<//>`}
     ${queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">jobs wait without a worker<//>`}`;
   return html`<${Page} title=${app} trail=${[["Tasks", href(["tasks"])]]} badges=${badges}>
     <${Loaded} of=${result}>${({ tasks }) => html`
       <${Tabs} tabs=${[
         ["jobs", "Jobs"], ["failures", "Failures", sum("dead")], ["queues", "Queues", queues.length],
-        ["workers", "Workers", sum("workers")], ["tasks", "Tasks", tasks.length],
+        ["workers", "Workers", countWorkers(queues)], ["tasks", "Tasks", tasks.length], ["latency", "Latency"],
       ]} />
       <${Tab} app=${app} tasks=${tasks} queues=${queues} />
     `}<//>

@@ -1,14 +1,12 @@
 // All apps of millpond.tasks.
 import { count, href, html, Page, PagedList } from "../frame/index.js";
-import { COUNT_COLUMNS } from "./queues.js";
-import { alarming } from "./states.js";
+import { countColumns } from "./queues.js";
 
 const COLUMNS = [
   { label: "App", wide: true, cell: (row) => html`<a href=${href(["tasks", row.app])}>${row.app}</a>` },
   { label: "Queues", number: true, cell: (row) => count(row.queues) },
-  ...COUNT_COLUMNS,
+  ...countColumns(),
   { label: "Scheduled", number: true, cell: (row) => count(row.scheduled) },
-  { label: "Failed", number: true, cell: (row) => alarming(row.dead, count(row.dead)) },
 ];
 
 export function Apps() {

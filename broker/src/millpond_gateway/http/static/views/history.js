@@ -6,8 +6,9 @@ const milliseconds = (ms) => duration(ms === null || ms === undefined ? null : m
 // For each chart its title, its format, and the name, label and tone of each series.
 const CHARTS = {
   rates: ["Messages a second", compact, [["records_in", "Written"], ["settled", "Settled"], ["failed", "Failed", "bad"]]],
-  behind: ["Backlog", compact, [["backlog", "Queues"], ["lag", "Groups"], ["dead", "Dead", "bad"]]],
-  latency: ["Mean latency", milliseconds, [["write_ms", "Write"], ["wait_ms", "Wait for a worker"]]],
+  behind: ["Backlog", compact, [["backlog", "Queues"], ["lag", "Groups"], ["dead", "Failed", "bad"]]],
+  write: ["Time to write", milliseconds, [["write_p50_ms", "Median"], ["write_p99_ms", "p99"]]],
+  wait: ["Wait for a worker", milliseconds, [["wait_p50_ms", "Median"], ["wait_p99_ms", "p99"]]],
   traffic: ["Messages a second", compact, [["records_in", "Written"]]],
   bytes: ["Bytes a second", bytes, [["bytes_in", "In"], ["bytes_out", "Out"]]],
   work: ["Messages a second", compact, [["settled", "Settled"], ["failed", "Failed", "bad"]]],

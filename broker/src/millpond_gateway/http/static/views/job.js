@@ -1,7 +1,7 @@
-// One job: why it failed, its arguments and result, its attempts, and its trace.
-import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Page, Time, url, useData, Value } from "../frame/index.js";
+// One job: why it waits or has failed, its arguments and result, its time line, and its trace.
+import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Time, url, useData, useState, Value } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
-import { JobActions, progressOf, useMayChange } from "./jobs.js";
+import { capitalized, JobActions, progressOf, useMayChange } from "./jobs.js";
 import { State } from "./states.js";
 import { Trace } from "./trace.js";
 
@@ -28,29 +28,61 @@ function factsOf(app, job) {
     ["Priority", job.priority],
     ["Attempts", count(job.attempts)],
     ["Progress", progress && html`${progressOf(progress)} ${progress.of > 0 && html`<${Meter} value=${progress.done / progress.of} label="Progress" />`}`],
-    ["Enqueued", exactly(job.enqueued_at)],
-    ["Due", exactly(job.due_at)],
-    ["Finished", exactly(job.finished_at)],
     ["Ran for", job.started_at && job.finished_at && duration((job.finished_at - job.started_at) / 1000)],
     ["Worker", job.worker || null],
     ["Continued by", job.batch && html`<a href=${href(["tasks", app, job.batch])}>${job.batch}</a>`],
   ];
 }
 
+// For what a job waits for: the tone of the sentence, and the tab of its app that helps.
+const WAITS = {
+  worker: ["bad", "workers", "See the workers"],
+  release: ["bad", "tasks", "See the tasks that workers know"],
+  resume: ["warn", "queues", "See the queues"],
+  queue: ["warn", "queues", "See the queues"],
+  turn: ["info", "workers", "See the workers"],
+};
+
+function Why({ app, job }) {
+  const [tone, tab, label] = WAITS[job.waits_for] ?? ["info"];
+  return html`<${Notice} tone=${tone}><p><b>Why it waits:</b> ${job.why} ${tab && html`<a href=${href(["tasks", app], { tab })}>${label}</a>`}</p><//>`;
+}
+
+// An unfinished job also has a step for the present, which tells for how long nothing has happened.
+function Timeline({ job }) {
+  const now = Math.max(Date.now(), job.started_at ?? job.enqueued_at); // the browser's clock may be behind
+  const present = job.finished_at ? [] : [{ at: now, what: job.state === "running" ? "still running" : "still waiting" }];
+  const events = [...job.timeline, ...present].sort((one, other) => one.at - other.at);
+  const gap = (index) => index > 0 && events[index].at > events[index - 1].at && `after ${duration((events[index].at - events[index - 1].at) / 1000)}`;
+  return html`<ol class="timeline" aria-label="Time line">${events.map(({ at, what }, index) => html`
+    <li class=${at > now && !job.finished_at ? "planned" : null}>${exactly(at)} <span>${capitalized(what)} <span class="quiet">${gap(index)}</span></span></li>`)}
+  </ol>`;
+}
+
+function Message({ app, job }) {
+  const [isOpen, setOpen] = useState(false);
+  const result = useData(isOpen ? url`/v1/apps/${app}/jobs/${job.id}/message` : null);
+  return html`<details class="more" onToggle=${(event) => setOpen(event.target.open)}>
+    <summary>Its message and trace</summary>
+    ${isOpen && html`<${Loaded} of=${result}>${(found) => (found?.id ? html`<${Trace} id=${found.id} />` : html`<p class="quiet">The job has no message in its queue.</p>`)}<//>`}
+  </details>`;
+}
+
 function Details({ app, job }) {
-  const messageId = useData(url`/v1/apps/${app}/jobs/${job.id}/message`).data?.id;
   const alike = href(["tasks", app], { tab: "jobs", state: "failed", failure: job.failure });
   return html`
+    ${job.why && html`<${Why} app=${app} job=${job} />`}
     ${job.errors.length > 0 && html`<${Card} title=${job.state === "failed" ? "Why it failed" : "Failed attempts"}
       actions=${job.state === "failed" && html`<a href=${alike}>Show all like it</a>`}>
       ${job.errors.toReversed().map((error, at) => html`<${Attempt} key=${`${error.attempt} ${error.at}`} error=${error} isOpen=${at === 0 && job.state !== "done"} />`)}
     <//>`}
     <div class="columns">
+      <${Card} title="Time line"><${Timeline} job=${job} /><//>
       <${Card} title="Arguments"><${Value} value=${job.arguments} label="Arguments" /><//>
       ${job.state === "done" && html`<${Card} title="Result"><${Value} value=${job.result} label="Result" /><//>`}
       <${Card} title="Details"><${Facts} items=${factsOf(app, job)} /><//>
     </div>
-    ${messageId && html`<${Trace} id=${messageId} />`}`;
+    <${Message} app=${app} job=${job} />`;
 }
 
 export function Job({ app, id }) {

@@ -1,6 +1,6 @@
 // The jobs of an app: a list for each state, and the buttons for one job or for a filter.
 import {
-  Action, api, Choice, count, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
+  Action, api, Choice, count, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { State } from "./states.js";
@@ -12,6 +12,13 @@ const ACTIONS = {
 };
 const RESULTS_MAX = 10_000; // counting reads the kept results, so it stops after this many, and then repeats less often
 const FROM_RESULTS = ["done", "cancelled", "expired"];
+
+const FIELDS = [
+  ...["id", "task", "queue", "state", "arguments", "result", "worker"].map((name) => ({ name, of: (job) => job[name] })),
+  { name: "attempts", number: true, of: (job) => job.attempts },
+  { name: "error", of: ({ errors }) => errors.map((error) => `${error.type}: ${error.message}`).at(-1) },
+  ...["enqueued_at", "started_at", "finished_at"].map((name) => ({ name, of: (job) => job[name] && new Date(job[name]) })),
+];
 
 export const capitalized = (word) => word[0].toUpperCase() + word.slice(1);
 
@@ -61,9 +68,9 @@ export function Jobs({ app, tasks, queues }) {
   const [query] = useQuery();
   const allowed = useMayChange(app)(query.queue);
   const state = Object.hasOwn(ACTIONS, query.state) ? query.state : "";
-  const { task, queue, failure, "jobs.q": text } = query;
-  const [path, chosen] = [url`/v1/apps/${app}`, { state, task, queue, failure }];
-  const which = [task && `of the task ${task}`, queue && `in the queue ${queue}`, failure && "with this failure", text && `that contain “${text}”`].filter(Boolean);
+  const { task, queue, failure, field, "jobs.q": text } = query;
+  const [path, chosen] = [url`/v1/apps/${app}`, { state, task, queue, failure, field }];
+  const which = [task && `of the task ${task}`, queue && `in the queue ${queue}`, failure && "with this failure", field && `with the argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
   const columns = [
     { label: "Job", cell: (job) => html`<div class="cause"><a class="short" href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
     { label: "State", cell: (job) => html`<${State} state=${job.state} />` },
@@ -75,6 +82,7 @@ export function Jobs({ app, tasks, queues }) {
   ].filter(Boolean);
   const options = (all, names, wanted) => [["", all], ...[...new Set([...names, wanted].filter(Boolean))].map((name) => [name, name])];
   const tools = html`
+    <${Filter} name="field" type="text" label="Argument" placeholder="Argument: order.id=7" />
     <${Choice} name="task" label="Task" options=${options("All tasks", tasks, task)} />
     <${Choice} name="queue" label="Queue" options=${options("All queues", queues, queue)} />
     ${(ACTIONS[state] ?? []).map((action) => html`<${Bulk} key=${action} path=${path} filter=${{ ...chosen, text }} action=${action} noun="job"
@@ -82,6 +90,6 @@ export function Jobs({ app, tasks, queues }) {
   return html`
     <${States} app=${app} state=${state} filter=${{ task, queue }} />
     ${failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["tasks", app], { tab: "jobs", state })}>Show all</a><//>`}
-    <${PagedList} name="jobs" path=${`${path}/search`} query=${chosen} items="jobs" filter="text" columns=${columns}
+    <${PagedList} name="jobs" path=${`${path}/search`} query=${chosen} items="jobs" filter="text" columns=${columns} download=${{ file: `${app}-jobs`, fields: FIELDS }}
       rowKey=${(job) => job.id} tools=${tools} empty=${state ? `No job is ${state}.` : "There are no jobs."} />`;
 }

@@ -19,6 +19,16 @@ const COLUMNS = [
   { label: "Value", wide: true, cell: (message) => (message.value === null ? html`<${Badge}>tombstone<//>` : html`<${Preview} value=${shownValue(message)} />`) },
 ];
 
+// The columns of a download. `of` finds the message in a row.
+export const messageFields = (of) => [
+  { name: "time", of: (row) => new Date(of(row).timestamp) },
+  { name: "partition", number: true, of: (row) => of(row).partition },
+  { name: "offset", number: true, of: (row) => of(row).offset },
+  { name: "key", of: (row) => of(row).key },
+  { name: "value", of: (row) => shownValue(of(row)) },
+  { name: "headers", of: (row) => of(row).headers },
+];
+
 function detail(message) {
   const { topic, partition, offset, key, headers } = message;
   const pairs = Array.isArray(headers) ? headers : Object.entries(headers);
@@ -41,16 +51,16 @@ function localTime(iso) {
 
 function Search({ topic }) {
   const [query, setQuery] = useQuery();
-  const current = { from: "newest", partition: "", offset: "", text: "", key: "", header: "", ...query, time: localTime(query.time) };
+  const current = { from: "newest", partition: "", offset: "", text: "", key: "", header: "", field: "", ...query, time: localTime(query.time) };
   const [edits, setEdits] = useState({});
   const fields = { ...current, ...(edits.of === JSON.stringify(query) && edits) }; // edits end with the address
   const field = (name) => ({ value: fields[name], onInput: (event) => setEdits({ ...fields, of: JSON.stringify(query), [name]: event.target.value }) });
 
   function apply(live) {
-    const { from, partition, offset, time, text, key, header } = fields;
+    const { from, partition, offset, time, text, key, header, field: jsonField } = fields;
     const start = live || from === "newest" ? {} : { from, offset: from === "offset" ? offset : null, time: from === "time" ? new Date(time).toISOString() : null };
     setEdits({});
-    setQuery({ ...firstPages(), from: null, offset: null, time: null, ...start, partition, text, key, header, live });
+    setQuery({ ...firstPages(), from: null, offset: null, time: null, ...start, partition, text, key, header, field: jsonField, live });
   }
   function onSubmit(event) {
     event.preventDefault();
@@ -60,6 +70,7 @@ function Search({ topic }) {
   return html`
     <form class="fields search" role="search" onSubmit=${onSubmit}>
       <${Field} label="Contains" type="search" placeholder="any text" ...${field("text")} />
+      <${Field} label="JSON field" type="search" placeholder="user.id=7" ...${field("field")} />
       <${Field} label="Key" type="search" placeholder="exact key" ...${field("key")} />
       <${Field} label="Header" type="search" placeholder="name=value" ...${field("header")} />
       <${Field} label="Partition" options=${[["", "All"], ...topic.partitions.map(({ partition }) => [String(partition), partition])]} ...${field("partition")} />
@@ -96,10 +107,10 @@ function Live({ path, filters }) {
 }
 
 export function Messages({ topic }) {
-  const [{ from, offset, time, partition, text, key, header, live }] = useQuery();
+  const [{ from, offset, time, partition, text, key, header, field, live }] = useQuery();
   const path = url`/v1/topics/${topic.name}/messages`;
-  const filters = { partition, text, key, header };
-  const isSearch = Boolean(text || key || header);
+  const filters = { partition, text, key, header, field };
+  const isSearch = Boolean(text || key || header || field);
   const start = { oldest: { start: "oldest" }, offset: { offset }, time: { timestamp: time } }[from];
   const progress = ({ answer }) => isSearch && `${count(answer.scanned)} of ${count(answer.total)} searched`;
   return html`
@@ -109,6 +120,7 @@ export function Messages({ topic }) {
         ? html`<${Live} path=${path} filters=${filters} />`
         : html`
           <${PagedList} name="messages" path=${path} query=${{ ...filters, ...start }} items="messages" filter=${null} every=${0} progress=${progress}
+            download=${{ file: topic.name, fields: messageFields((row) => row) }}
             columns=${COLUMNS} rowKey=${keyOf} detail=${detail} empty=${isSearch ? "No message matches." : "There are no messages here."} />`}
     </section>`;
 }

@@ -1,39 +1,48 @@
-// What needs attention, the last hour in charts, and the queues and groups.
-import { Badge, Card, count, duration, href, html, Icon, Loaded, Page, PagedList, Table, useData, useQuery } from "../frame/index.js";
+// What needs attention, the last hour in charts, and the apps, queues and groups.
+import { Badge, Card, count, duration, href, html, Icon, Loaded, Page, PagedList, plural, Table, useData, useQuery } from "../frame/index.js";
 import { History } from "./history.js";
 
 const FIRST_ROWS = 5;
 const TABS = { dead_letters: "failures", no_workers: "workers" };
+const APP_TABS = { ...TABS, queue_paused: "queues", queue_at_depth: "queues", queue_slow: "queues" };
 
 // The address at which the cause of an item can be seen.
 function causeOf({ kind, topic, group, app, broker }) {
-  if (app) return href(["tasks", app], { tab: TABS[kind] });
+  if (app) return href(["tasks", app], { tab: APP_TABS[kind] });
   if (topic && group) return href(["queues", topic, group], { tab: TABS[kind] });
   if (group) return href(["groups", group]);
   if (kind === "schedule_late") return href(["scheduled"], { "scheduled.q": topic });
-  if (topic) return href(["topics", topic], { tab: "partitions" });
+  if (topic) return href(["topics", topic], { tab: kind === "writes_refused" ? null : "partitions" });
   return broker !== null || kind === "no_controller" ? href(["brokers"]) : null;
 }
 
 const Severity = ({ item }) => html`<${Badge} tone=${item.severity === "critical" ? "bad" : "warn"}>${item.severity}<//>`;
 const Text = ({ item }) => (causeOf(item) ? html`<a href=${causeOf(item)}>${item.text}</a>` : item.text);
-const keyOf = (item) => JSON.stringify([item.kind, item.topic, item.group, item.broker, item.kind === "broker_trouble" && item.text]);
+const keyOf = (item) => JSON.stringify([item.kind, item.topic, item.group, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause]);
+
+const Findings = ({ items }) => html`
+  <ul class="attention">
+    ${items.map((item) => html`
+      <li key=${keyOf(item)}><${Severity} item=${item} /><div>
+        <${Text} item=${item} /><small title=${item.cause}>${item.cause}</small><${Effects} item=${item} />
+      </div></li>`)}
+  </ul>`;
+
+const Effects = ({ item: { effects } }) => effects.length > 0 && html`
+  <details class="more"><summary>${plural(effects.length, "warning follows", "warnings follow")} from this</summary><${Findings} items=${effects} /></details>`;
 
 const ATTENTION = [
   { label: "Severity", cell: (item) => html`<${Severity} item=${item} />` },
-  { label: "What", cell: (item) => html`<${Text} item=${item} />` },
+  { label: "What", cell: (item) => html`<${Text} item=${item} /><${Effects} item=${item} />` },
   { label: "Cause", wide: true, cell: (item) => item.cause },
 ];
 
 function WorstFirst() {
   return html`
-    <${Loaded} of=${useData("/v1/attention", { limit: FIRST_ROWS })}>${({ items, total }) => total === 0
+    <${Loaded} of=${useData("/v1/attention", { limit: FIRST_ROWS, fold: true })}>${({ items, total }) => total === 0
       ? html`<p class="all-well"><${Icon} name="good" /> Nothing needs attention.</p>`
       : html`
-        <ul class="attention">
-          ${items.map((item) => html`
-            <li key=${keyOf(item)}><${Severity} item=${item} /><div><${Text} item=${item} /><small title=${item.cause}>${item.cause}</small></div></li>`)}
-        </ul>
+        <${Findings} items=${items} />
         ${total > items.length && html`<a href=${href([], { attention: "all" })}>Show all ${count(total)}</a>`}`}
     <//>`;
 }
@@ -42,7 +51,7 @@ const QUEUES = [
   {
     label: "Queue",
     wide: true,
-    cell: ({ topic, group, app }) => html`<a href=${href(["queues", topic, group])}>${topic}</a> ${!app && html`<span class="quiet">${group}</span>`}`,
+    cell: ({ topic, group }) => html`<a href=${href(["queues", topic, group])}>${topic}</a> <span class="quiet">${group}</span>`,
   },
   { label: "Workers", number: true, cell: (queue) => count(queue.workers) },
   { label: "Backlog", number: true, cell: (queue) => count(queue.ready + queue.leased + queue.waiting) },
@@ -53,6 +62,17 @@ const QUEUES = [
   },
 ];
 
+const APPS = [
+  { label: "App", wide: true, cell: ({ app }) => html`<a href=${href(["tasks", app])}>${app}</a>` },
+  { label: "Workers", number: true, cell: (app) => count(app.workers) },
+  { label: "Unfinished jobs", number: true, cell: (app) => count(app.ready + app.leased + app.waiting) },
+  {
+    label: "Failed jobs",
+    number: true,
+    cell: ({ app, dead }) => (dead ? html`<a class="bad" href=${href(["tasks", app], { tab: "failures" })}>${count(dead)}</a>` : count(dead)),
+  },
+];
+
 const GROUPS = [
   { label: "Group", wide: true, cell: ({ group }) => html`<a href=${href(["groups", group])}>${group}</a>` },
   { label: "Members", number: true, cell: (group) => count(group.members) },
@@ -60,13 +80,14 @@ const GROUPS = [
   { label: "Behind", number: true, cell: (group) => duration(group.lag_seconds) },
 ];
 
-function FirstRows({ title, name, columns }) {
-  const result = useData(`/v1/summaries/${name}`, { limit: FIRST_ROWS });
+function FirstRows({ title, name, section = name, query, columns, isOptional }) {
+  const result = useData(`/v1/summaries/${name}`, { ...query, limit: FIRST_ROWS });
   const total = result.data?.total;
+  if (isOptional && !total) return null;
   return html`
-    <${Card} title=${title} actions=${total > FIRST_ROWS && html`<a href=${href([name])}>All ${count(total)} ${name}</a>`}>
+    <${Card} title=${title} actions=${total > FIRST_ROWS && html`<a href=${href([section])}>All ${count(total)} ${name}</a>`}>
       <${Loaded} of=${result}>${(data) => total
-        ? html`<${Table} label=${name} rows=${data[name]} columns=${columns} rowKey=${(row) => `${row.topic}/${row.group}`} />`
+        ? html`<${Table} label=${name} rows=${data[name]} columns=${columns} rowKey=${(row) => row.app ?? `${row.topic}/${row.group}`} />`
         : html`<p class="quiet">There are no ${name}.</p>`}
       <//>
     <//>`;
@@ -78,12 +99,13 @@ export function Overview() {
     <${Page} title="Overview">
       <${Card} title="Needs attention">
         ${query.attention === "all"
-          ? html`<${PagedList} name="problems" path="/v1/attention" items="items" columns=${ATTENTION} rowKey=${keyOf} empty="Nothing needs attention." />`
+          ? html`<${PagedList} name="problems" path="/v1/attention" query=${{ fold: true }} items="items" columns=${ATTENTION} rowKey=${keyOf} empty="Nothing needs attention." />`
           : html`<${WorstFirst} />`}
       <//>
-      <${History} charts=${["rates", "behind", "latency"]} />
+      <${History} charts=${["rates", "behind", "write", "wait"]} />
       <div class="columns">
-        <${FirstRows} title="Queues" name="queues" columns=${QUEUES} />
+        <${FirstRows} title="Tasks" name="apps" section="tasks" columns=${APPS} isOptional />
+        <${FirstRows} title="Queues" name="queues" query=${{ tasks: false }} columns=${QUEUES} />
         <${FirstRows} title="Consumer groups" name="groups" columns=${GROUPS} />
       </div>
     <//>`;

@@ -1,12 +1,13 @@
 // One work queue: its counts, a list for each state, its failures and its workers.
 import {
-  Card, count, duration, Facts, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs, Time,
+  Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs, Time,
   url, useData, useQuery, useRights, useTab,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { Failures } from "./failures.js";
 import { History } from "./history.js";
-import { Pause, QueueState } from "./queues.js";
+import { messageFields } from "./messages.js";
+import { isAtDepth, Pause, QueueState } from "./queues.js";
 import { Workers } from "./workers.js";
 
 const STATES = {
@@ -15,6 +16,13 @@ const STATES = {
   waiting: { label: "Waiting", note: "wait for a retry", empty: "No message waits for a retry." },
   dead: { label: "Dead", note: "have failed for good", empty: "There are no dead letters." },
 };
+
+const FIELDS = [
+  { name: "id", of: (row) => row.id },
+  { name: "attempts", number: true, of: (row) => row.attempts },
+  { name: "reason", of: (row) => row.reason },
+  ...messageFields((row) => row.message),
+];
 
 export const nounOf = (state) => (state === "dead" ? "dead letter" : "message");
 export const valueOf = (message) => ("decoded" in message ? message.decoded : message.value);
@@ -32,8 +40,8 @@ export function MessageActions({ topic, filter, suffix = "", ...rest }) {
 function Messages({ topic, group, state, total }) {
   const [query] = useQuery();
   const allowed = useRights()("administer", "group", group);
-  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure }];
-  const isFiltered = Boolean(text || query.failure);
+  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure, field: query.field }];
+  const isFiltered = Boolean(text || query.failure || query.field);
   const hasFailed = state === "dead" || state === "waiting";
   const columns = [
     { label: "Message", cell: (row) => html`<a class="short" href=${href(["queues", topic, group, row.ref])}>${row.id}</a>` },
@@ -45,11 +53,14 @@ function Messages({ topic, group, state, total }) {
     state === "leased" && { label: "Worker", cell: (row) => html`<span class="short">${row.worker}</span>` },
     allowed && { label: "", cell: (row) => html`<${MessageActions} topic=${topic} filter=${{ group, state, id: row.ref }} which=${row.id} small />` },
   ].filter(Boolean);
-  const tools = total > 0 && html`<${MessageActions} topic=${topic} filter=${{ ...chosen, text }} suffix=${isFiltered ? " matching" : " all"}
-    which=${text && `Only those that contain “${text}”.`} />`;
+  const which = [text && `that contain “${text}”`, query.field && `with the field ${query.field}`].filter(Boolean).join(", ");
+  const tools = total > 0 && html`
+    <${Filter} name="field" type="text" label="JSON field" placeholder="JSON field: user.id=7" />
+    <${MessageActions} topic=${topic} filter=${{ ...chosen, text }} suffix=${isFiltered ? " matching" : " all"} which=${which && `Only those ${which}.`} />`;
   return html`
     ${query.failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["queues", topic, group], { tab: state })}>Show all</a><//>`}
     <${PagedList} name="messages" path=${url`/v1/queues/${topic}/search`} query=${chosen} items="messages" filter="text"
+      download=${total > 0 && { file: `${topic}-${state}`, fields: FIELDS }}
       total=${isFiltered ? undefined : total} columns=${columns} rowKey=${(row) => row.ref} tools=${tools} empty=${STATES[state].empty} />`;
 }
 
@@ -79,7 +90,7 @@ function Summary({ queue }) {
   }));
   return html`
     <${Stats} items=${[...tiles, { label: "Oldest", value: duration(queue.oldest_seconds || null), note: "not yet settled" }]} />
-    <${History} topic=${topic} group=${group} charts=${["work", "backlog"]} />
+    <${History} topic=${topic} group=${group} charts=${["work", "backlog", "wait"]} />
     <${Settings} topic=${topic} group=${group} />`;
 }
 
@@ -100,6 +111,9 @@ export function Queue({ topic, group }) {
   return html`<${Page} title=${group === topic ? topic : `${group} on ${topic}`} trail=${[["Queues", href(["queues"])]]}
     badges=${found && html`<${QueueState} queue=${found} />`} actions=${found && html`<${Pause} queue=${found} />`}>
     <${Loaded} of=${result}>${(queue) => html`
+      ${isAtDepth(queue) && html`<${Notice} tone="bad">
+        The queue is full, and refuses new messages: its depth is ${count(queue.depth)}. Let workers catch up, or raise the depth.
+      <//>`}
       ${queue.full > 0 && html`<${Notice} tone="warn">
         Too many messages are with workers in ${plural(queue.full, "partition")}, so no new ones are delivered there.
       <//>`}

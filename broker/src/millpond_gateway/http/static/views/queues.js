@@ -2,7 +2,11 @@
 import { Action, api, Badge, count, duration, href, html, Page, PagedList, url, useRights } from "../frame/index.js";
 import { alarming } from "./states.js";
 
-export function QueueState({ queue }) {
+export const isAtDepth = ({ ready, leased, waiting, depth }) => Boolean(depth) && ready + leased + waiting >= depth;
+
+export const QueueState = ({ queue }) => html`<${Activity} queue=${queue} /> ${isAtDepth(queue) && html`<${Badge} tone="bad">full<//>`}`;
+
+function Activity({ queue }) {
   if (queue.paused) return html`<${Badge} tone="warn">paused<//>`;
   if (queue.workers) return html`<${Badge} tone="good">working<//>`;
   return html`<${Badge} tone=${queue.ready + queue.waiting ? "bad" : "quiet"}>no workers<//>`;
@@ -15,24 +19,25 @@ export function Pause({ queue: { topic, group, paused }, small }) {
     done=${paused ? "The queue is resumed." : "The queue is paused. Workers finish what they have."} />`;
 }
 
-export const COUNT_COLUMNS = [
+// The labels of the counts are those for messages, or for the jobs of tasks.
+export const countColumns = ([ready, leased, waiting, dead] = ["Queued", "With workers", "Put off", "Failed"]) => [
   { label: "Workers", number: true, cell: (row) => count(row.workers) },
-  { label: "Ready", number: true, cell: (row) => count(row.ready) },
-  { label: "Leased", number: true, cell: (row) => count(row.leased) },
-  { label: "Waiting", number: true, cell: (row) => count(row.waiting) },
+  { label: ready, number: true, cell: (row) => count(row.ready) },
+  { label: leased, number: true, cell: (row) => count(row.leased) },
+  { label: waiting, number: true, cell: (row) => count(row.waiting) },
+  { label: dead, number: true, cell: (row) => alarming(row.dead, count(row.dead)) },
 ];
 
-export const QUEUE_COLUMNS = [
+export const queueColumns = (labels) => [
   { label: "State", cell: (row) => html`<${QueueState} queue=${row} />` },
-  ...COUNT_COLUMNS,
-  { label: "Dead", number: true, cell: (row) => alarming(row.dead, count(row.dead)) },
+  ...countColumns(labels),
   { label: "Oldest", number: true, cell: (row) => duration(row.oldest_seconds || null) },
 ];
 
 const COLUMNS = [
   { label: "Topic", wide: true, cell: (row) => html`<a href=${href(["queues", row.topic, row.group])}>${row.topic}</a>` },
   { label: "Group", cell: (row) => html`<span class="short" title=${row.group}>${row.group}</span>` },
-  ...QUEUE_COLUMNS,
+  ...queueColumns(["Ready", "Leased", "Waiting", "Dead"]),
 ];
 
 export function Queues() {

@@ -41,7 +41,7 @@ const repeatsOf = ({ cron, timezone }) => (cron ? html`<code>${cron}</code> ${!c
 const COLUMNS = [
   { label: "Next time", cell: (row) => html`<${Time} at=${row.at} /> ${row.reason && html`<${Badge} tone="bad">held up<//>`}` },
   { label: "Id", wide: true, cell: (row) => row.id },
-  { label: "Topic", cell: (row) => html`<a class="short" href=${href(["topics", row.topic])}>${row.topic}</a>` },
+  { label: "For", cell: ({ app, topic }) => html`<a class="short" href=${href(app ? ["tasks", app] : ["topics", topic])}>${app ? `App ${app}` : topic}</a>` },
   { label: "Repeats", cell: repeatsOf },
   { label: "Size", number: true, cell: (row) => bytes(row.size_bytes) },
   { label: "", cell: (row) => html`<${Cancel} row=${row} />` },

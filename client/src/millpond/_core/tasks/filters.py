@@ -1,0 +1,64 @@
+"""Chooses jobs, in the same way for the console, HTTP and the command line."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from millpond._core.failure_kinds import FailureKind, kind_of
+from millpond._core.matching import has_field, has_text
+from millpond._core.tasks.call import encode
+from millpond._core.tasks.status import JobInfo, State
+from millpond.wire.errors import InvalidConfig
+
+_DEFAULTS: Final[dict[str, tuple[State, ...]]] = {
+    "retry": ("failed",),
+    "cancel": ("scheduled", "retrying", "queued"),  # as jobs move, so that none slips through
+}
+_OTHERS: Final[dict[str, tuple[State, ...]]] = {"retry": ("cancelled", "expired"), "cancel": ("running",)}
+
+
+def failure_kind(info: JobInfo) -> FailureKind | None:
+    """Return the kind of a job's latest failure, if it has had one. Its `id` is a filter's `failure`."""
+    if not info.errors:
+        return None
+    last = info.errors[-1]
+    return kind_of(info.task, last.type, last.message, last.traceback)
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobFilter:
+    """Which jobs. `task` is a full name, or the part after its last dot. `text` is searched in id, task,
+    arguments and errors. `field` is an argument, as `NAME=VALUE` or `NAME.PART=VALUE`.
+    """
+
+    state: State | None = None
+    task: str | None = None
+    queue: str | None = None
+    failure: str | None = None
+    text: str = ""
+    field: str = ""
+
+    def matches(self, info: JobInfo) -> bool:
+        """Whether a job meets all conditions."""
+        if self.state not in (None, info.state) or self.queue not in (None, info.queue):
+            return False
+        if self.task not in (None, info.task, info.task.rpartition(".")[2]):
+            return False
+        if self.failure is not None and ((kind := failure_kind(info)) is None or kind.id != self.failure):
+            return False
+        if not (self.text or self.field):
+            return True
+        arguments, errors = encode(info.arguments), (f"{each.type}: {each.message}" for each in info.errors)
+        return has_field(self.field, arguments) and has_text(
+            self.text, info.id, info.task, arguments, *errors
+        )
+
+
+def states_for(action: str, state: State | None) -> tuple[State, ...]:
+    """Return the states of the jobs that an action is to change. Raises InvalidConfig."""
+    if action not in _DEFAULTS:
+        raise InvalidConfig(key="action", reason=f"{action!r} is not retry or cancel")
+    if state not in (None, *(possible := (*_DEFAULTS[action], *_OTHERS[action]))):
+        raise InvalidConfig(key="state", reason=f"to {action} jobs, it must be {' or '.join(possible)}")
+    return _DEFAULTS[action] if state is None else (state,)

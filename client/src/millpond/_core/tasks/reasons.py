@@ -1,0 +1,90 @@
+"""Says in one sentence why a job waits."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from millpond._core.tasks.call import queue_of
+from millpond._core.tasks.port import Outlook
+from millpond._core.tasks.status import UNFIT_MS, JobInfo, View, WaitsFor
+from millpond._core.wording import counted, duration
+
+LATE_MS: Final = 5000
+"""Posting a job that has become due may take this long."""
+HANDOVER_MS: Final = 2000
+"""For this long, a job at the head of its queue is taken to be on its way to a free worker."""
+ERROR_CHARACTERS_MAX: Final = 200
+
+
+class Reason(NamedTuple):
+    """What a job waits for, and the sentence that says so."""
+
+    waits_for: WaitsFor
+    why: str
+
+
+def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:
+    """Return why a job would wait however idle its workers were, if it would."""
+    status, found = view
+    if status.phase == "held":
+        so_far = (
+            f", of which {info.progress.done:,.0f} of {info.progress.of:,.0f} have" if info.progress else ""
+        )
+        return Reason("batch", f"It waits for the jobs of its batch to finish{so_far}.")
+    if found is None or found.place == "scheduled":
+        left_ms = (status.call.due_ms or now_ms) - now_ms
+        if left_ms > 0:
+            return Reason("time", f"It is not due for another {_span(left_ms)}.")
+        if found is not None and (found.reason or left_ms < -LATE_MS):
+            cause = found.reason or "the brokers are late with it"
+            return Reason("queue", f"It is due, but has not entered its queue: {cause}.")
+        return Reason("turn", "It is due, and about to enter its queue.")
+    if found.place != "waiting" or status.unfit_since_ms is not None or (found.due_ms or 0) <= now_ms:
+        return None
+    left = _span((found.due_ms or 0) - now_ms)
+    if found.failures:
+        return Reason(
+            "retry", f"Attempt {info.attempts} has failed, and the next is not due for another {left}."
+        )
+    return Reason("time", f"It was put off for another {left}, by a snooze or for lack of a free process.")
+
+
+def queue_reason(view: View, outlook: Outlook, now_ms: int) -> Reason:
+    """Return why a job waits that has no reason of its own."""
+    (status, found), call = view, view.status.call
+    assert found is not None, "a job without a message has a reason of its own"
+    queue = f"queue '{queue_of(call.lane)}'"
+    if outlook.is_paused:
+        return Reason("resume", f"Its {queue} is paused.")
+    if status.unfit_since_ms is not None and status.errors:
+        last, left = status.errors[-1], _span(max(0, status.unfit_since_ms + UNFIT_MS - now_ms))
+        what = f"does not know the task {call.task}"
+        if last.type != "UnknownTask":
+            what = f"cannot run it ({last.message[:ERROR_CHARACTERS_MAX]})"
+        return Reason(
+            "release", f"The workers' release {what}, so it waits up to {left} for another release."
+        )
+    if outlook.workers == 0 and found.place != "leased":
+        if call.lane != call.queue:  # only a worker that has the task serves its lane
+            return Reason("worker", f"No worker that knows the task {call.task} is running for its {queue}.")
+        return Reason("worker", f"No worker is running for its {queue}.")
+    if found.place == "waiting" and not found.due_ms:
+        return Reason("limit", "Its task is at its limit, or at its rate for this job's key.")
+    ahead = f"with {counted(outlook.ready, 'job')} waiting in all"
+    if outlook.ahead is not None:
+        ahead = (
+            f"with about {counted(outlook.ahead, 'job')} ahead of it" if outlook.ahead else "and it is next"
+        )
+    if not outlook.is_busy and found.place != "leased":
+        if outlook.rate is not None:
+            return Reason("limit", f"It is held to a rate of {outlook.rate:g} a second, {ahead}.")
+        if call.lane != call.queue:
+            return Reason("limit", f"It is held to its task's rate, or waits for a worker, {ahead}.")
+        if not outlook.ahead and now_ms - max(call.enqueued_ms, call.due_ms or 0) < HANDOVER_MS:
+            return Reason("turn", "It is about to begin.")
+    who = {None: "The workers", 1: "The only worker"}.get(outlook.workers, f"All {outlook.workers} workers")
+    return Reason("turn", f"{who} of its {queue} {'is' if outlook.workers == 1 else 'are'} busy, {ahead}.")
+
+
+def _span(ms: int) -> str:
+    return duration(-(-ms // 1000))

@@ -1,0 +1,102 @@
+"""A job says why it waits, and what has happened to it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import closing
+
+import pytest
+
+from millpond.tasks import App, JobFilter
+from tests.integration.tasks.conftest import working
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+
+@pytest.fixture
+def app(millpond_cluster, name):
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as found:
+        yield found
+
+
+def says(job, sentence):
+    block_until(lambda: sentence in job.info().why)
+    return job.info().waits_for
+
+
+def test_jobs_wait_for_a_worker_their_time_their_batch_or_a_retry(world):
+    @world.app.task(retries=[3600])
+    def fail() -> None:
+        raise OSError
+
+    first, later = fail.enqueue(), fail.using(delay=7500).enqueue()
+    then = fail.enqueue_many([(), ()], then=fail.later()).then
+    assert (first.info().waits_for, first.info().why) == (
+        "worker",
+        "No worker is running for its queue 'default'.",
+    )
+    assert later.info().why == "It is not due for another 2 hours."
+    assert then.info().why == "It waits for the jobs of its batch to finish, of which 0 of 2 have."
+    world.start()
+    world.until(lambda: first.info().waits_for == "retry")
+    steps = [event.what.partition(" on ")[0] for event in first.info().timeline]
+    assert steps == ["enqueued", "attempt 1 began", "attempt 1 failed: OSError", "next attempt due"]
+    first.cancel()
+    assert (first.info().why, first.info().timeline[-1].what) == ("", "cancelled")
+
+
+def test_a_job_counts_those_ahead_of_it_and_notices_a_pause(app, millpond_cluster):
+    ended = threading.Event()
+    hold = app.task(name="hold")(lambda: ended.wait())  # noqa: PLW0108 - it must have no parameter
+    with working(app, concurrency=1), millpond_cluster.sync_client() as client:
+        try:
+            running = hold.enqueue()
+            block_until(lambda: running.info().state == "running")
+            last = hold.using(priority="low").enqueue()
+            for _ in range(5):
+                hold.enqueue()
+            assert (
+                says(last, "The only worker of its queue 'default' is busy, with about 5 jobs ahead")
+                == "turn"
+            )
+            client.admin.pause_queue(topic := f"tasks.{app.name}.queue-default", topic)
+            assert says(last, "is paused") == "resume"
+        finally:
+            ended.set()
+
+
+def test_jobs_wait_for_a_limit_a_rate_or_a_release(app, millpond_cluster):
+    ended = threading.Event()
+    limited = app.task(name="limited", limit=1)(lambda: ended.wait())  # noqa: PLW0108 - as above
+    slow = app.task(name="slow", rate=0.001)(lambda: None)
+    with working(app), closing(App(app.name, bootstrap=millpond_cluster.bootstrap)) as newer:
+        try:
+            running = limited.enqueue()
+            block_until(lambda: running.info().state == "running")
+            assert says(limited.enqueue(), "at its limit") == "limit"
+            jobs = [slow.enqueue() for _ in range(20)]
+            block_until(lambda: any("held to a rate of 0.001 a second" in job.info().why for job in jobs))
+            unknown = newer.task(name="new")(lambda: None).enqueue()
+            assert says(unknown, "release does not know the task new") == "release"
+        finally:
+            ended.set()
+
+
+def test_filters_choose_the_jobs_to_cancel_and_retry(real):
+    @real.app.task
+    def mail(to: dict[str, str]) -> None: ...
+
+    jobs = [mail.enqueue({"name": name}) for name in ("Müller", "Müller-Lee", "Maier")]
+    jobs.append(mail.using(delay=3600).enqueue({"name": "müller"}))
+
+    def change(action, *, dry_run=False, **wanted):
+        work = real.app.call_admin(
+            lambda it: it.change_matching(action, JobFilter(**wanted), dry_run=dry_run)
+        )
+        return asyncio.run(work)
+
+    assert change("cancel", text="MÜLLER", dry_run=True) == 3
+    assert change("cancel", field="to.name=Müller") == 2
+    assert [job.info().state for job in jobs] == ["cancelled", "queued", "queued", "cancelled"]
+    assert change("retry", task="mail") == 0
+    assert change("retry", task="mail", state="cancelled") == 2

@@ -1,0 +1,38 @@
+"""Searches find values however their JSON was written."""
+
+import json
+
+import pytest
+
+from millpond._core.matching import has_field, has_text
+
+ORDER = json.dumps(
+    {"user": {"name": "Müller 🚚", "id": 7}, "items": [{"sku": "a"}, {"sku": "b=c"}], "a.b": None}
+)
+
+
+@pytest.mark.parametrize("value", [ORDER, json.dumps({"body": ORDER}), "Mu\u0308ller 🚚", f"log: {ORDER}"])
+def test_a_text_is_found_in_any_spelling(value):
+    assert has_text("MÜLLER 🚚", None, value.encode())
+    assert not has_text("Möller", value.encode())
+
+
+def test_broken_escapes_and_bytes_are_searched_as_they_are():
+    assert has_text("\\u00f", b"\xff \\ud800 \\u00f")
+    assert not has_text("x", b"\\" * 1001 + b"\\ud800")
+
+
+@pytest.mark.parametrize(
+    ("field", "is_found"),
+    [
+        *((it, True) for it in ("user.id=7", "user.id = 7", "user", "items.sku=B=c", "a.b=null", "")),
+        *((it, False) for it in ("user.id=70", "id=7", "user.name=Müller", "user.id.x", "use", "items.sku=")),
+    ],
+)
+def test_a_field_has_to_match_as_a_whole(field, is_found):
+    assert has_field(field, ORDER.encode()) is is_found
+
+
+@pytest.mark.parametrize("value", [None, b"", b"\xff\xfe\xfd", b"a=1", b"7", b"[" * 100_000])
+def test_what_is_no_json_object_has_no_field(value):
+    assert not has_field("a", value)
