@@ -18,7 +18,8 @@ import sys
 import millpond_broker.core.metadata.apply
 
 for name, module in sys.modules.items():
-    if name.startswith("millpond_broker.") or name in ("millpond.wire.names", "millpond.wire.mqtt_rights"):
+    shared = "millpond.wire.names", "millpond.wire.mqtt_rights", "millpond.wire.filters"
+    if name.startswith("millpond_broker.") or name in shared:
         print(module.__file__)
 """
 FACTS = {error.__name__: list(getattr(error, "__dataclass_fields__", ())) for error in ERRORS.values()}

@@ -1,4 +1,4 @@
-"""A queue with more waiting jobs than may be open, and healthy ones behind them (rules Q17 to Q20).
+"""A queue with more waiting jobs than may be open, and healthy ones behind them (rules Q17 to Q21).
 
 The jobs of one key are sick: they fail, or keep their slots, until all healthy ones are done. Each run has
 one of the `KINDS` of queues.
@@ -9,6 +9,7 @@ attempt-lost    a failure that was confirmed counts in each later lease
 settled-again   a job whose acknowledgement was confirmed gets no later lease
 over-rate       a key's jobs begin no faster than its rate, while no clock jumps
 unfair          with turns, a small key does not wait for a large one, while nothing fails
+filtered-out    a job that the queue's filter rejects is never begun
 
 Slots are judged as in `jobs`, and a job that is never done is `job-lost`.
 """
@@ -44,6 +45,8 @@ KINDS: Final[dict[str, dict[str, Any]]] = {
 """Each with the options of its workers."""
 SICK: Final = b"sick"
 KEYS: Final = [SICK] * 46 + [b"well0", b"well1", SICK] * 3
+FOREIGN: Final = b"foreign"
+FILTER: Final = "key = sick or key starts with well"
 DELAY_SECONDS: Final = 3.0
 """So long that a retry may be shelved."""
 RATE: Final = 12
@@ -65,6 +68,9 @@ class Backlog:
         random = Random(f"backlog {stage.world.seed}")
         self.kind = stage.habit(random, "backlog", *KINDS)
         self.team = Team("patient", (TOPIC,), is_queue=True, is_transactional=False)
+        may_filter = stage.world.seed >= 1000  # the stories of planted bugs have lower seeds
+        if stage.habit(Random(f"filter {stage.world.seed}"), "filter", False, may_filter):
+            self.team.rejected_key = FOREIGN
         self.log = stage.model.living(TOPIC)[0].logs[0]
         self.starts = Starts(stage)
         self.starts.is_all_kept = True
@@ -84,7 +90,11 @@ class Backlog:
     def held_up(self) -> Iterator[Anomaly]:
         """The healthy jobs that are not done yet."""
         for entry in self.log.entries.values():
-            if entry.key != SICK and entry not in self.team.done and entry.at <= self._stage.model.owed_until:
+            if (
+                entry.key not in (SICK, FOREIGN)
+                and entry not in self.team.done
+                and entry.at <= self._stage.model.owed_until
+            ):
                 yield Anomaly("held-up", f"{entry} waits behind a backlog of the kind {self.kind}")
 
     @property
@@ -93,6 +103,8 @@ class Backlog:
 
     def begin(self, entry: Entry, message: Message[Any, Any]) -> None:
         """A handler starts its work. Raises Anomaly."""
+        if entry.key == FOREIGN:
+            raise Anomaly("filtered-out", f"{entry} is begun")
         ticket = lease_of(message).ticket
         failed_ticket, attempt = self.failed.get(entry, (0, 0))
         if ticket > failed_ticket and message.attempt <= attempt:
@@ -127,6 +139,8 @@ class Flooder(Program):
 
     async def once(self, client: Client) -> None:
         outcomes = []
+        if self._backlog.team.rejected_key:
+            await client.admin.alter_queue(TOPIC, self._backlog.team.name, filter=FILTER)
         while not self._backlog.log.entries:
             outcomes.append(await self._send(client, KEYS))
         await self.rest(2.5)
@@ -137,6 +151,8 @@ class Flooder(Program):
 
     async def _send(self, client: Client, keys: list[bytes]) -> Told:
         act = self.model.act(self.name)
+        if self._backlog.team.rejected_key:
+            keys = [each for at, key in enumerate(keys) for each in (key, *[FOREIGN] * (at % 3))]
         values = [self.model.write(act, TOPIC).name for _ in keys]
         try:
             async with client.producer() as producer:

@@ -193,6 +193,8 @@ def _missed(model: Model, team: Team, entry: Entry) -> str | None:
     log = entry.log
     if entry.at > model.owed_until or (team.starts_at_end and entry.at <= team.began_at):
         return None
+    if team.rejected_key is not None and entry.key == team.rejected_key:
+        return None
     if log.topic.is_compacted and not team.is_queue and (entry.value is None or log.after(entry)):
         return None
     if any(gone is each.log and each.offset in gap for gone, gap in team.gaps for each in entry.lineage()):

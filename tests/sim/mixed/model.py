@@ -222,6 +222,8 @@ class Team:
     done: dict[Entry, list[Act]] = field(default_factory=dict)
     gaps: list[tuple[Log, range]] = field(default_factory=list)
     """The offsets that it was told it has missed."""
+    rejected_key: bytes | None = None
+    """The key of the records that the queue's filter rejects."""
 
     @property
     def feature(self) -> str:

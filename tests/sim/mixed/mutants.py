@@ -868,6 +868,12 @@ BACKLOGS: Final = (
         backlog_of("turns"),
     ),
     Mutant(
+        "a filter frees records without settling those that it rejects (rule Q21)",
+        ("filtered-out",),
+        ((LeaseTable, "_pass_over", _nothing),),
+        backlog_of("outage", filter=True),
+    ),
+    Mutant(
         "a grant takes no token (rule Q20)",
         ("over-rate",),
         ((KeyRates, "take", _nothing),),

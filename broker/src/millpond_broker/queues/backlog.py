@@ -14,17 +14,19 @@ from contextlib import suppress
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
+from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError, QueueFull
+from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letter_topic, queue_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.filter_reader import count_accepted
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -63,6 +65,7 @@ class _DepthLimit(NamedTuple):
     parts: tuple[Partition, ...]
     partitions: int
     """The number of partitions of the whole queue."""
+    filter: str
 
 
 class Backlogs:
@@ -161,26 +164,24 @@ class Backlogs:
         Unsettled messages that are about to be deleted are counted here.
         """
         today, found = day_of(self._clock.now_ms()), False
-        behind: list[tuple[str, Progress]] = []
+        behind: list[tuple[str, LeaseTable]] = []
         for group, settings in self.groups_of(partition.topic_id):
             is_given_up = today - settings.seen_day > UNATTENDED_DAYS
             state = self.state(group, partition)
             if state is None or state.changes.progress.head < end:
                 found = found or state is None or not is_given_up
                 if state is not None:
-                    behind.append((group, state.changes.progress))
+                    behind.append((group, state))
         if is_cut or not found:
-            for group, progress in behind:
-                self._count_deleted_unsettled(group, partition, progress, end)
+            for group, state in behind:
+                self._count_deleted_unsettled(group, partition, state, end)
         return found
 
-    def _count_deleted_unsettled(
-        self, group: str, partition: Partition, progress: Progress, end: int
-    ) -> None:
-        place = group, partition.topic_id, partition.name.partition
+    def _count_deleted_unsettled(self, group: str, partition: Partition, state: LeaseTable, end: int) -> None:
+        place, progress = (group, partition.topic_id, partition.name.partition), state.changes.progress
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
-        hidden = hidden_offset_counter(partition)
+        hidden = state.hidden_counter(hidden_offset_counter(partition))
         if lost := progress.count_unsettled(start, end) - sum(
             starmap(hidden, progress.passed.missing(start, end))
         ):
@@ -212,6 +213,10 @@ class Backlogs:
             if (
                 header.record_count > room
                 and partition.leading()[0].producers.check(header, first_epoch) is None
+                and (
+                    not limit.filter
+                    or count_accepted(Batch(header, batch), parse_filter(limit.filter)) > max(0, room)
+                )
             ):
                 topic = partition.name.topic
                 raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
@@ -232,7 +237,7 @@ class Backlogs:
             parts = tuple(part for part in self._partitions if part.topic_id in topic_ids)
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [
-                _DepthLimit(group, settings.depth, parts, partitions)
+                _DepthLimit(group, settings.depth, parts, partitions, settings.filter)
                 for group, settings in image.topics[main_id].queues.items()
                 if settings.depth is not None
             ]
@@ -245,4 +250,8 @@ class Backlogs:
             return 0
         progress, bounds = state.changes.progress, partition.bounds()
         settled = progress.passed.count - progress.shelf.count
-        return max(0, bounds.log_end - max(progress.head, bounds.log_start) - settled)
+        end = bounds.log_end
+        if (sieve := state.sieve) is not None:  # what is not judged yet must not stop the sends of others
+            end = sieve.end
+            settled += sum(starmap(sieve.count, progress.passed.missing(sieve.start, end)))
+        return max(0, end - max(progress.head, bounds.log_start) - settled)

@@ -45,6 +45,7 @@ from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
+from millpond_broker.queues.filter_reader import FilterReader
 from millpond_broker.queues.flush_timer import (
     AWAITED_MS,
     BUSY_MESSAGES,
@@ -71,11 +72,13 @@ LEASE_POLL_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
-"""A dispatcher ends after this long without a worker, unless it has shelved messages, which are costly to
-load. The next worker starts a new one.
+"""A dispatcher ends after this long without a worker, unless it has shelved messages or a filter, which
+are costly to load. The next worker starts a new one.
 """
 VIEW_SECONDS: Final = 3.0
 """How long a reader of a queue waits for its dispatcher to load."""
+VERDICTS_SECONDS: Final = 0.5
+"""How long it then waits for the filter. What is still not judged counts as backlog."""
 UNPARKED_SECONDS: Final = 1.0
 """The delay of a message that cannot be parked, because its worker has not heard of the queue's order yet,
 or this broker not of the feature level.
@@ -131,6 +134,7 @@ class Dispatcher:
         )
         self._clock = clock
         self._key_reader = KeyReader(partition, self.look, self.note_lost)
+        self._filter_reader = FilterReader(partition, self.look)
         self._began = clock.monotonic()
         self._load = self._step = 0
         self._granted = Granted(())
@@ -211,6 +215,7 @@ class Dispatcher:
             table is None
             or table.is_in_order
             or table.placement.source
+            or table.sieve is not None
             or self._has_room_at
             or partition.leader is not self.leader
             or partition.log is None
@@ -239,7 +244,7 @@ class Dispatcher:
         stored.
         """
         table = self.table
-        if table is None or table.is_in_order or table.is_full or table.placement.needs_tick:
+        if table is None or table.is_in_order or table.is_full or table.placement.needs_tick or table.sieve:
             self._wake.set()
         elif table.changes.has_changes:
             self._store_soon(table)
@@ -379,7 +384,9 @@ class Dispatcher:
                 has_letters = table.letters.has_next
                 if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
-                elif now - idle_since >= IDLE_SECONDS and not table.changes.progress.shelf.count:
+                elif now - idle_since >= IDLE_SECONDS and not (
+                    table.changes.progress.shelf.count or table.sieve
+                ):
                     self.is_quiet = not table.workers and not table.doubtful
                     break
                 if table.changes.has_changes:
@@ -394,7 +401,8 @@ class Dispatcher:
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
                 if self._takers and (settings.is_paused or table.is_full):
                     latest = now + OFFER_SECONDS  # to notice that it is resumed, or may shelve
-                latest = min(at for at in (latest, self._has_room_at, self._key_reader.retry_at) if at > now)
+                retry_at = self._key_reader.retry_at, self._filter_reader.retry_at
+                latest = min(at for at in (latest, self._has_room_at, *retry_at) if at > now)
                 wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
                 await self._sleep(wait_s)
                 if (late_s := self._clock.monotonic() - now - wait_s) >= LATE_SECONDS:
@@ -412,7 +420,12 @@ class Dispatcher:
         self.interrupt()
         self._tell_cancelled(table)
         try:
+            if table.sieve is not None:
+                self._filter_reader.feed(table, now)
             self._key_reader.feed(table, now, now_ms)
+            if table.sieve is not None and table.wanted_key is None and table.may_sift:
+                # The keys were taken up to where the filter had freed them.
+                asyncio.get_running_loop().call_soon(self.look)
         except MillpondError as error:
             if not table.available(now):  # what lies before the damage is done first
                 self._end_takers([it for it in self._takers.values() if it.worker in table.workers], error)
@@ -636,13 +649,15 @@ class Dispatchers:
 
     async def view(self, group: str, topic_id: bytes, number: int, end: int = 0) -> LeaseTable:
         """Return the lease table, for reading only. No dispatcher is started, unless there are dead letters
-        that the previous leader could not post, or shelved messages. Raises as `of`.
+        that the previous leader could not post, shelved messages, or a filter. Raises as `of`.
 
         `end`: an offset that the caller knows to be committed. The table has all records before it.
         """
         found = self._find(group, topic_id, number)
         if found.partition.bounds().high_watermark < min(end, found.leader.epoch_start):
             raise BrokerNotReady(reason="the partition's new leader does not know yet what is committed")
+        if self._settings(topic_id, group).filter and self._has_letters(topic_id):
+            return await self._wait_for_verdicts(self.of(group, topic_id, number))
         table = found.table or await self._read_table(found, group, topic_id, number)
         # A dispatcher does not follow its log while it waits for the broker's lease.
         table.advance(table.log_start, found.partition.stable_bounds().high_watermark)
@@ -666,6 +681,20 @@ class Dispatchers:
                 raise BrokerNotReady(reason="the queue's waiting messages are being loaded")
             await asyncio.sleep(LEASE_POLL_SECONDS)
         return dispatcher.table
+
+    async def _wait_for_verdicts(self, dispatcher: Dispatcher) -> LeaseTable:
+        """Return the table once its filter has judged the log as it is now, or after a moment."""
+        end, until = dispatcher.partition.stable_end, self._clock.monotonic() + VERDICTS_SECONDS
+        while True:
+            table = await self._wait_for_table(dispatcher)
+            is_current = table.settings is self._settings(dispatcher.partition.topic_id, dispatcher.key[0])
+            if (
+                is_current and (table.sieve is None or table.sieve.end >= end)
+            ) or self._clock.monotonic() >= until:
+                table.advance(table.log_start, dispatcher.partition.stable_bounds().high_watermark)
+                return table
+            dispatcher.look()
+            await asyncio.sleep(LEASE_POLL_SECONDS / 10)
 
     def _find(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """Return the running dispatcher, or a new one that is not started."""

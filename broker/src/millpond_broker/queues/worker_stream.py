@@ -481,7 +481,12 @@ class WorkSession:
         if _is_fair(table):  # the keys of other partitions must not wait for a whole credit
             room = min(room, max(1, credit // (len(self._ready) + 1)))
         try:
-            found = None if table.has_due(now) else self._lease_with_batches(work, table, room, now)
+            # Whole batches would bring the worker all that a filter rejects.
+            found = (
+                None
+                if table.has_due(now) or table.sieve
+                else self._lease_with_batches(work, table, room, now)
+            )
             if found is None:
                 found = self._lease_with_parcel(work, table, room, now)
         except MillpondError as error:

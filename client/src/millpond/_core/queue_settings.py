@@ -15,6 +15,7 @@ from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, Retries, in_seconds, is_number, waits_of
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import is_fair_option
+from millpond.wire.filters import is_filter
 
 Kind = Literal["waits", "seconds", "count", "number", "flag", "text"]
 Order = Literal["none", "key", "strict"]
@@ -30,6 +31,7 @@ class QueueSettings(AsDict):
     messages, sends to the topic raise QueueFull. `rate` is in messages a second for the whole group.
     `webhook` is a URL that is notified of messages that have failed for good; its secret is not shown.
     `fair` is "key" or "header:NAME", by which waiting messages take turns; it cannot go with an `order`.
+    `filter`, such as "header:type = order and key starts with eu-", says which messages the queue gets.
     """
 
     retries: tuple[float, ...] | None = None
@@ -42,6 +44,7 @@ class QueueSettings(AsDict):
     paused: bool = False
     webhook: str | None = None
     fair: str | None = None
+    filter: str | None = None
 
 
 class QueueChanges(TypedDict, total=False):
@@ -55,6 +58,7 @@ class QueueChanges(TypedDict, total=False):
     dead_letter: bool | EllipsisType | None
     order: Order | EllipsisType | None
     fair: str | EllipsisType | None
+    filter: str | EllipsisType | None
     webhook: str | EllipsisType | None
     webhook_secret: str | EllipsisType | None
 
@@ -80,6 +84,9 @@ QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {
     "order": Setting("text", "What workers keep in order.", choices=get_args(Order)),
     "fair": Setting(
         "text", "By what waiting messages take turns.", "key|header:NAME", is_valid=is_fair_option
+    ),
+    "filter": Setting(
+        "text", "Which messages the queue gets, such as 'header:type = order'.", "TEXT", is_valid=is_filter
     ),
     "dead_letter": Setting("flag", "Whether to keep what has failed for good."),
     "webhook": Setting("text", "Is called for messages that have failed for good.", "URL"),

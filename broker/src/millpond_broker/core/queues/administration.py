@@ -113,7 +113,7 @@ def describe(
     """Describe the group's progress with the records before `end`. `count_hidden` returns how many offsets of
     a range are transaction markers or aborted records.
     """
-    progress = table.changes.progress
+    progress, count_hidden = table.changes.progress, table.hidden_counter(count_hidden)
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
     counted = Range(progress.head, _unsettled_end(table, end))
@@ -222,7 +222,7 @@ def _ended_state(table: LeaseTable, offset: int) -> State | None:
         return State.SETTLED
     if any(offset in step.reopened for step in steps):
         return None
-    if changes.settled_in(Range(offset, offset + 1)):
+    if changes.settled_in(Range(offset, offset + 1)) or offset in (table.sieve or ()):
         return State.DEAD if table.is_closed else State.SETTLED
     return State.DEAD if table.is_closed and offset >= table.next_offset else None
 
@@ -268,7 +268,8 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     for offset in table.letters.offsets():  # they may have been posted, without an answer
         records.discard(offset, offset + 1)
     found = OffsetSet(part for each in records for part in progress.cover_unsettled(*each))
-    count = sum(progress.count_unsettled(*part) for part in found)
+    count_rejected = table.hidden_counter(_no_hidden_offsets)
+    count = sum(progress.count_unsettled(*part) - count_rejected(*part) for part in found)
     for part in found:
         changes.settle(part)
     table.drop(found)
@@ -470,9 +471,8 @@ def _list_in_state(
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
         case State.READY:
             busy = _offsets_not_ready(table, held, waiting, letters)
-            offsets = _offsets_in_neither(
-                Range(max(start, progress.head), _unsettled_end(table)), progress.passed, busy
-            )
+            parts = _accepted_parts(table, max(start, progress.head), _unsettled_end(table))
+            offsets = (at for part in parts for at in _offsets_in_neither(part, progress.passed, busy))
     for offset in offsets:
         if offset >= start:
             entry = table.changes.latest_redelivery(offset) or Redelivery(0)
@@ -483,6 +483,16 @@ def _list_in_state(
                 entry.due_ms if entry.due_ms > now_ms else 0,
                 held.get(offset, ""),
             )
+
+
+def _accepted_parts(table: LeaseTable, start: int, end: int) -> Iterator[Range]:
+    """Yield a range without what the queue's filter rejects, or has yet to judge."""
+    if table.sieve is not None:
+        end = min(end, table.sieve.end)
+        for part in table.sieve.rejected(start, end):
+            yield Range(start, part.start)
+            start = part.end
+    yield Range(start, end)
 
 
 def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.holders import ANYBODY, Holders
@@ -22,6 +23,7 @@ from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import QueueSettings
+from millpond_broker.core.queues.sieve import AHEAD_MAX, Sieve
 from millpond_broker.core.queues.supply import Picked, Supply
 from millpond_broker.core.queues.waiting import among
 
@@ -136,6 +138,73 @@ class LeaseTable(Supply):
                     self.interrupted[name] = None
                 self._remove_lease_if_empty(worker, held)
         self._advance_next_offset(self._progress.head)
+
+    # --- the filter (rule Q21) ------------------------------------------------------------------------
+
+    def _follow_filter(self, text: str) -> None:
+        if not text or not self.has_letters:  # dead letters were accepted when they were first delivered
+            self.sieve = None
+        elif self.sieve is None or self.sieve.text != text:
+            unknown = self.doubtful.copy()
+            for offset in self._progress.again:
+                unknown.discard(offset, offset + 1)
+            self.sieve = Sieve(text, parse_filter(text), self._next, unknown)
+
+    @property
+    def unjudged(self) -> int | None:
+        """The next record whose verdict is to be passed to `take_verdicts`."""
+        if (sieve := self.sieve) is None:
+            return None
+        sieve.doubtful.discard(0, self._progress.head)
+        sieve.pass_to(self._next)
+        first = next((part.start for part in sieve.doubtful), sieve.end)
+        return first if first < min(self._stable_end, sieve.start + AHEAD_MAX) else None
+
+    def take_verdicts(self, start: int, accepted: Sequence[bool]) -> None:
+        """Take whether the filter accepts each offset from `start` on. None before `unjudged` is left out."""
+        sieve, end = self.sieve, start + len(accepted)
+        assert sieve is not None, "something was unjudged"
+        rejected = OffsetSet(
+            (offset, offset + 1)
+            for part in sieve.doubtful.pop(Range(start, end))
+            for offset in range(*part)
+            if not accepted[offset - start] and offset in self.doubtful
+        )
+        self._pass_over(rejected)
+        if start <= sieve.end < end:
+            sieve.add(accepted[sieve.end - start :])
+
+    def sift(self, now: float) -> None:
+        """Settle the next records that the filter rejects, which frees the accepted ones between them."""
+        first = self._next
+        while self.sieve is not None and (found := self.sieve.take_rejected(self._next)):
+            self._pass_over(OffsetSet(found))
+        if self._next > first and not self.is_new:
+            self.look_ahead(now)
+
+    @property
+    def may_sift(self) -> bool:
+        """Whether leasing has used up what `sift` has freed, although more is judged."""
+        return self.sieve is not None and self.sieve.start <= self._next < self.sieve.end
+
+    def _pass_over(self, records: OffsetSet) -> None:
+        if records:
+            self.changes.pending.settled += records
+            self._progress.apply(Change([*records]))
+            for part in records if self.doubtful else ():
+                self.doubtful.discard(*part)
+            self._advance_next_offset(self._progress.head)
+
+    def hidden_counter(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
+        """Extend a count of the offsets without a record in a range by those that the filter rejects."""
+        if (sieve := self.sieve) is None:
+            return count_hidden
+
+        def count(start: int, end: int) -> int:
+            first, last = (min(max(start, at), end) for at in (sieve.start, sieve.end))
+            return count_hidden(start, first) + sieve.count(first, last) + count_hidden(last, end)
+
+        return count
 
     # --- workers --------------------------------------------------------------------------------------
 
@@ -253,6 +322,7 @@ class LeaseTable(Supply):
             if worker.terms.order_with(settings.order) != worker.terms.order_with(self.settings.order):
                 self.interrupted[name] = None  # so that it drops messages queued in the old order
         self.settings = self.outcomes.settings = settings
+        self._follow_filter(settings.filter)
         self._look_at = 0.0  # leases may be shorter now
         self._update_delivery_order()
 
@@ -408,7 +478,7 @@ class LeaseTable(Supply):
             if (entry := self.changes.latest_redelivery(offset)) is not None:
                 tried = AttemptHistory(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
-        if self.doubtful and (now >= self._doubtful_until or not self.holders.awaited):
+        if self._may_end_doubt and (now >= self._doubtful_until or not self.holders.awaited):
             for part in self.doubtful:
                 for offset in range(*part):
                     before = self._progress.again.get(offset, NEVER_LEASED)
@@ -424,6 +494,11 @@ class LeaseTable(Supply):
         self.parked.tick(now, may_claim=self._may_claim)
         if self.workers:  # cancellations and retention move `next_offset` too
             self.look_ahead(now)
+
+    @property
+    def _may_end_doubt(self) -> bool:
+        """Whether there are doubtful records, and none of them awaits the filter's verdict."""
+        return bool(self.doubtful) and not (self.sieve is not None and self.sieve.doubtful)
 
     def _expire_workers(self, now: float, now_ms: int) -> None:
         """Remove workers that were silent or disconnected for too long, and schedule the next check."""
@@ -485,7 +560,7 @@ class LeaseTable(Supply):
             return now
         if self._tick_at is not None:
             times.append(self._tick_at)
-        if self.doubtful:
+        if self._may_end_doubt:
             times.append(self._doubtful_until)
         if self._may_claim and (ask_at := self.parked.ask_at) is not None:
             times.append(ask_at)

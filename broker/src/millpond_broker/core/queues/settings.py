@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import FAIR_LEVEL, is_fair_option
+from millpond.wire.filters import FILTER_LEVEL, parse_filter
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
 if TYPE_CHECKING:  # the metadata contain these settings
@@ -68,6 +69,8 @@ class QueueSettings:
     """The secret that signs calls of the webhook. The key needs `LETTERS_LEVEL`."""
     fair: str = ""
     """What takes turns: "key", "header:NAME", or nothing. Never with an order. The key needs `FAIR_LEVEL`."""
+    filter: str = ""
+    """Which messages the queue gets (rule Q21); empty: all. The key needs `FILTER_LEVEL`."""
 
 
 DEFAULTS: Final = QueueSettings()
@@ -257,6 +260,11 @@ def _parse_fair(key: str, text: str) -> str:
     return text
 
 
+def _parse_filter(_key: str, text: str) -> str:
+    parse_filter(text)
+    return text
+
+
 def _parse_webhook_url(key: str, text: str) -> str:
     if not text.startswith(("http://", "https://")) or len(text) > WEBHOOK_CHARACTERS_MAX:
         raise InvalidConfig(key=key, reason=f"is not an address of up to {WEBHOOK_CHARACTERS_MAX} characters")
@@ -292,6 +300,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "since": _Setting("since", _integer_parser(0, (1 << 64) - 1)),
     "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
     "fair": _Setting("fair", _parse_fair, level=FAIR_LEVEL),
+    "filter": _Setting("filter", _parse_filter, level=FILTER_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""
 _GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret" and not level_of(key))

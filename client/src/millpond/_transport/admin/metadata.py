@@ -7,18 +7,23 @@ all reachable brokers stay behind, as without a majority of voters, old metadata
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
 from millpond._transport.connection import DESCRIBE_SECONDS, Connection
 from millpond._transport.watch import METADATA, NOTHING
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
-from millpond.wire.errors import ClusterUnavailable
+from millpond.wire.errors import ClusterUnavailable, MillpondError
 
 BEHIND_SECONDS: Final = 3.0
 """How long to wait for a broker that is behind, but in contact with the controller. This is the session
 timeout, by which the broker has either caught up or lost contact.
 """
+EVERYWHERE_SECONDS: Final = 2.0
+"""How long a change may take to reach every broker. Mostly it takes some milliseconds."""
+POLL_SECONDS: Final = 0.02
 
 
 class ReportedMetadata(NamedTuple):
@@ -93,3 +98,26 @@ async def catch_up(connection: Connection, deadline: Deadline) -> None:
         deadline,
         "waiting for metadata",
     )
+
+
+async def wait_for_all_brokers(connection: Connection, version: int, deadline: Deadline) -> None:
+    """Wait until every running broker has this version, so that a change holds for the next call. A broker
+    that does not confirm it in time is skipped.
+    """
+    await connection.newer_than(version - 1, deadline)
+    brokers = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(min(EVERYWHERE_SECONDS, max(0.0, connection.left_s(deadline)))):
+            await asyncio.gather(
+                *(_wait_for_broker_version(connection, broker, version) for broker in brokers)
+            )
+
+
+async def _wait_for_broker_version(connection: Connection, broker: int, version: int) -> None:
+    with suppress(MillpondError):
+        link = connection.link(broker)
+        while True:
+            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
+            if answer.version >= version:
+                return
+            await asyncio.sleep(POLL_SECONDS)

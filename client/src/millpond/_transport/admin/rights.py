@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
+from millpond._transport.admin.metadata import wait_for_all_brokers
 from millpond._transport.connection import Connection
-from millpond._transport.watch import METADATA, NOTHING
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 
 RIGHTS: Final = pb.DESCRIPTOR.services_by_name["RightsService"]
 
-EVERYWHERE_SECONDS: Final = 2.0
-"""How long a change may take to reach every broker. Mostly it takes some milliseconds."""
-POLL_SECONDS: Final = 0.02
 BROKER_SECONDS: Final = 3.0
 """How long one broker may take to describe quotas."""
 
@@ -92,30 +88,7 @@ async def _apply_change(
         if not unanswered or not request.removed or request.added:
             raise
         return  # an earlier attempt removed it, and its answer was lost
-    await _wait_for_all_brokers(connection, response.version, deadline)
-
-
-async def _wait_for_all_brokers(connection: Connection, version: int, deadline: Deadline) -> None:
-    """Wait until every running broker has this version, so that a newly granted right can be used. A broker
-    that does not confirm it in time is skipped.
-    """
-    await connection.newer_than(version - 1, deadline)
-    brokers = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
-    with suppress(TimeoutError):
-        async with asyncio.timeout(min(EVERYWHERE_SECONDS, max(0.0, connection.left_s(deadline)))):
-            await asyncio.gather(
-                *(_wait_for_broker_version(connection, broker, version) for broker in brokers)
-            )
-
-
-async def _wait_for_broker_version(connection: Connection, broker: int, version: int) -> None:
-    with suppress(MillpondError):
-        link = connection.link(broker)
-        while True:
-            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
-            if answer.version >= version:
-                return
-            await asyncio.sleep(POLL_SECONDS)
+    await wait_for_all_brokers(connection, response.version, deadline)
 
 
 async def change_quota(
@@ -129,7 +102,7 @@ async def change_quota(
     """Set and unset a subject's quota limits atomically."""
     request = pb.ChangeQuotaRequest(subject=subject, set=limits, unset=unset)
     response = await connection.call_any(RIGHTS, "ChangeQuota", request, deadline)
-    await _wait_for_all_brokers(connection, response.version, deadline)
+    await wait_for_all_brokers(connection, response.version, deadline)
 
 
 async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:

@@ -76,6 +76,7 @@ function Settings({ topic, group }) {
     ["Rate", queue.rate === null ? "no limit" : `${queue.rate} a second`],
     ["Order", queue.order],
     ["Fair turns", queue.fair || null],
+    ["Filter", queue.filter ? html`<code>${queue.filter}</code>` : null],
     ["Dead letters", queue.dead_letter ? "are kept" : "are discarded"],
     ["Webhook", queue.webhook || null],
   ];

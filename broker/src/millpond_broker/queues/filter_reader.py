@@ -1,0 +1,146 @@
+"""Judges the records of a queue by its filter, a few in each turn of the event loop (rule Q21)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from millpond.wire.batch import Batch, decode_batch_parts
+from millpond.wire.compacted import is_lost
+from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
+from millpond.wire.filters import Filter
+from millpond.wire.record import Headers
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.placement.record_keys import has_records
+from millpond_broker.observe.logs import event
+from millpond_broker.queues.key_reader import BATCH_WORK, READ_BYTES, RETRY_SECONDS
+from millpond_broker.replication.gaps import with_gaps_marked
+from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.warmth import Wake
+from millpond_broker.storage.scan import StoredBatch
+
+_log: Final = logging.getLogger(__name__)
+
+WORK_MAX: Final = 2000
+"""How many comparisons one call makes before the event loop gets its turn."""
+COUNTED_MAX: Final = 32_000
+"""The same for a batch that a full queue would otherwise refuse."""
+_NO_HEADERS: Final = Headers()
+_Verdicts = tuple[int, list[bool], int]
+"""The first offset, whether each from there on is accepted, and the work that they took."""
+
+
+class FilterReader:
+    """Passes the verdicts on a partition's records to one lease table."""
+
+    def __init__(self, partition: Partition, wake: Wake) -> None:
+        """`wake` is called when `feed` can go on."""
+        self._partition = partition
+        self._wake = wake
+        self._read: deque[StoredBatch] = deque()
+        self._judging: Iterator[_Verdicts] = iter(())
+        """The rest of a batch."""
+        self._at: tuple[Filter, int] | None = None
+        """By which filter, and from which offset, those two go on."""
+        self._has_warned = False
+        self.retry_at = -math.inf
+        """When to read again after an error."""
+
+    def feed(self, table: LeaseTable, now: float) -> None:
+        """Pass verdicts while the table wants them, without waiting for the disk. Raises errors of reads."""
+        try:
+            if now >= self.retry_at:
+                self._feed(table)
+        except MillpondError:
+            self.retry_at = now + RETRY_SECONDS
+            raise
+        finally:
+            table.sift(now)
+
+    def _feed(self, table: LeaseTable) -> None:
+        partition, work = self._partition, 0
+        while (
+            (sieve := table.sieve)
+            and (offset := table.unjudged) is not None
+            and offset < partition.stable_end
+        ):
+            if work >= WORK_MAX:
+                asyncio.get_running_loop().call_soon(self._wake)  # at once, its task would not yield
+                return
+            if self._at is None or self._at[0] is not sieve.filter or self._at[1] > offset:
+                self._at, self._judging, self._read = (sieve.filter, offset), iter(()), deque()
+            if (found := next(self._judging, None)) is not None:
+                start, accepted, cost = found
+                table.take_verdicts(start, accepted)
+                self._at, work = (sieve.filter, start + len(accepted)), work + cost
+            elif not self._read:
+                if not partition.is_warm(offset, READ_BYTES, self._wake):
+                    return
+                stored = partition.read(offset, READ_BYTES, partition.stable_end)
+                self._read = deque(with_gaps_marked(partition, offset, stored))
+                if not self._read:
+                    return
+                work += BATCH_WORK + (sum(each.batch.header.size_bytes for each in stored) >> 10)
+            elif (each := self._read.popleft()).batch.header.next_offset > offset:
+                self._judging, work = self._judge(each, sieve.filter, offset), work + BATCH_WORK
+
+    def _judge(self, stored: StoredBatch, by: Filter, at: int) -> Iterator[_Verdicts]:
+        """Yield verdicts from offset `at` to the batch's end. Offsets without a record are rejected. What is
+        lost or unreadable is accepted, so that it is reported like in any queue.
+        """
+        header = stored.batch.header
+        rest = is_lost(header)
+        if has_records(stored.batch) and not self._partition.aborted_among([stored]):
+            try:
+                for offsets, accepted, cost in _judge_records(stored.batch, by):
+                    if offsets[-1] < at:
+                        yield at, [], cost
+                        continue
+                    if offsets[0] != at or len(offsets) != offsets[-1] + 1 - at:
+                        matching = {offset for offset, it in zip(offsets, accepted, strict=True) if it}
+                        yield from _in_pieces(at, offsets[0], is_accepted=False)
+                        at = max(at, offsets[0])
+                        yield at, [offset in matching for offset in range(at, offsets[-1] + 1)], cost
+                    else:
+                        yield at, accepted, cost
+                    at = offsets[-1] + 1
+            except (CorruptBatch, UnsupportedFormat) as error:
+                rest = True
+                if not self._has_warned:
+                    self._has_warned = True
+                    name = str(self._partition.name)
+                    event(_log, logging.WARNING, "keys_unreadable", log=name, error=str(error))
+        yield from _in_pieces(at, header.next_offset, is_accepted=rest)
+
+
+def _in_pieces(start: int, end: int, *, is_accepted: bool) -> Iterator[_Verdicts]:
+    for at in range(start, end, WORK_MAX):
+        yield at, [is_accepted] * min(WORK_MAX, end - at), BATCH_WORK
+
+
+def _judge_records(batch: Batch, by: Filter) -> Iterator[tuple[list[int], list[bool], int]]:
+    """Yield the offsets of some records at a time, whether each is accepted, and the work for them."""
+    count_max = max(1, WORK_MAX // by.cost)
+    for part in decode_batch_parts(batch):
+        for at in range(0, len(part.offsets), count_max):
+            some = slice(at, at + count_max)
+            offsets = list(part.offsets[some])
+            keys = [None] * len(offsets) if part.keys is None else part.keys[some]
+            headers = [_NO_HEADERS] * len(offsets) if part.headers is None else part.headers[some]
+            decoded = 0 if at else sum(len(value) for value in part.values if value) >> 10
+            yield offsets, by.accepts(keys, headers), len(offsets) * by.cost + decoded
+
+
+def count_accepted(batch: Batch, by: Filter) -> int:
+    """Count the records of a batch that a filter accepts. One that is too much work for a turn of the loop,
+    or unreadable, counts whole.
+    """
+    if batch.header.record_count * by.cost <= COUNTED_MAX:
+        with suppress(CorruptBatch, UnsupportedFormat):
+            return sum(sum(accepted) for _, accepted, _ in _judge_records(batch, by))
+    return batch.header.record_count

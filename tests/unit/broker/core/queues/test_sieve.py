@@ -1,0 +1,107 @@
+"""A filter's verdicts, and what a leader does with them (rule Q21)."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues import sieve as sieve_module
+from millpond_broker.core.queues.administration import State, describe, list_records, locate
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.leases import Settlement, Verdict
+from millpond_broker.core.queues.progress import Progress, Redelivery
+from millpond_broker.core.queues.settings import DEFAULTS
+from millpond_broker.core.queues.sieve import RANGES_MAX, Sieve
+
+FILTERED = replace(DEFAULTS, filter="key = a")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_verdicts_are_counted_and_taken_across_chunks(monkeypatch, seed):
+    monkeypatch.setattr(sieve_module, "CHUNK", 16)
+    monkeypatch.setattr(sieve_module, "RANGES_MAX", 4)
+    random = Random(seed)
+    sieve, rejected, leased = Sieve("", None, 5, OffsetSet()), set(), 5
+    for _ in range(60):
+        share = random.choice((0, 0.1, 0.5, 1))
+        accepted = [random.random() < share for _ in range(random.randrange(40))]
+        rejected |= {at for at, it in enumerate(accepted, sieve.end) if not it}
+        sieve.add(accepted)
+        taken = {at for part in sieve.take_rejected(leased) for at in range(*part)}
+        assert taken == {at for at in rejected if at < sieve.start}
+        rejected -= taken
+        start, end = sorted(random.randrange(sieve.start - 5, sieve.end + 5) for _ in range(2))
+        some = [at for at in range(start, end) if at in rejected]
+        assert [at for part in sieve.rejected(start, end) for at in range(*part)] == some
+        assert [at for at in range(start, end) if at in sieve] == some
+        assert sieve.count(start, end) == len(some)
+        leased = random.randint(leased, sieve.start)
+
+
+def table_of(count, progress=None, epoch_start=0):
+    table = LeaseTable(
+        progress or Progress(), load=1, epoch_start=epoch_start, epoch_began=0, now=0, jitter=lambda: 0.5
+    )
+    table.follow(FILTERED)
+    table.advance(0, count)
+    return table
+
+
+def judge(table, is_accepted):
+    while (start := table.unjudged) is not None:
+        table.take_verdicts(start, [*map(is_accepted, range(start, min(start + 700, table.high_watermark)))])
+    table.sift(0)
+
+
+def work(table, is_accepted, now=0):
+    """Acknowledge all that the table leases, and return the offsets."""
+    table.connect("w", (), now)
+    done = []
+    while table.changes.has_changes or table.available(now) or table.may_sift or table.unjudged is not None:
+        if table.next_change() is not None:
+            table.stored(now, 0)
+        table.tick(now, 0)
+        judge(table, is_accepted)
+        for lease in table.take("w", 100, now):
+            done += range(*lease.records)
+            table.settle("w", Settlement(None, lease.ticket, lease.records, Verdict.ACK), 0)
+    return done
+
+
+def test_only_matches_are_backlog_and_the_stored_state_stays_small():
+    table, is_accepted = table_of(9000), lambda offset: offset % 3 == 1
+    judge(table, is_accepted)
+    assert describe(table, 0).ready == 3000
+    assert len(table.next_change().settled) <= RANGES_MAX + 1
+    table.stored(0, 0)
+    assert [each.offset for each in list_records(table, State.READY, 0, 8990, 9)] == [8992, 8995, 8998]
+    assert locate(table, 8999, 0).state is State.SETTLED
+    assert work(table, is_accepted) == [*range(1, 9000, 3)]
+    assert table.changes.progress.head == 9000
+
+
+def test_nothing_is_leased_before_it_is_judged():
+    table = table_of(10)
+    table.connect("w", (), 0)
+    table.next_change(), table.stored(0, 0)
+    assert table.take("w", 10, 0) == []
+
+
+def test_a_new_leader_judges_what_the_last_one_may_have_leased():
+    progress = Progress(leased_to=8, again={2: Redelivery(1, failures=1)})
+    table, is_accepted = table_of(10, progress, epoch_start=10), lambda offset: offset % 2 == 1
+    table.tick(60, 0)
+    assert table.doubtful, "they wait for their verdicts"
+    assert sorted(work(table, is_accepted, 60)) == [1, 2, 3, 5, 7, 9], "one that has failed stays"
+
+
+def test_a_new_filter_judges_what_waits_and_leaves_what_is_in_work():
+    table = table_of(10)
+    judge(table, lambda _: True)
+    table.connect("other", (), 0)
+    table.next_change(), table.stored(0, 0)
+    (lease,) = table.take("other", 2, 0)
+    table.follow(replace(FILTERED, filter="key = b"))
+    assert work(table, lambda offset: offset > 7) == [8, 9]
+    assert (lease.records, describe(table, 0).leased) == (Range(0, 2), 2)
