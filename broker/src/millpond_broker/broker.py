@@ -31,6 +31,7 @@ from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests,
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
+from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.features import Features
@@ -309,7 +310,14 @@ class Broker:
         logs, unreached = partitions.log_reports, partitions.unreached
         disks = self._make_slow_disks(host, partitions, directory)
         heartbeats = Heartbeats(
-            host, controller.beat, lease=lease, digests=digests, logs=logs, unreached=unreached, disks=disks
+            host,
+            controller.beat,
+            lease=lease,
+            digests=digests,
+            logs=logs,
+            unreached=unreached,
+            disks=disks,
+            room=self._room,
         )
         peer_requests.follow(metadata, controller, partitions)
         if streams is not None:
@@ -338,6 +346,12 @@ class Broker:
         self._features = features = self._make_features(metadata, partitions)
         peer_requests.serve_features(features.answer)
         return _Parts(partitions, controller, member, peer_requests, end_following, features, disks)
+
+    def _room(self) -> Room | None:
+        if (free_bytes := self._files.free) is None:
+            return None
+        logs = (LogSize(*it.key, it.log.size_bytes) for it in self._partitions or () if it.log is not None)
+        return room_of(free_bytes, logs, (each.kind for each in self.troubles.current))
 
     def _make_slow_disks(
         self, host: ControllerHost, partitions: ReplicaManager, directory: DataDirectory

@@ -146,6 +146,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AdminService/ElectLeaders": lambda _: admin_pb2.ElectLeadersRequest(name=TOPIC),
     "AdminService/DrainBroker": lambda _: admin_pb2.DrainBrokerRequest(broker_id=1),
     "AdminService/AddVoter": lambda _: admin_pb2.AddVoterRequest(broker_id=9),
+    "AdminService/Balance": lambda _: admin_pb2.BalanceRequest(on=False),
     "AdminService/SetLeaving": lambda _: admin_pb2.SetLeavingRequest(),
     "AdminService/GiveUpDamaged": lambda made: admin_pb2.GiveUpDamagedRequest(topic_id=made.topic_id),
     "AdminService/ForgetBroker": lambda _: admin_pb2.ForgetBrokerRequest(broker_id=9),

@@ -15,6 +15,7 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.cluster.image_digest import Digests
+from millpond_broker.core.cluster.balancer import Balancer
 from millpond_broker.core.cluster.clocks import ClusterTime
 from millpond_broker.core.cluster.disk_pace import DiskReport
 from millpond_broker.core.cluster.internal_topics import grown_topics
@@ -28,7 +29,7 @@ from millpond_broker.core.cluster.sessions import (
     time_of,
 )
 from millpond_broker.core.metadata.apply import MetadataImage
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ClaimController, Command
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ClaimController, Command, SetBalancing
 from millpond_broker.metadata.proposer import PROPOSE_SECONDS_MAX, Deposed, Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest, Ping, Pong
@@ -258,12 +259,14 @@ class _ControllerTerm:
     # --- planning ---------------------------------------------------------------------------------------
 
     async def _run_planner(self) -> None:
+        balancer = Balancer()
         while True:
             started = self._host.clock.monotonic()
             self._wake.clear()
             self._update_sessions()
             commands = plan(self._followed, self._sessions.open, self._now_ms(), self._host.plan)
             commands = commands or [*grown_topics(self._followed)]
+            commands = commands or balancer.plan(self._followed, self._sessions.open, self._now_ms())
             took = self._host.clock.monotonic() - started
             try:
                 results = [await self._try_to_propose(command) for command in commands]
@@ -281,6 +284,8 @@ class _ControllerTerm:
         except MillpondError as error:
             event(_log, logging.WARNING, "not_controlled", command=type(command).__name__, error=str(error))
             return False
+        if isinstance(command, SetBalancing):
+            event(_log, logging.INFO, "balancing", status=command.status)
         if isinstance(refused, tuple) and refused:
             first = refused[0].refused.error
             event(

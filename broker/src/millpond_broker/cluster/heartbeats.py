@@ -20,6 +20,7 @@ from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.readiness import Readiness
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.core.cluster.comparison import LogReport
+from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
@@ -146,10 +147,12 @@ class Heartbeats:
         logs: Callable[[], tuple[LogReport, ...]] = tuple,
         unreached: Callable[[], tuple[int, ...]] = tuple,
         disks: SlowDisks | None = None,
+        room: Callable[[], Room | None] = lambda: None,
     ) -> None:
-        """`beat_here` passes a heartbeat to the controller on this broker. `logs` and `unreached` return
-        those fields of a `Heartbeat`.
+        """`beat_here` passes a heartbeat to the controller on this broker. `logs`, `unreached` and `room`
+        return those fields of a `Heartbeat`.
         """
+        self._room = room
         self._logs = logs
         self._disks = disks
         self._unreached = unreached
@@ -264,6 +267,7 @@ class Heartbeats:
             logs=self._logs(),
             unreached=self._unreached(),
             disk=None if self._disks is None else self._disks.report(),
+            room=self._room() if image.balancing.is_on else None,
         )
         beat = HeartbeatRequest(heartbeat, self._digests.of(image))
         sent_at = self._clock.boottime()

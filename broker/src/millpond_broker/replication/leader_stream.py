@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -73,8 +74,17 @@ class CatchUpThrottle:
     replicas and producers have priority.
     """
 
-    def __init__(self, bytes_per_second: int, clock: Clock) -> None:
+    def __init__(
+        self,
+        bytes_per_second: int,
+        clock: Clock,
+        rate_of_move: Callable[[Key, int], int | None] = lambda _key, _follower: None,
+    ) -> None:
+        """`rate_of_move` returns the rate of a follower that gets a partition while balancing is on."""
         self.bytes_per_second = bytes_per_second
+        self.rate_of_move: Final = rate_of_move
+        self.left_bytes = math.inf
+        """After so many more bytes, it holds nothing back."""
         self._throttle = Throttle(bytes_per_second)
         self._clock = clock
 
@@ -84,10 +94,11 @@ class CatchUpThrottle:
 
     def wait_seconds(self) -> float:
         """Return how long nothing should be pushed to replicas that are catching up."""
-        return self._throttle.wait_ms(self._clock.monotonic() * 1000) / 1000
+        return self._throttle.wait_ms(self._clock.monotonic() * 1000) / 1000 if self.left_bytes > 0 else 0.0
 
     def took(self, size_bytes: int) -> None:
         """Charge pushed bytes to the catch-up rate."""
+        self.left_bytes -= size_bytes
         self._throttle.took(size_bytes, self._clock.monotonic() * 1000)
 
 
@@ -234,10 +245,14 @@ class StreamToFollower:
     def _throttles_of(self, partition: Partition) -> list[CatchUpThrottle]:
         """Return the throttle for all partitions, and the partition's own if it has one."""
         rate, own = partition.options.catch_up_rate, self._throttles.get(partition.key)
+        if is_move := rate is None:
+            rate = self._throttle.rate_of_move(partition.key, self._member.broker_id)
         if rate is None:
             return [self._throttle]
         if own is None or own.bytes_per_second != rate:
             own = self._throttles[partition.key] = self._throttle.another(rate)
+            if is_move and partition.log is not None:  # else faster producers would keep it from ever ending
+                own.left_bytes = partition.log.size_bytes
         return [self._throttle, own]
 
     def _throttle_for(self, key: Key, seconds: float) -> None:
@@ -264,6 +279,8 @@ class StreamToFollower:
         partition = self._find(key)
         if partition is None or key not in self._sessions:
             return None
+        if (own := self._throttles.get(key)) is not None and own.left_bytes > 0:
+            bytes_max = min(bytes_max, own.bytes_per_second)  # or a small partition would pass in one push
         try:
             due = partition.next_push(self._member.broker_id, min(bytes_max, PUSH_BYTES_MAX))
         except MillpondError as error:

@@ -38,6 +38,7 @@ from millpond_broker.core.metadata.commands import (
     TRANSACTIONS_LEVEL,
     TruncationReport,
 )
+from millpond_broker.core.metadata.image import MOVES_AT_ONCE
 from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import changed_topics
@@ -167,7 +168,7 @@ class ReplicaManager:
         self._compared: dict[Partition, int] = {}
         self.mender, self.key_loans = self._make_borrowers()
         self._upkeep, self.scrubber = self._make_upkeep(), self._make_scrubber()
-        throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
+        throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock, self._rate_of_move)
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
         )
@@ -688,6 +689,11 @@ class ReplicaManager:
             host=self,
         )
         return partition
+
+    def _rate_of_move(self, key: Key, follower: int) -> int | None:
+        balancing, topic = self._image.balancing, self._image.topics.get(key[0])
+        is_moved = balancing.is_on and topic is not None and follower in topic.partitions[key[1]].adding
+        return balancing.rate // MOVES_AT_ONCE if is_moved else None
 
     def _options_for(self, config: TopicConfig, keys: KeyRules | None = None) -> PartitionOptions:
         return PartitionOptions(

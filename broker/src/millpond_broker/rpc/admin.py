@@ -13,6 +13,7 @@ from millpond.wire.errors import InvalidRequest
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import Operation
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
+from millpond_broker.core.metadata.commands import SetBalancing
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
 from millpond_broker.core.queues.settings import DEFAULTS, shown_pairs
 from millpond_broker.rpc.calls import unary
@@ -47,6 +48,7 @@ class AdminService:
             ),
             "ElectLeaders": unary(admin_pb2.ElectLeadersRequest, self._elect, CHANGE_BYTES_MAX),
             "DrainBroker": unary(admin_pb2.DrainBrokerRequest, self._drain, CHANGE_BYTES_MAX),
+            "Balance": unary(admin_pb2.BalanceRequest, self._balance),
             "SetLeaving": unary(admin_pb2.SetLeavingRequest, self._set_leaving, CHANGE_BYTES_MAX),
             "ForgetBroker": unary(admin_pb2.ForgetBrokerRequest, self._forget, CHANGE_BYTES_MAX),
             "AddVoter": unary(admin_pb2.AddVoterRequest, self._add_voter, CHANGE_BYTES_MAX),
@@ -158,6 +160,20 @@ class AdminService:
             moved=_led_partition_messages(moved),
             remaining=_led_partition_messages(remaining),
             version=version,
+        )
+
+    async def _balance(self, request: admin_pb2.BalanceRequest) -> admin_pb2.BalanceResponse:
+        given = {field.name: value for field, value in request.ListFields()}
+        image = await self._broker.topics().replicas.balance(
+            SetBalancing(given.get("on"), given.get("replace_after_ms"), given.get("throttle"))
+        )
+        found = image.balancing
+        return admin_pb2.BalanceResponse(
+            on=found.is_on,
+            replace_after_ms=found.replace_after_ms,
+            throttle=found.rate,
+            status=found.status,
+            version=image.version,
         )
 
     async def _set_leaving(self, request: admin_pb2.SetLeavingRequest) -> admin_pb2.BrokersResponse:

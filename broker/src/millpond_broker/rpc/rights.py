@@ -89,6 +89,9 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/DrainBroker": _ADMINISTRATOR,
         "AdminService/AddVoter": _ADMINISTRATOR,
         "AdminService/RemoveVoter": _ADMINISTRATOR,
+        "AdminService/Balance": _ADMINISTRATOR._replace(
+            unless=(lambda request: not request.ListFields(), _SEES_ALL.needs), note="to only ask: view it"
+        ),
         "AdminService/SetLeaving": _ADMINISTRATOR,
         "AdminService/GiveUpDamaged": _ADMINISTRATOR,
         "AdminService/ForgetBroker": _ADMINISTRATOR,

@@ -28,6 +28,7 @@ from millpond_broker.core.cluster.internal_topics import shown_name, topic_id_of
 from millpond_broker.core.metadata.apply import BrokerImage, MetadataImage, TopicImage
 from millpond_broker.core.metadata.brokers import why_not_raise
 from millpond_broker.core.metadata.commands import (
+    BALANCING_LEVEL,
     LEAVING_LEVEL,
     Assignment,
     Barrier,
@@ -36,6 +37,7 @@ from millpond_broker.core.metadata.commands import (
     ForgetBroker,
     RaiseFeatureLevel,
     ReassignPartitions,
+    SetBalancing,
     SetLeaving,
 )
 from millpond_broker.core.metadata.replicas import members
@@ -131,6 +133,8 @@ class Replicas:
         before = self._metadata.image
         if broker_id not in before.brokers:
             raise InvalidRequest(reason=f"broker {broker_id} is not a member of the cluster")
+        if before.balancing.is_on:
+            raise InvalidRequest(reason="balancing would undo this; first run: millpond cluster balance off")
         await self._propose_with_retries(lambda image: without_preference(image, broker_id))
         led = _partitions_led_by(before, broker_id)
         await self._propose_with_retries(
@@ -147,6 +151,16 @@ class Replicas:
         await self._reach_leaving_level()
         await self._metadata.propose(SetLeaving(tuple(broker_ids)))
         return self._metadata.image.version
+
+    async def balance(self, change: SetBalancing) -> MetadataImage:
+        """Change the settings of balancing, if any is given, and return the metadata. Raises InvalidConfig;
+        UnsupportedFormat before all brokers were upgraded.
+        """
+        if change != SetBalancing():
+            if self._metadata.image.feature_level < BALANCING_LEVEL:
+                raise UnsupportedFormat(what="automatic balancing needs all brokers to be upgraded")
+            await self._metadata.propose(change)
+        return self._metadata.image
 
     async def forget(self, broker_id: int, *, loses_records: bool) -> int:
         """Make the cluster forget a broker's lost data directory (rule 46). Returns and raises as

@@ -155,7 +155,7 @@ class ControlFact(_message.Message):
     def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class ControlBeat(_message.Message):
-    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached", "disk")
+    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached", "disk", "room")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -166,6 +166,7 @@ class ControlBeat(_message.Message):
     LOGS_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
+    ROOM_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     broker_epoch: int
     applied_index: int
@@ -176,7 +177,30 @@ class ControlBeat(_message.Message):
     logs: _containers.RepeatedCompositeFieldContainer[ControlLog]
     unreached: _containers.RepeatedScalarFieldContainer[int]
     disk: ControlDisk
-    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ..., disk: _Optional[_Union[ControlDisk, _Mapping]] = ...) -> None: ...
+    room: ControlRoom
+    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ..., disk: _Optional[_Union[ControlDisk, _Mapping]] = ..., room: _Optional[_Union[ControlRoom, _Mapping]] = ...) -> None: ...
+
+class ControlRoom(_message.Message):
+    __slots__ = ("free_bytes", "used_bytes", "largest", "trouble")
+    FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LARGEST_FIELD_NUMBER: _ClassVar[int]
+    TROUBLE_FIELD_NUMBER: _ClassVar[int]
+    free_bytes: int
+    used_bytes: int
+    largest: _containers.RepeatedCompositeFieldContainer[ControlLogSize]
+    trouble: str
+    def __init__(self, free_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ..., largest: _Optional[_Iterable[_Union[ControlLogSize, _Mapping]]] = ..., trouble: _Optional[str] = ...) -> None: ...
+
+class ControlLogSize(_message.Message):
+    __slots__ = ("topic_id", "partition", "size_bytes")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    size_bytes: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class ControlDisk(_message.Message):
     __slots__ = ("broker_id", "sync_ms", "asks", "is_slow", "needs_relief")

@@ -10,8 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from millpond._core.as_dict import AsDict
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.durations import Duration
+from millpond._core.durations import Duration, in_seconds, is_number
 from millpond._core.rebalance import Move, is_left, limit, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
@@ -49,10 +50,58 @@ class RebalanceProgress:
     waiting: Mapping[TopicPartition, str] = field(default_factory=dict)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Balancing(AsDict):
+    """The settings of automatic balancing, and what it does now. `status` is a line for people, which begins
+    with "off", "starting", "balanced", "moving", "resting" or "waiting". `moving` counts the partitions that
+    are getting other replicas.
+    """
+
+    on: bool
+    replace_after: float
+    throttle: int
+    status: str
+    moving: int
+
+
 class RebalanceAdmin:
     """Rebalances replicas across brokers, and cancels reassignments."""
 
     _connection: Connection
+
+    async def balance(
+        self,
+        on: bool | None = None,
+        *,
+        replace_after: Duration | None = None,
+        throttle: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Balancing:
+        """Turn automatic balancing on or off, and return its state. What is not given stays as it is.
+
+        While it is on, the controller gives new brokers their share of the replicas. Those of a broker that
+        has been away for `replace_after` seconds are made anew elsewhere. `throttle` limits the bytes a
+        second that are copied. Moves that have begun go on when it is turned off. Raises InvalidConfig.
+        """
+        seconds = in_seconds(replace_after)
+        for key, value in ("replace_after", seconds), ("throttle", throttle):
+            if value is not None and not (is_number(value) and 0 <= value < 1 << 50):
+                raise InvalidConfig(key=key, reason=f"{value!r} is not a number from 0 on")
+        is_on, after_ms, rate, status = await calls.balance(
+            self._connection,
+            self._connection.deadline(timeout),
+            on=on,
+            after_ms=None if seconds is None else round(1000 * seconds),
+            throttle=None if throttle is None else int(throttle),
+        )
+        topics = self._connection.view.topics.values()
+        return Balancing(
+            on=is_on,
+            replace_after=after_ms / 1000,
+            throttle=rate,
+            status=status or ("starting" if is_on else "off"),
+            moving=sum(each.is_moving for topic in topics for each in topic.partitions),
+        )
 
     async def rebalance(
         self,

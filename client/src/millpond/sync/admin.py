@@ -42,6 +42,7 @@ class Admin:
     trim_topic = _as_blocking(asyncio_admin.Admin.trim_topic)
     compact_topic = _as_blocking(asyncio_admin.Admin.compact_topic)
     reassign = _as_blocking(asyncio_admin.Admin.reassign)
+    balance = _as_blocking(asyncio_admin.Admin.balance)
     rebalance = _as_blocking(asyncio_admin.Admin.rebalance)
     cancel_moves = _as_blocking(asyncio_admin.Admin.cancel_moves)
     elect_leaders = _as_blocking(asyncio_admin.Admin.elect_leaders)

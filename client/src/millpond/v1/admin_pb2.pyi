@@ -244,6 +244,30 @@ class DrainBrokerResponse(_message.Message):
     version: int
     def __init__(self, moved: _Optional[_Iterable[_Union[LedPartition, _Mapping]]] = ..., remaining: _Optional[_Iterable[_Union[LedPartition, _Mapping]]] = ..., version: _Optional[int] = ...) -> None: ...
 
+class BalanceRequest(_message.Message):
+    __slots__ = ("on", "replace_after_ms", "throttle")
+    ON_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    THROTTLE_FIELD_NUMBER: _ClassVar[int]
+    on: bool
+    replace_after_ms: int
+    throttle: int
+    def __init__(self, on: bool = ..., replace_after_ms: _Optional[int] = ..., throttle: _Optional[int] = ...) -> None: ...
+
+class BalanceResponse(_message.Message):
+    __slots__ = ("on", "replace_after_ms", "throttle", "status", "version")
+    ON_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    THROTTLE_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    on: bool
+    replace_after_ms: int
+    throttle: int
+    status: str
+    version: int
+    def __init__(self, on: bool = ..., replace_after_ms: _Optional[int] = ..., throttle: _Optional[int] = ..., status: _Optional[str] = ..., version: _Optional[int] = ...) -> None: ...
+
 class SetLeavingRequest(_message.Message):
     __slots__ = ("broker_ids",)
     BROKER_IDS_FIELD_NUMBER: _ClassVar[int]

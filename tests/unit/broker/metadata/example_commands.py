@@ -39,6 +39,7 @@ from millpond_broker.core.metadata.commands import (
     RemoveVoter,
     RevokeToken,
     SetAgreedTime,
+    SetBalancing,
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
@@ -93,4 +94,5 @@ EXAMPLES: list[Command] = [
     SetLeaving((2, 5)),
     ForgetBroker(2, "old", "new", loses_records=True),
     SetAgreedTime(2**41),
+    SetBalancing(is_on=True, replace_after_ms=60_000, rate=1 << 20, status="balanced"),
 ]

@@ -104,6 +104,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         *(f"schema {name}" for name in ("register", "check", "list", "show", "delete", "config")),
         "backup",
         "restore",
+        "cluster balance",
         "cluster rebalance",
         *(f"transaction {name}" for name in ("list", "abort")),
         "check",

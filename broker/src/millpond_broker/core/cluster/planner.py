@@ -232,13 +232,25 @@ def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[Pa
                 moves_left -= 1
                 elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
             elif partition.adding or partition.removing:
-                if why_not_finish_reassignment(partition, topic.min_insync_of(len(partition.target))) is None:
+                if _may_finish(inputs.image, topic, partition):
                     finishes.append(PartitionSeen(topic_id, number, seen))
             elif moves_left and _can_elect_preferred_leader(partition, settled):
                 moves_left -= 1
                 preferred = partition.replicas[0]
                 elections.append(Election(topic_id, number, preferred, seen, ElectionKind.PREFERRED))
     return elections, finishes
+
+
+def _may_finish(image: MetadataImage, topic: TopicImage, partition: PartitionImage) -> bool:
+    """While balancing is on, a replica in sync is dropped only if all that stay are in sync (rule 73)."""
+    isr = set(partition.isr)
+    if (
+        image.balancing.is_on
+        and isr.intersection(partition.removing)
+        and not isr.issuperset(partition.target)
+    ):
+        return False
+    return why_not_finish_reassignment(partition, topic.min_insync_of(len(partition.target))) is None
 
 
 def _brokers_with_wrong_clocks(inputs: _PlanInput) -> set[int]:

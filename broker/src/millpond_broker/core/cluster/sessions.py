@@ -26,6 +26,7 @@ from millpond_broker.core.cluster.clocks import (
 )
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.disk_pace import DiskReport
+from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.replicas import members
@@ -75,6 +76,8 @@ class Heartbeat:
     """The brokers to which it cannot connect as a follower (rule 51)."""
     disk: DiskReport | None = None
     """None unless it is timing its disk (rule 54)."""
+    room: Room | None = None
+    """None unless balancing is on (rule 73)."""
 
 
 class HeartbeatResult(enum.Enum):
@@ -110,6 +113,7 @@ class Session:
     """When each of these reports first came."""
     unreached: tuple[int, ...] = ()
     disk: DiskReport | None = None
+    room: Room | None = None
 
     @property
     def is_slow(self) -> bool:
@@ -230,6 +234,7 @@ class Sessions:
             reported_at_ms={report: session.reported_at_ms.get(report, now_ms) for report in heartbeat.logs},
             unreached=heartbeat.unreached,
             disk=heartbeat.disk,
+            room=heartbeat.room,
         )
         known.expires_at_ms = max(known.expires_at_ms, now_ms + self._options.session_ms)
         return HeartbeatResult.FENCED if is_fenced else HeartbeatResult.EXTENDED

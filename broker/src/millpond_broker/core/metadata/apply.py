@@ -20,9 +20,19 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond_broker.core.metadata import brokers, credentials, leaving, queues, replicas, rights, topics
+from millpond_broker.core.metadata import (
+    balancing,
+    brokers,
+    credentials,
+    leaving,
+    queues,
+    replicas,
+    rights,
+    topics,
+)
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
+    BALANCING_LEVEL,
     CLOCKS_LEVEL,
     FEATURE_LEVEL,
     ID_BYTES,
@@ -61,6 +71,7 @@ from millpond_broker.core.metadata.commands import (
     RemoveVoter,
     RevokeToken,
     SetAgreedTime,
+    SetBalancing,
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
@@ -137,6 +148,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     SetLeaving: LEAVING_LEVEL,
     ForgetBroker: LEAVING_LEVEL,
     SetAgreedTime: CLOCKS_LEVEL,
+    SetBalancing: BALANCING_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -188,6 +200,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     SetLeaving: leaving.set_leaving,
     ForgetBroker: leaving.forget_broker,
     SetAgreedTime: brokers.set_agreed_time,
+    SetBalancing: balancing.set_balancing,
     Undecodable: _refuse_undecodable,
 }
 """The effect of each command. A handler raises a MillpondError to refuse a command, without having changed

@@ -139,6 +139,8 @@ OWNERS_LEVEL: Final = 11
 """The feature level from which `CreateTopic` may have `owner_id`."""
 PROPOSERS_LEVEL: Final = 11
 """The feature level from which the number of remembered proposers follows that of the brokers (rule 12)."""
+BALANCING_LEVEL: Final = 11
+"""The feature level from which the controller can balance the cluster (rule 73)."""
 VIEW_LEVEL: Final = 11
 """The feature level from which rules can allow `view`."""
 GROUP_NAMES_LEVEL: Final = 9
@@ -644,6 +646,16 @@ class SetAgreedTime:
 
 
 @dataclass(frozen=True, slots=True)
+class SetBalancing:
+    """Changes the settings of automatic balancing, or its status (rule 73). None leaves a field as it is."""
+
+    is_on: bool | None = None
+    replace_after_ms: int | None = None
+    rate: int | None = None
+    status: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Undecodable:
     """Represents bytes that this version cannot decode. It is created only by decoding, and refused by all
     voters alike. `reason` depends only on the bytes.
@@ -687,6 +699,7 @@ Command = (
     | SetLeaving
     | ForgetBroker
     | SetAgreedTime
+    | SetBalancing
 )
 """All commands that can be proposed."""
 

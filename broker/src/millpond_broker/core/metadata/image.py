@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import chain, compress, count
 from operator import is_not
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Final
 
 from millpond_broker.core.metadata.access import NO_ACCESS, AccessImage
 from millpond_broker.core.metadata.commands import Assignment, Pairs, Voter
@@ -228,6 +228,23 @@ class TopicSummary:
     """The latest changes, oldest first: the mark before each, and the ids of the topics that it changed."""
 
 
+MOVES_AT_ONCE: Final = 4
+"""How many partitions balancing copies at the same time. They share its rate."""
+
+
+@dataclass(frozen=True, slots=True)
+class Balancing:
+    """The settings of automatic balancing (rule 73)."""
+
+    is_on: bool = False
+    replace_after_ms: int = 1_800_000
+    """How long a broker must be away before its replicas are made anew elsewhere."""
+    rate: int = 20 << 20
+    """Bytes a second for all moves together."""
+    status: str = ""
+    """What the controller does or waits for, in its words. Empty until it has said so."""
+
+
 @dataclass(frozen=True, slots=True)
 class MetadataImage:
     """The cluster's metadata after one command, immutable.
@@ -253,6 +270,7 @@ class MetadataImage:
     access: AccessImage = NO_ACCESS
     agreed_at_ms: int = 0
     """A recent time that the clocks of most brokers have shown; 0 if none was stored (rule 45)."""
+    balancing: Balancing = Balancing()
     summary: TopicSummary | None = field(default=None, compare=False, repr=False)
     """Derived from `topics`, so it is in no snapshot and no digest."""
 

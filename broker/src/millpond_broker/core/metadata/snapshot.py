@@ -9,12 +9,14 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any, Final
 
 from millpond.wire.errors import ErrorCode
 from millpond_broker.core.metadata import access
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
 from millpond_broker.core.metadata.image import (
+    Balancing,
     BrokerImage,
     BrokerState,
     MetadataImage,
@@ -52,6 +54,7 @@ def to_snapshot(image: MetadataImage) -> dict[str, Any]:
     # Optional parts are left out when empty, so that the snapshot equals that of older versions.
     later = _queue_values("queue_defaults", image.queue_defaults) | access.to_values(image.access)
     later |= {"agreed_at_ms": image.agreed_at_ms} if image.agreed_at_ms else {}
+    later |= {"balancing": asdict(image.balancing)} if image.balancing != Balancing() else {}
     return later | {
         "format": FORMAT if _is_replicated(image) else 1,
         "version": image.version,
@@ -95,6 +98,7 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
         queue_defaults=_to_queues(values.get("queue_defaults", {})),
         access=access.from_values(values),
         agreed_at_ms=values.get("agreed_at_ms", 0),
+        balancing=Balancing(**values.get("balancing", {})),
     )
 
 

@@ -14,6 +14,7 @@ from millpond.wire.errors import ErrorCode, InternalError
 from millpond_broker.core.cluster.clocks import ClockReport
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.disk_pace import DiskReport
+from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag
 from millpond_broker.core.metadata.commands import Envelope, Undecodable
@@ -170,6 +171,7 @@ def _decode_envelope(data: bytes) -> Envelope:
 
 
 _CLOCK: Final = Mapper().conversion(ClockReport, pb.ControlClock.DESCRIPTOR)
+_ROOM: Final = Mapper().conversion(Room, pb.ControlRoom.DESCRIPTOR)
 _DISK: Final = Mapper().conversion(DiskReport, pb.ControlDisk.DESCRIPTOR)
 _LOG: Final = Mapper().conversion(LogReport, pb.ControlLog.DESCRIPTOR)
 
@@ -187,6 +189,7 @@ def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
         logs=map(_LOG.encode, h.logs),
         unreached=h.unreached,
         disk=None if h.disk is None else _DISK.encode(h.disk),
+        room=None if h.room is None else _ROOM.encode(h.room),
     )
 
 
@@ -201,6 +204,7 @@ def _decode_heartbeat(m: pb.ControlBeat) -> HeartbeatRequest:
         logs=tuple(map(_LOG.decode, m.logs)),
         unreached=tuple(m.unreached),
         disk=_DISK.decode(m.disk) if m.HasField("disk") else None,
+        room=_ROOM.decode(m.room) if m.HasField("room") else None,
     )
     return HeartbeatRequest(heartbeat, m.digest)
 

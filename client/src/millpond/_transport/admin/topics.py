@@ -224,6 +224,18 @@ async def change_voters(
     return tuple(response.voters)
 
 
+async def balance(
+    connection: Connection, deadline: Deadline, *, on: bool | None, after_ms: int | None, throttle: int | None
+) -> tuple[bool, int, int, str]:
+    """Change the settings of balancing. Return whether it is on, its two other settings, and its status."""
+    request = admin_pb2.BalanceRequest(on=on, replace_after_ms=after_ms, throttle=throttle)
+    found = await connection.call_any(
+        ADMIN, "Balance", request, deadline, accept=lambda answer: answer.version >= connection.view.version
+    )
+    await connection.newer_than(found.version - 1, deadline)
+    return found.on, found.replace_after_ms, found.throttle, found.status
+
+
 async def set_leaving(connection: Connection, brokers: Iterable[int], deadline: Deadline) -> None:
     """Mark exactly these brokers as leaving, so that they get no new replicas."""
     request = admin_pb2.SetLeavingRequest(broker_ids=sorted(brokers))

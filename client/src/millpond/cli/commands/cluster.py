@@ -15,6 +15,7 @@ from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import move_bar
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.cli.values import seconds_of
 from millpond.wire.errors import MillpondError
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from millpond._core.rebalance import Move
     from millpond.admin import BrokerDescription, ClusterStatus, TopicDescription
+    from millpond.admin.rebalance import Balancing
     from millpond.client import Client
     from millpond.wire.record import TopicPartition
 
@@ -228,6 +230,50 @@ def drain(common: CommonOptions, broker: int) -> None:
             f"broker {broker} still leads {counted(len(remaining), 'partition')} without another replica in"
             f" sync, such as {first.topic}-{first.partition}; see: millpond topic describe {first.topic}"
         )
+
+
+@command.command("balance")
+@click.argument("switch", type=click.Choice(("on", "off")), required=False)
+@click.option(
+    "--replace-after",
+    metavar="TIME",
+    help="How long a broker must be away before its replicas are made anew elsewhere.  [at first: 30m]",
+)
+@click.option(
+    "--throttle",
+    type=click.FloatRange(0, 1e6, min_open=True),
+    metavar="MIB",
+    help="Copy at most this many MiB a second.  [at first: 20]",
+)
+@common
+def balance(
+    common: CommonOptions, switch: str | None, replace_after: str | None, throttle: float | None
+) -> None:
+    """Let the cluster spread its replicas by itself, or show what it is doing.
+
+    While this is on, a new broker gets its share, and a broker that stays away is replaced by the others.
+    `off` pauses it: the moves that have begun go on, and no others begin.
+
+    Examples:
+      millpond cluster balance on
+      millpond cluster balance on --replace-after 10m --throttle 50
+      millpond cluster balance
+    """
+    seconds = None if replace_after is None else seconds_of(replace_after, "time")
+    rate = None if throttle is None else round(throttle * (1 << 20))
+
+    async def work(client: Client) -> Balancing:
+        on = None if switch is None else switch == "on"
+        return await client.admin.balance(on, replace_after=seconds, throttle=rate)
+
+    found = with_client(common, work)
+    if common.as_objects:
+        common.print_object(found.as_dict())
+        return
+    print(f"status:         {found.status}")
+    print(f"moving:         {counted(found.moving, 'partition')}")
+    print(f"replace after:  {found.replace_after:,.0f} s")
+    print(f"throttle:       {found.throttle / (1 << 20):g} MiB a second")
 
 
 @command.command("rebalance")

@@ -1,0 +1,28 @@
+"""The cluster's settings for automatic balancing, and the command that changes them (rule 73)."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Final
+
+from millpond.wire.errors import InvalidConfig
+from millpond_broker.core.metadata.commands import SetBalancing
+from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.core.metadata.results import Applied
+
+REPLACE_AFTER_MS_MIN: Final = 10_000
+"""A broker that only restarts must not lose its replicas."""
+RATE_MIN: Final = 64 << 10
+STATUS_CHARACTERS_MAX: Final = 500
+
+
+def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> tuple[MetadataImage, Applied]:
+    """Change the settings that the command has. The controller's status ends with any such change."""
+    given = {name: value for name, value in asdict(command).items() if value is not None}
+    changed = replace(image.balancing, **{"status": ""} | given)
+    if changed.replace_after_ms < REPLACE_AFTER_MS_MIN:
+        raise InvalidConfig(key="replace_after", reason=f"must be at least {REPLACE_AFTER_MS_MIN // 1000} s")
+    if changed.rate < RATE_MIN:
+        raise InvalidConfig(key="throttle", reason=f"must be at least {RATE_MIN} bytes a second")
+    status = changed.status[:STATUS_CHARACTERS_MAX] if changed.is_on else ""
+    return replace(image, balancing=replace(changed, status=status)), Applied()
