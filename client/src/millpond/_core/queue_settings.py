@@ -32,6 +32,7 @@ class QueueSettings(AsDict):
     `webhook` is a URL that is notified of messages that have failed for good; its secret is not shown.
     `fair` is "key" or "header:NAME", by which waiting messages take turns; it cannot go with an `order`.
     `filter`, such as "header:type = order and key starts with eu-", says which messages the queue gets.
+    Once `give_up_after` has passed since a message's first delivery, its next failure is final.
     """
 
     retries: tuple[float, ...] | None = None
@@ -45,12 +46,14 @@ class QueueSettings(AsDict):
     webhook: str | None = None
     fair: str | None = None
     filter: str | None = None
+    give_up_after: float | None = None
 
 
 class QueueChanges(TypedDict, total=False):
     """The settings that can be given. None is the default, and `...` leaves one as it is."""
 
     retries: Retries | EllipsisType | None
+    give_up_after: Duration | EllipsisType | None
     rate: float | EllipsisType | None
     lease: Duration | EllipsisType | None
     ttl: Duration | EllipsisType | None
@@ -77,6 +80,7 @@ class Setting(NamedTuple):
 
 QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {
     "retries": Setting("waits", "Waits before further attempts.", "SECONDS,…"),
+    "give_up_after": Setting("seconds", "A failure is final this long after the first delivery.", "SECONDS"),
     "rate": Setting("number", "The most messages a second for the whole group.", "N"),
     "lease": Setting("seconds", "How long a worker may be silent.", "SECONDS"),
     "ttl": Setting("seconds", "Drop messages that are not handled in this time.", "SECONDS"),

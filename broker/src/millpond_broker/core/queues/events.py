@@ -15,6 +15,7 @@ from millpond_broker.core.metadata.commands import (
     SHELF_LEVEL,
     SINGLE_MESSAGES_LEVEL,
 )
+from millpond_broker.core.queues.settings import TIME_LIMIT_LEVEL
 
 
 class ProgressLoaded(NamedTuple):
@@ -94,6 +95,8 @@ class ProgressMarked(NamedTuple):
     have_slots: tuple[bool, ...]
     limit_rates: tuple[float, ...] = ()
     """Empty if no record has a rate."""
+    first_ms: tuple[int, ...] = ()
+    """Empty if all are 0."""
 
 
 class ProgressMoved(NamedTuple):
@@ -168,7 +171,9 @@ CODEC: Final = EventCodec(
         "holders-listed": HOLDERS_LEVEL,
     },
     level_of_fields=lambda event: (
-        SHELF_LEVEL if isinstance(event, ProgressMarked) and event.limit_rates else 0
+        max(SHELF_LEVEL * bool(event.limit_rates), TIME_LIMIT_LEVEL * bool(event.first_ms))
+        if isinstance(event, ProgressMarked)
+        else 0
     ),
 )
 """The names of the events are stored, and must not change."""

@@ -78,6 +78,8 @@ class LeaseTable(Supply):
         """A counter that increases when workers join or leave."""
         self.interrupted: dict[str, None] = {}
         """Ordered workers that must reconnect, because records were taken from them or the order changed."""
+        self._origin_ms = now_ms - 1000 * now
+        """The time since 1970 at which the monotonic clock showed 0."""
         self._look_at = now
         """The earliest time at which a worker may have been silent or disconnected for too long."""
 
@@ -411,7 +413,8 @@ class LeaseTable(Supply):
     def _lease(self, worker: str, picked: Picked, now: float) -> Lease:
         (records, entry, wait_s), known = picked, self.workers[worker]
         terms, history = known.terms, (entry.failures, entry.deaths)
-        is_last = self.outcomes.is_last(AttemptHistory(*history, terms.retries_s, terms.may_dead_letter))
+        tried = AttemptHistory(*history, terms.retries_s, terms.may_dead_letter)
+        is_last = self.outcomes.is_last(entry, tried, self._wall_ms(now))
         order = terms.order_with(self.settings.order)
         slot = None if entry.limit is None else slot_name(entry.limit.key, entry.limit.rate)
         lease = Lease(
@@ -419,6 +422,17 @@ class LeaseTable(Supply):
         )
         known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
         return lease
+
+    def _wall_ms(self, at: float) -> int:
+        """Convert a time of the monotonic clock to ms since 1970."""
+        return round(self._origin_ms + 1000 * at)
+
+    def _attempt_of(self, held: Held, terms: Terms) -> AttemptHistory:
+        """Return the history of a lease's records."""
+        delivered_ms = self._wall_ms(held.begins_at) if held.begins_at else 0
+        return AttemptHistory(
+            held.lease.failures, held.lease.deaths, terms.retries_s, delivered_ms=delivered_ms
+        )
 
     # --- outcomes -------------------------------------------------------------------------------------
 
@@ -431,7 +445,7 @@ class LeaseTable(Supply):
             return
         parts = held.left.pop(settlement.records)
         self._remove_lease_if_empty(known, held)
-        tried = AttemptHistory(held.lease.failures, held.lease.deaths, known.terms.retries_s)
+        tried = self._attempt_of(held, known.terms)
         if settlement.is_unstarted and held.lease.is_fresh:
             tried = tried._replace(is_fresh=True)
         if (
@@ -470,6 +484,7 @@ class LeaseTable(Supply):
 
     def tick(self, now: float, now_ms: int) -> None:
         """Expire lost or silent workers, overdue receipts, and the wait for an earlier leader's workers."""
+        self._origin_ms = now_ms - 1000 * now
         if now >= self._look_at:
             self._expire_workers(now, now_ms)
         for offset in self.receipts.pop_expired(now):
@@ -523,8 +538,8 @@ class LeaseTable(Supply):
         """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
         can_have_begun = self.possibly_started_offsets(worker, now_ms)
         for held in worker.held.values():
-            tried = AttemptHistory(
-                held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_dead_letter
+            tried = self._attempt_of(held, worker.terms)._replace(
+                may_dead_letter=worker.terms.may_dead_letter
             )
             for part in list(held.left):
                 for failed in can_have_begun.within(*part):

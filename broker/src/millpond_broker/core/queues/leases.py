@@ -108,6 +108,8 @@ class AttemptHistory(NamedTuple):
     """Whether the holder of the lease has the right to make dead letters."""
     is_fresh: bool = False
     """Whether it is certain that no handler has begun the record, not even under this lease."""
+    delivered_ms: int = 0
+    """When this attempt was delivered; 0: not known."""
 
 
 @dataclass(slots=True, eq=False)

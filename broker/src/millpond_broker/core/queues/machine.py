@@ -383,24 +383,36 @@ def moves_of(event: e.ProgressMoved) -> list[Move]:
 def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
     """Return the event for those redeliveries that need one, if any does."""
     rows = [
-        (offset, entry.is_fresh, entry.is_cancelled, limit.key, limit.slots, entry.has_slot, limit.rate)
+        (
+            offset,
+            entry.is_fresh,
+            entry.is_cancelled,
+            limit.key,
+            limit.slots,
+            entry.has_slot,
+            limit.rate,
+            entry.first_ms,
+        )
         for offset, entry in again
-        if entry.is_cancelled or entry.limit is not None
+        if entry.is_cancelled or entry.limit is not None or entry.first_ms
         for limit in [entry.limit or Limit(0, 0)]
     ]
     if not rows:
         return []
     event = e.ProgressMarked(*key, *zip(*rows, strict=True))
+    event = event if any(event.first_ms) else event._replace(first_ms=())
     return [event if any(event.limit_rates) else event._replace(limit_rates=())]
 
 
 def _with_marks(again: Mapping[int, Redelivery], event: e.ProgressMarked) -> list[tuple[int, Redelivery]]:
     """Return the marked redeliveries, except those that the same step has settled."""
-    found, rates = [], event.limit_rates or (0.0,) * len(event.offsets)
-    for offset, is_fresh, is_cancelled, key, slots, has_slot, rate in zip(*event[3:-1], rates, strict=True):
+    found, none = [], (0,) * len(event.offsets)
+    rows = zip(*event[3:-2], event.limit_rates or none, event.first_ms or none, strict=True)
+    for offset, is_fresh, is_cancelled, key, slots, has_slot, rate, first_ms in rows:
         if offset in again:
             entry = again[offset]._replace(is_fresh=is_fresh, is_cancelled=is_cancelled, has_slot=has_slot)
-            found.append((offset, entry._replace(limit=Limit(key, slots, rate) if slots else None)))
+            limit = Limit(key, slots, float(rate)) if slots else None
+            found.append((offset, entry._replace(limit=limit, first_ms=first_ms)))
     return found
 
 

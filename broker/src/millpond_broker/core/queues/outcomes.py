@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -132,7 +133,8 @@ class Outcomes:
         retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
         cause: Cause = "lost" if is_death else "rejected" if is_last else "failed"
-        is_last = is_last or failures > len(retries_s)
+        first_ms, left_s = self._time_limit(records.start, tried, now_ms)
+        is_last = is_last or failures > len(retries_s) or left_s <= 0
         if is_last and is_death and retries_s and tried.deaths < SUSPECT_DEATHS:
             # Another message may have killed the worker. This one gets a last attempt, running alone, unless
             # retries are disabled.
@@ -146,17 +148,29 @@ class Outcomes:
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
-        ticket = self._changes.new_ticket()
+        ticket, longest_s = self._changes.new_ticket(), left_s if left_s > 0 else math.inf
         for offset in range(*records):  # jitter, so that records that fail together do not return together
-            wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
-            entry = Redelivery(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
+            wait_s = min(longest_s, listed_s * (0.9 + 0.2 * self._jitter())) if delay_s is None else delay_s
+            entry = Redelivery(
+                ticket, now_ms + round(1000 * wait_s), failures, deaths, reason, first_ms=first_ms
+            )
             self._changes.set_redelivery(Range(offset, offset + 1), entry)
         return False
 
-    def is_last(self, tried: AttemptHistory) -> bool:
-        """Whether a failure of the next attempt is final."""
+    def _time_limit(self, offset: int, tried: AttemptHistory, now_ms: int) -> tuple[int, float]:
+        """Return a failed record's `Redelivery.first_ms`, and the seconds that `give_up_after` leaves it."""
+        if self.settings.give_up_after_ms is None:
+            return 0, math.inf
+        known = self._changes.latest_redelivery(offset)
+        first_ms = (known.first_ms if known else 0) or tried.delivered_ms or now_ms
+        return first_ms, (first_ms + self.settings.give_up_after_ms - now_ms) / 1000
+
+    def is_last(self, entry: Redelivery, tried: AttemptHistory, now_ms: int) -> bool:
+        """Whether a failure of the attempt that is delivered now is certain to be final."""
+        limit_ms = self.settings.give_up_after_ms
+        is_late = limit_ms is not None and 0 < entry.first_ms <= max(now_ms, entry.due_ms) - limit_ms
         return (
-            tried.failures >= len(self._retries_s(tried))
+            (is_late or tried.failures >= len(self._retries_s(tried)))
             and self._may_dead_letter
             and self._has_dead_letter_right(tried)
         )

@@ -163,6 +163,8 @@ class PendingChanges:
         settled instead, unless they are still held.
         """
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
+        if entry.failures and not entry.first_ms and (known := self.latest_redelivery(records.start)):
+            entry = entry._replace(first_ms=known.first_ms)  # it lasts for as long as the count of failures
         again = self.pending.again
         for offset in range(*records):
             again.pop(offset, None)  # keeps the order of tickets, in which letters are posted (Q9)

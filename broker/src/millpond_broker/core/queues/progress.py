@@ -55,6 +55,8 @@ class Redelivery(NamedTuple):
     limit: Limit | None = None
     """The record is leased only once it has a slot of this limit."""
     has_slot: bool = False
+    first_ms: int = 0
+    """When the first attempt that failed was delivered; 0 unless the queue had `give_up_after` then."""
 
     @property
     def is_parked(self) -> bool:
@@ -206,8 +208,8 @@ class Progress:
             return
         due_ms, note = 0, Note(size_bytes)
         if (entry := self.again.pop(start, None)) is not None:
-            history = entry.failures, entry.deaths, entry.reason, is_fresh
-            due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history, entry.limit or ())
+            history = entry.failures, entry.deaths, entry.reason, is_fresh, entry.limit or (), entry.first_ms
+            due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history)
             self._free_slot(start)
         self.shelf.add(start, end, due_ms, key, note)
         self.passed.add(start, end)
@@ -363,5 +365,12 @@ def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
     note = row.note
     limit = Limit(*note.limit) if note.limit else None
     return Redelivery(
-        ticket, row.due_ms, note.failures, note.deaths, note.reason, is_fresh=note.is_fresh, limit=limit
+        ticket,
+        row.due_ms,
+        note.failures,
+        note.deaths,
+        note.reason,
+        is_fresh=note.is_fresh,
+        limit=limit,
+        first_ms=note.first_ms,
     )

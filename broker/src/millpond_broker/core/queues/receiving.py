@@ -31,13 +31,14 @@ def receive(
     changes, leases = table.changes, []
     for records, known, _ in table.pick(records_max, now, end):
         is_last = table.outcomes.is_last(
-            AttemptHistory(known.failures, known.deaths, may_dead_letter=may_dead_letter)
+            known, AttemptHistory(known.failures, known.deaths, may_dead_letter=may_dead_letter), now_ms
         )
         lease = Lease(changes.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
         due_ms = now_ms + round(1000 * lease_s)
-        changes.set_redelivery(
-            records, Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True)
-        )
+        entry = Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True)
+        if table.settings.give_up_after_ms is not None:
+            entry = entry._replace(first_ms=known.first_ms or now_ms)
+        changes.set_redelivery(records, entry)
         table.receipts.add(records, lease.ticket, now + lease_s)
         if not may_dead_letter:
             table.receipts.not_to_dead_letter.update(range(*records))

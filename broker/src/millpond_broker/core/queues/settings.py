@@ -37,6 +37,8 @@ WEBHOOK_CHARACTERS_MAX: Final = 2000
 PATTERN_CHARACTERS_MAX: Final = 255
 SECRET_BYTES_MIN: Final = 24
 SECRET_BYTES_MAX: Final = 64
+TIME_LIMIT_LEVEL: Final = 11
+"""The feature level from which queues have `give_up_after`, and store when a message was first delivered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,8 @@ class QueueSettings:
     """What takes turns: "key", "header:NAME", or nothing. Never with an order. The key needs `FAIR_LEVEL`."""
     filter: str = ""
     """Which messages the queue gets (rule Q21); empty: all. The key needs `FILTER_LEVEL`."""
+    give_up_after_ms: int | None = None
+    """A failure is final this long after the first delivery (rule Q5). The key needs `TIME_LIMIT_LEVEL`."""
 
 
 DEFAULTS: Final = QueueSettings()
@@ -301,6 +305,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
     "fair": _Setting("fair", _parse_fair, level=FAIR_LEVEL),
     "filter": _Setting("filter", _parse_filter, level=FILTER_LEVEL),
+    "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms"), level=TIME_LIMIT_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""
 _GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret" and not level_of(key))

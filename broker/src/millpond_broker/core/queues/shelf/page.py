@@ -37,6 +37,7 @@ class Note(NamedTuple):
     reason: str = ""
     is_fresh: bool = True
     limit: tuple[Any, ...] = ()
+    first_ms: int = 0
 
 
 class Summary(NamedTuple):
@@ -169,7 +170,7 @@ class Page:
     def _number_of(self, note: Note) -> int:
         if note not in self._recent:
             if len(self._recent) == BLOCK_NOTES:
-                self._blocks.append(zlib.compress(json.dumps(self._recent).encode(), 1))
+                self._blocks.append(zlib.compress(json.dumps(_fields_of(self._recent)).encode(), 1))
                 self._recent = []
             self._recent.append(note)
         return len(self._blocks) * BLOCK_NOTES + self._recent.index(note)
@@ -206,7 +207,7 @@ class Page:
                 self.first_due_ms,
                 keys if len(keys) <= SUMMED_KEYS_MAX else (),
             )
-            parts = [json.dumps(([*map(len, self._blocks)], self._recent)).encode(), b"\n"]
+            parts = [json.dumps(([*map(len, self._blocks)], _fields_of(self._recent))).encode(), b"\n"]
             for column in self._columns:
                 data = _little_endian(column[:]).tobytes()
                 parts += [data[at :: column.itemsize] for at in range(column.itemsize)]
@@ -268,4 +269,12 @@ def _open_block(block: bytes) -> list[Note]:
 
 
 def _notes_of(decoded: list[list[Any]]) -> list[Note]:
-    return [Note._make(tuple(it) if type(it) is list else it for it in fields) for fields in decoded]
+    return [
+        Note._make(tuple(it) if type(it) is list else it for it in (*fields, 0)[: len(Note._fields)])
+        for fields in decoded
+    ]
+
+
+def _fields_of(notes: list[Note]) -> list[tuple[Any, ...]]:
+    """Return notes as they are stored: without a `first_ms` of 0."""
+    return [note if note.first_ms else note[:-1] for note in notes]

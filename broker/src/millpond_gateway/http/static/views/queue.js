@@ -76,6 +76,7 @@ function Settings({ topic, group }) {
     ["Rate", queue.rate === null ? "no limit" : `${queue.rate} a second`],
     ["Order", queue.order],
     ["Fair turns", queue.fair || null],
+    ["Gives up after", queue.give_up_after ? duration(queue.give_up_after) : null],
     ["Filter", queue.filter ? html`<code>${queue.filter}</code>` : null],
     ["Dead letters", queue.dead_letter ? "are kept" : "are discarded"],
     ["Webhook", queue.webhook || null],
