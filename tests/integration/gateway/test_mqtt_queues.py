@@ -443,6 +443,24 @@ async def test_workers_with_made_up_ids_share_a_group_unless_theirs_exists(queue
         await worker.leave()
 
 
+async def test_depth_holds_before_the_first_worker(queues, queue, connection):
+    sender, worker = Device(queues, "sender"), Device(queues, "mailer-1")
+    await sender.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "depth": 50}))
+    async with (await connection.client()).producer() as other:
+        await other.send_many(queue.replace("/", "--"), [b"other"] * 10)
+    answers = await asyncio.gather(*(sender.send(f"$queue/{queue}", b"%d" % at) for at in range(60)))
+    assert [each.reason for each in answers] == [ReasonCode.SUCCESS] * 40 + [ReasonCode.QUOTA_EXCEEDED] * 20
+    await sender.ok(f"$queue/{queue}-other", b"job")
+    await worker.subscribe(f"$queue/{queue}")
+    assert await worker.jobs(50) == [b"other"] * 10 + [b"%d" % at for at in range(40)]
+
+    async def is_taken():
+        return not (await sender.send(f"$queue/{queue}", b"job")).reason.is_failure
+
+    await until(is_taken)
+    await worker.leave()
+
+
 async def test_an_abandoned_unnamed_group_does_not_fill_the_queue(queues, queue, connection):
     admin, topic = (await connection.client()).admin, queue.replace("/", "--")
 

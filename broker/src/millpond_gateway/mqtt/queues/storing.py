@@ -15,6 +15,7 @@ from millpond_gateway.mqtt.packets import Publish
 from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.answers import is_refused_by_queue
 from millpond_gateway.mqtt.queues.catalog import Catalog
+from millpond_gateway.mqtt.queues.first_jobs import FirstJobs
 from millpond_gateway.mqtt.queues.making import QueueAdmin
 from millpond_gateway.mqtt.queues.messages import (
     PARTITION_KEY,
@@ -24,6 +25,7 @@ from millpond_gateway.mqtt.queues.messages import (
     ttl_of,
     with_expiry_header,
 )
+from millpond_gateway.mqtt.queues.settings import Settings
 from millpond_gateway.mqtt.queues.subscribers import Start
 from millpond_gateway.shared.cluster import Cluster
 
@@ -54,6 +56,7 @@ class QueueWriter:
         self._maker = maker
         self._creates = creates
         self._start = start
+        self._first_jobs = FirstJobs(cluster)
         self._waiting: dict[str, deque[tuple[Enqueue, asyncio.Future[Awaitable[object]]]]] = {}
         """The messages that wait, by topic. Connections limit how many each client has in progress."""
         self._unanswered_bytes = 0
@@ -105,18 +108,19 @@ class QueueWriter:
         """Store a message after all earlier ones for its topic, even if those wait for the queue to be
         created.
         """
-        await self._check_size(topic, payload)
+        settings = await self._check_size(topic, payload)
         producer = await self._cluster.producer()
-        delivery: Awaitable[object] | None = None
-        if topic not in self._waiting:
-            with suppress(UnknownTopic, BufferFull):
-                delivery = producer.send_nowait(topic, payload, **options)
-        if delivery is None:
-            delivery = await self._add_waiting(topic, lambda: producer.enqueue(topic, payload, **options))
-        try:
-            await delivery
-        except UnknownTopic:  # it was deleted a moment ago
-            await self._write_creating_queue(topic, lambda: producer.send(topic, payload, **options))
+        async with self._first_jobs.admitted(topic, settings.depth if settings else None):
+            delivery: Awaitable[object] | None = None
+            if topic not in self._waiting:
+                with suppress(UnknownTopic, BufferFull):
+                    delivery = producer.send_nowait(topic, payload, **options)
+            if delivery is None:
+                delivery = await self._add_waiting(topic, lambda: producer.enqueue(topic, payload, **options))
+            try:
+                await delivery
+            except UnknownTopic:  # it was deleted a moment ago
+                await self._write_creating_queue(topic, lambda: producer.send(topic, payload, **options))
 
     def _add_waiting(self, topic: str, enqueue: Enqueue) -> asyncio.Future[Awaitable[object]]:
         """Queue a message behind those that wait for their queue to be created, or for room in the
@@ -164,13 +168,14 @@ class QueueWriter:
         await self._maker.create_on_first_use(topic)
         return await write()
 
-    async def _check_size(self, topic: str, payload: bytes) -> None:
-        """Enforce the queue's limit for payloads. The topic's limit is higher, to allow for keys and
-        headers.
+    async def _check_size(self, topic: str, payload: bytes) -> Settings | None:
+        """Enforce the queue's limit for payloads, and return its settings. The topic's limit is higher, to
+        allow for keys and headers.
         """
         settings = await self._catalog.settings_of(topic)
         if settings is not None and len(payload) > settings.message_bytes:
             raise RecordTooLarge(size_bytes=len(payload), limit_bytes=settings.message_bytes)
+        return settings
 
     async def copy_to_queues(self, publish: Publish) -> None:
         """Store a message of an ordinary topic in all queues that bind it. Raises Unavailable.

@@ -1,0 +1,97 @@
+"""Enforces a queue's `depth` while it has no group of workers. Brokers enforce it only for groups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from millpond.errors import MillpondError, QueueFull, UnknownTopic
+from millpond.wire.companions import PRIORITIES, companion
+from millpond_gateway.mqtt.queues.names import DEFAULT_GROUP
+from millpond_gateway.shared.cluster import Cluster
+
+SHARES: Final = 4
+"""A gateway counts again when it has used this part of the room, since other gateways send too."""
+FULL_SECONDS: Final = 0.5
+"""How long a full queue refuses jobs without counting again."""
+COUNT_SECONDS: Final = 2.0
+"""How long jobs wait for a count. Then they go on by the one before."""
+JOBS_WITH_GROUP: Final = 10_000
+"""After this many jobs, a gateway checks whether the queue still has a group."""
+QUEUES_MAX: Final = 10_000
+
+
+@dataclass(slots=True)
+class _Tally:
+    depth: int
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Keeps the order of the jobs that wait for a count."""
+    jobs: int = 0
+    """The jobs in the queue, with those that this gateway is storing."""
+    storing: int = 0
+    allowed: int = 0
+    """How many more may be stored before the next count."""
+    full_until: float = 0.0
+
+
+class FirstJobs:
+    """Counts the jobs of queues that have had no worker yet."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._tallies: dict[str, _Tally] = {}
+
+    @asynccontextmanager
+    async def admitted(self, topic: str, depth: int | None) -> AsyncIterator[None]:
+        """Wrap the storing of one job. Raises QueueFull."""
+        if depth is None:
+            yield
+            return
+        tally = self._tallies.get(topic)
+        if tally is None:
+            if len(self._tallies) >= QUEUES_MAX:
+                del self._tallies[next(iter(self._tallies))]
+            tally = self._tallies[topic] = _Tally(depth)
+        async with tally.lock:
+            if tally.depth != depth:
+                tally.depth, tally.allowed, tally.full_until = depth, 0, 0.0
+            if not tally.allowed and asyncio.get_running_loop().time() >= tally.full_until:
+                await self._allow_more(topic, tally)
+            if not tally.allowed:
+                raise QueueFull(topic=topic, group=DEFAULT_GROUP, depth=depth)
+            tally.allowed -= 1
+        tally.jobs += 1
+        tally.storing += 1
+        try:
+            yield
+        finally:
+            tally.storing -= 1
+
+    async def _allow_more(self, topic: str, tally: _Tally) -> None:
+        storing = tally.storing
+        with suppress(MillpondError, TimeoutError):
+            async with asyncio.timeout(COUNT_SECONDS):
+                stored = await self._count(topic)
+            if stored is None:
+                tally.jobs, tally.allowed = 0, JOBS_WITH_GROUP
+                return
+            tally.jobs = max(stored, min(tally.jobs, stored + storing))  # the count may include some of those
+        tally.allowed = max(0, -((tally.jobs - tally.depth) // SHARES))
+        if not tally.allowed:
+            tally.full_until = asyncio.get_running_loop().time() + FULL_SECONDS
+
+    async def _count(self, topic: str) -> int | None:
+        """Return the number of jobs of all priorities; None if the queue has a group."""
+        admin, count = (await self._cluster.client()).admin, 0
+        with suppress(UnknownTopic):
+            if await admin.list_queues(topic):
+                return None
+        for priority in PRIORITIES:
+            with suppress(UnknownTopic):
+                name = companion(topic, priority)
+                ends, starts = await admin.list_offsets(name, at="end"), await admin.list_offsets(name)
+                count += sum(ends.values()) - sum(starts.values())
+        return count
