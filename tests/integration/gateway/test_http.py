@@ -337,6 +337,25 @@ def test_queues_are_set_up_and_paused(gateway: Gateway):
     assert gateway.call("PATCH", f"/v1/queues/{topic}?group=absent", {"lease": 1}).status == 404
 
 
+def test_a_queue_is_counted_by_priority(gateway: Gateway):
+    topic = gateway.topic()
+    gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "mailer", "give_up_after": 0.001})
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "v", "priority": "high"}])
+    (got,) = gateway.ok("POST", f"/v1/queues/{topic}/receive", {"group": "mailer", "wait": 30})["messages"]
+    gateway.ok(
+        "POST", f"/v1/topics/{topic}/messages", [{"value": "v", "priority": "low"}] * 3 + [{"value": "v"}]
+    )
+    gateway.ok("POST", "/v1/queues/settle", [{"receipt": got["receipt"], "outcome": "nack"}])
+
+    def counts():
+        found = gateway.ok("GET", f"/v1/queues/{topic}/priority/stats")["priorities"]
+        return [(each["priority"], each["ready"], each["dead"]) for each in found]
+
+    wanted = [("critical", 0, 0), ("high", 0, 1), ("normal", 1, 0), ("low", 3, 0), ("background", 0, 0)]
+    block_until(lambda: counts() == wanted)
+    assert gateway.call("GET", f"/v1/queues/{topic}/priority/stats?group=absent").status == 404
+
+
 def test_the_pages_have_a_policy_that_runs_only_their_own_scripts(gateway: Gateway):
     for path, script in (("/", "/static/main.js"), ("/docs", "/static/docs.js")):
         page = gateway.call("GET", path)

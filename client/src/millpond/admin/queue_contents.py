@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
-from millpond._core.queue_topics import dead_letter, dead_letters, place_of, tiers
+from millpond._core.queue_topics import dead_letter, dead_letters, dead_letters_of, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import queues as settings
@@ -25,6 +25,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.work import Listed
 from millpond.admin.queues import Order, QueueAdmin, QueueListing
 from millpond.consumer import Consumer, Isolation
+from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
@@ -138,14 +139,18 @@ class QueueContents(QueueAdmin):
     """Inspects, purges and redrives the messages of work queues."""
 
     async def describe_queue(
-        self, topic: str, group: str, *, timeout: Duration | None = None
+        self, topic: str, group: str, *, priority: Priority | None = None, timeout: Duration | None = None
     ) -> QueueDescription:
-        """Count the messages of a queue, and list its workers. Raises UnknownTopic and UnknownGroup."""
+        """Count the messages of a queue, or only those of one `priority`, and list its workers. Raises
+        UnknownTopic and UnknownGroup.
+        """
+        only = None if priority is None else companion(topic, priority)
         deadline = self._connection.deadline(timeout)
         queue = await self._require_queue(topic, group, deadline)
         known = self._connection.view.topics
-        dead = dead_letters(topic, known)
-        keys = self._partitions_of((*tiers(topic, known), *dead))
+        counted = [name for name in tiers(topic, known) if only in (None, name)]
+        dead = dead_letters_of(counted, known)
+        keys = self._partitions_of((*counted, *dead))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         questions = [
             OffsetQuestion(known[key.topic], key.partition, next_offset=answer.oldest_offset)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_type_hints
 
 import msgspec
 
@@ -16,6 +16,7 @@ from millpond_gateway.http.operations import (
     Count,
     GroupName,
     Operation,
+    Priority,
     Time,
     TopicName,
     milliseconds_of,
@@ -148,6 +149,24 @@ class Workers(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+class PriorityCounts(msgspec.Struct, kw_only=True):
+    """The messages of one priority, counted as for the whole queue."""
+
+    priority: Priority
+    ready: int
+    leased: int
+    waiting: int
+    dead: int
+    expired: int
+    oldest_seconds: float
+
+
+class Priorities(msgspec.Struct, kw_only=True):
+    """All five priorities, the most urgent first."""
+
+    priorities: list[PriorityCounts]
+
+
 class Changed(msgspec.Struct, kw_only=True):
     """How many messages."""
 
@@ -216,6 +235,16 @@ async def describe_queue(gateway: Gateway, call: Call) -> QueueDescription:
     """Count the messages of a queue, and describe its workers."""
     admin, topic, group = await resolve_queue(gateway, call)
     return await admin.describe_queue(topic, group)
+
+
+async def count_by_priority(gateway: Gateway, call: Call) -> Priorities:
+    """Count the messages of a queue for each priority."""
+    admin, topic, group = await resolve_queue(gateway, call)
+    counts = []
+    for priority in get_args(Priority):
+        found = await admin.describe_queue(topic, group, priority=priority)
+        counts.append(msgspec.convert(found.as_dict() | {"priority": priority}, PriorityCounts))
+    return Priorities(priorities=counts)
 
 
 async def delete_queue(gateway: Gateway, call: Call) -> None:
@@ -319,6 +348,9 @@ OPERATIONS = (
     Operation(method="DELETE", path=_QUEUE, run=delete_queue, query=OfGroup, status=204),
     Operation(method="GET", path=f"{_QUEUE}/messages", run=peek, query=PageOfChosen, answer=QueuedMessages),
     Operation(method="GET", path=f"{_QUEUE}/workers", run=workers, query=PageOfGroup, answer=Workers),
+    Operation(
+        method="GET", path=f"{_QUEUE}/priority/stats", run=count_by_priority, query=OfGroup, answer=Priorities
+    ),
     Operation(method="POST", path=f"{_QUEUE}/redrive", run=redrive, query=ChosenById, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/purge", run=purge, query=ChosenById, answer=Changed),
     Operation(method="PATCH", path=_QUEUE, run=alter_queue, query=OfGroup, body=Settings, answer=Queue),
