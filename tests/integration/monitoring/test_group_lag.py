@@ -65,6 +65,8 @@ def test_lag_is_exact_at_every_leader_and_goes_with_the_group() -> None:
             assert found["lag_seconds", "1"] > 0
             assert (found["members",], found["members_stuck",]) == (1, 0)
             assert found["reassignments_total",] >= 1
+            assert found["partitions_moved_total",] == 3
+            assert found["revocations_timed_out_total",] == 0
         client.admin.trim_topic("orders", before=7, partition=2)
         found = series_when(cluster, "billing", lag_records=[0, 6, 3])
         described = client.admin.describe_group("billing").offsets

@@ -24,6 +24,7 @@ from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.cluster.internal_topics import GROUPS, is_internal
 from millpond_broker.core.coordination import Call, Event
+from millpond_broker.core.groups.events import Assigned
 from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import (
     ClaimName,
@@ -210,7 +211,9 @@ class GroupCoordinator:
 
     def _live_sessions(self) -> Sessions:
         if self._sessions is None:
-            self._sessions = Sessions(self._machine.state, self._now_ms())
+            self._sessions = Sessions(
+                self._machine.state, self._now_ms(), on_overdue=self.reassignments.count_timeout
+            )
         return self._sessions
 
     def _now_ms(self) -> int:
@@ -232,6 +235,8 @@ class GroupCoordinator:
         by_member: dict[tuple[str, str], list[Event]] = {}
         for effect in effects:
             by_member.setdefault((effect.group, effect.member), []).append(effect)
+            if isinstance(effect, Assigned):
+                self.reassignments.moved[effect.group] += len(effect.partitions)
         for name, events in by_member.items():
             if name in self._streams:  # members without a stream get their assignment when they reconnect
                 self._streams[name].changed(events)

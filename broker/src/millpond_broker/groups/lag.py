@@ -256,7 +256,10 @@ class LagMonitor:
             stuck = self._stuck.of(each.name) & each.group.members.keys()
             yield "group_members", labels, len(each.group.members)
             yield "group_members_stuck", labels, len(stuck)
-            yield "group_reassignments_total", labels, each.coordinator.reassignments.counts.get(each.name, 0)
+            reassignments = each.coordinator.reassignments
+            yield "group_reassignments_total", labels, reassignments.counts.get(each.name, 0)
+            yield "group_partitions_moved_total", labels, reassignments.moved[each.name]
+            yield "group_revocations_timed_out_total", labels, reassignments.timed_out[each.name]
             for (topic_id, number), lag in each.lags.items():
                 if topic_id in by_id:
                     labels = {"group": label, "topic": by_id[topic_id][0], "partition": str(number)}

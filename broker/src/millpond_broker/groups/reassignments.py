@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
@@ -19,6 +20,10 @@ class Reassignments:
         """`groups`: a live view of the groups. `seconds`: the histogram that all coordinators share."""
         self.counts: Final[dict[str, int]] = {}
         """Finished reassignments by group, since this coordinator took over."""
+        self.moved: Final[Counter[str]] = Counter()
+        """By group, the partitions that were given to a member."""
+        self.timed_out: Final[Counter[str]] = Counter()
+        """By group, the members that were removed because they did not give partitions up in time."""
         self._groups = groups
         self._clock = clock
         self._seconds = seconds
@@ -28,11 +33,15 @@ class Reassignments:
         """Check whether a reassignment of this group has begun or ended, and forget deleted groups."""
         group = self._groups.get(name)
         if group is None:
-            for gone in (self.counts.keys() | self._began.keys()) - self._groups.keys():
-                self.counts.pop(gone, None)
-                self._began.pop(gone, None)
+            for by_group in (self.counts, self.moved, self.timed_out, self._began):
+                for gone in by_group.keys() - self._groups.keys():
+                    del by_group[gone]
         elif group.revoked or not group.is_balanced:
             self._began.setdefault(name, self._clock.monotonic())
         elif name in self._began:
             self._seconds.observe(self._clock.monotonic() - self._began.pop(name))
             self.counts[name] = self.counts.get(name, 0) + 1
+
+    def count_timeout(self, name: str) -> None:
+        """Count a member of this group whose revocation has timed out."""
+        self.timed_out[name] += 1

@@ -255,6 +255,8 @@ _LOOKED_UP: Final = {
     "group_members": "Members of a consumer group",
     "group_members_stuck": "Members that commit nothing although they are alive and their lag grows",
     "group_reassignments_total": "Reassignments of a group's partitions since its coordinator took over",
+    "group_partitions_moved_total": "Partitions that a group's reassignments have given to a member",
+    "group_revocations_timed_out_total": "Members removed because they did not give partitions up in time",
     "group_lag_records": "Records of a partition that a consumer group has not committed",
     "group_lag_seconds": "Age of the first record of a partition that a consumer group has not committed",
     "queue_ready": "Messages of a work queue that any worker can take, in partitions led by this broker",

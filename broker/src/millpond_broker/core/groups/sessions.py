@@ -6,6 +6,7 @@ their timers. Times come from a monotonic clock (ms), unlike the timestamps that
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from millpond.wire.errors import UnknownMember
@@ -40,8 +41,16 @@ class Sessions:
     `Leave` for the members whose sessions ended.
     """
 
-    def __init__(self, state: GroupsState, now_ms: int, options: SessionOptions | None = None) -> None:
+    def __init__(
+        self,
+        state: GroupsState,
+        now_ms: int,
+        options: SessionOptions | None = None,
+        on_overdue: Callable[[str], None] = lambda _group: None,
+    ) -> None:
+        """`on_overdue` is called for each session that ends with a revocation overdue (rule G4)."""
         self._state = state
+        self._on_overdue = on_overdue
         self._options = options or SessionOptions()
         self._ticked_at_ms = now_ms
         self._sessions: dict[tuple[str, str], _Session] = {}
@@ -89,6 +98,8 @@ class Sessions:
                     self._sessions[name, member_id] = before[name, member_id]
                 session = self._get_or_start_session(name, member_id, member, now_ms)
                 if session.is_over or session.expires_at_ms <= now_ms:
+                    if not session.is_over and self._is_confirmation_overdue(name, group, member_id, now_ms):
+                        self._on_overdue(name)
                     session.is_over = True
                     ended.setdefault(name, []).append(member_id)
         return ended

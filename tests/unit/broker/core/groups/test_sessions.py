@@ -19,7 +19,8 @@ class Clocked:
         self.host = Host()
         self.metadata = topics(t=4)
         self.now_ms = 0
-        self.sessions = Sessions(self.host.machine.state, 0)
+        self.overdue = []
+        self.sessions = Sessions(self.host.machine.state, 0, on_overdue=self.overdue.append)
         self.host.join(*members)
         self.host.settle(self.metadata)
         self.sessions.tick(0)
@@ -107,6 +108,8 @@ def test_a_member_that_does_not_confirm_within_a_minute_loses_its_session():
     ended, after_ms = clocked.until_ended()
     assert ended == ["a"]
     assert 60_000 + SESSION_MS - 1000 <= after_ms <= 60_000 + SESSION_MS + 1000
+    clocked.until_ended()
+    assert clocked.overdue == ["g"], "it is counted once"
 
 
 def test_a_later_request_does_not_extend_the_time_for_an_earlier_one():
