@@ -23,7 +23,7 @@ from millpond._core.tracing import Span, Tracer, broker_spans
 from millpond._runtime.tasks import Tasks
 from millpond._tracing.current import Surroundings, within
 from millpond._tracing.otlp import Collector
-from millpond._tracing.span_file import SpanFile
+from millpond._tracing.span_file import SpanFile, print_spans
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
@@ -69,6 +69,7 @@ class Tracing:
         `client.admin.list_traces` and `millpond traces` find them.
     file: also write the spans to this file, as JSON, one per line. The file is rotated at `file_bytes`, and
         `files` files are kept.
+    stdout: also print the spans to standard output, in the same form.
     otlp: send the spans to the OpenTelemetry collector at this address, such as
         http://localhost:4318/v1/traces, or localhost:4318 for the same. An address that ends in a slash gets
         v1/traces added. True means the address in OTEL_EXPORTER_OTLP_ENDPOINT. This needs the extra
@@ -81,6 +82,7 @@ class Tracing:
     file: str | os.PathLike[str] | None = None
     file_bytes: int = 10 << 20
     files: int = 5
+    stdout: bool = False
     otlp: str | bool = False
     on_spans: Callable[[Sequence[Span]], None] | None = None
 
@@ -125,6 +127,7 @@ class Tracing:
 _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     "sample": float,
     "stored": lambda text: text not in ("0", "false", "no"),
+    "stdout": lambda text: text not in ("0", "false", "no"),
     "file": str,
     "file_bytes": int,
     "files": int,
@@ -212,6 +215,10 @@ class Exporter:
             if self._file is not None:
                 self._report_export_result(
                     "file", await _error_of_work(asyncio.to_thread(self._file.write, spans))
+                )
+            if self._tracing.stdout:
+                self._report_export_result(
+                    "stdout", await _error_of_work(asyncio.to_thread(print_spans, spans))
                 )
             if self._tracing.stored:
                 self._report_export_result("topic", await _error_of_work(self._write_to_topic(spans)))

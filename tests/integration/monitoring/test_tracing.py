@@ -212,3 +212,12 @@ async def test_a_collector_that_hangs_holds_up_no_other_export(
         finally:
             answers.set()
     assert threads[0].daemon, "the end of a program does not wait for it"
+
+
+async def test_spans_are_printed_as_lines_of_json(millpond_cluster, millpond_topic, monkeypatch, capsys):
+    monkeypatch.setenv("MILLPOND_TRACING", "stdout=1,stored=0")
+    async with millpond_cluster.client() as client, client.producer() as producer:
+        await client.admin.create_topic(millpond_topic, partitions=1)
+        await producer.send(millpond_topic, b"order")
+    spans = [Span.from_dict(json.loads(line)) for line in capsys.readouterr().out.splitlines()]
+    assert (spans[0].name, spans[0].attributes["topic"]) == ("publish", millpond_topic)

@@ -1,4 +1,4 @@
-"""Writes spans to a file as JSON, one per line. A full file is rotated.
+"""Writes spans to a file or to standard output as JSON, one per line. A full file is rotated.
 
 Several processes can write the same file.
 """
@@ -14,6 +14,16 @@ from millpond import _system
 from millpond._core.tracing import Span
 
 
+def _line_of(span: Span) -> str:
+    return f"{json.dumps(span.as_dict())}\n"
+
+
+def print_spans(spans: Sequence[Span]) -> None:
+    """Print spans. Each is one write, so that processes that share a pipe do not tear each other's lines."""
+    for span in spans:
+        print(_line_of(span), end="", flush=True)  # noqa: T201 - the caller has asked for it
+
+
 class SpanFile:
     """A rotating span file: `path` is the newest, `path.1` the one before, up to `files` in all."""
 
@@ -24,7 +34,7 @@ class SpanFile:
 
     def write(self, spans: Sequence[Span]) -> None:
         """Append spans, rotating the file first if they do not fit. Raises OSError."""
-        data = "".join(f"{json.dumps(span.as_dict())}\n" for span in spans).encode()
+        data = "".join(map(_line_of, spans)).encode()
         while True:
             descriptor = _system.open_to_append(self._path)
             try:
