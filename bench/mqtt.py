@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
@@ -114,9 +114,11 @@ async def close(*lines: Line) -> None:
     await asyncio.gather(*(each.is_over.wait() for each in lines))
 
 
-async def line(port: int, client_id: str, topic: str = "", qos: int = 0) -> Line:
+async def line(
+    port: int, client_id: str, topic: str = "", qos: int = 0, kind: Callable[[], Line] = Line
+) -> Line:
     """A client, which has subscribed if there is a topic."""
-    _, found = await asyncio.get_running_loop().create_connection(Line, "127.0.0.1", port)
+    _, found = await asyncio.get_running_loop().create_connection(kind, "127.0.0.1", port)
     found.transport.write(connect(client_id))
     await found.until(4)
     if topic:
@@ -213,7 +215,9 @@ def millpond(stack: ExitStack, _: Path) -> tuple[int, int]:
 def mosquitto(stack: ExitStack, directory: Path) -> tuple[int, int]:
     port = free_ports(1)[0]
     config = directory / "mosquitto.conf"
-    config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\n")
+    config.write_text(
+        f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nset_tcp_nodelay true\n"
+    )
     return port, stack.enter_context(running("mosquitto", "-c", str(config))).pid
 
 
@@ -230,7 +234,7 @@ def amqtt(stack: ExitStack, directory: Path) -> tuple[int, int]:
 PEERS: Final = {"millpond": millpond, "mosquitto": mosquitto, "amqtt": amqtt}
 
 
-async def _until_ready(port: int) -> None:
+async def until_ready(port: int) -> None:
     async with asyncio.timeout(END_SECONDS):
         while True:
             try:
@@ -254,7 +258,7 @@ def mqtt() -> Iterator[Row]:
                 continue
             found[name] = start(stack, directory)
         for port, _ in found.values():
-            asyncio.run(_until_ready(port))
+            asyncio.run(until_ready(port))
         yield from _rates(found)
         for name, (port, pid) in found.items():
             rate, used_kb = asyncio.run(many_clients(port, pid))
