@@ -1,4 +1,4 @@
-"""Whole simulated brokers that balance themselves (rule 73)."""
+"""Whole simulated brokers that balance themselves (rule 55)."""
 
 import asyncio
 from collections import Counter

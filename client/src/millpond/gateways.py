@@ -48,7 +48,7 @@ from millpond.wire.batch import (
     encode_batch,
 )
 from millpond.wire.batch import Producer as BatchProducer
-from millpond.wire.companions import BUILT_IN_TOPICS
+from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
 from millpond.wire.compression import Codec, compress
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError, NotLeader
@@ -61,6 +61,7 @@ from millpond.wire.record import Headers, TopicPartition
 __all__ = [
     "BUILT_IN_TOPICS",
     "CUT",
+    "PRIORITIES",
     "QUEUE_SETTINGS",
     "TICKETS_MAX",
     "Acks",
@@ -96,6 +97,7 @@ __all__ = [
     "batch_writer",
     "check_logins",
     "committed_offsets",
+    "companion",
     "compress",
     "covers",
     "declared_body_bytes",

@@ -1,4 +1,4 @@
-"""Decides which replicas the controller moves next, while balancing is on (rule 73).
+"""Decides which replicas the controller moves next, while balancing is on (rule 55).
 
 Unlike `cluster rebalance`, it plans only a few moves at a time, from the metadata as they are. So a new
 controller simply goes on, and each step takes one pass over the partitions.

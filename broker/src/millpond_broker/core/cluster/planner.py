@@ -242,7 +242,7 @@ def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[Pa
 
 
 def _may_finish(image: MetadataImage, topic: TopicImage, partition: PartitionImage) -> bool:
-    """While balancing is on, a replica in sync is dropped only if all that stay are in sync (rule 73)."""
+    """While balancing is on, a replica in sync is dropped only if all that stay are in sync (rule 55)."""
     isr = set(partition.isr)
     if (
         image.balancing.is_on

@@ -1,4 +1,4 @@
-"""What a broker tells the controller about its disk while balancing is on (rule 73)."""
+"""What a broker tells the controller about its disk while balancing is on (rule 55)."""
 
 from __future__ import annotations
 

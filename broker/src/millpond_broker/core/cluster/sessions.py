@@ -77,7 +77,7 @@ class Heartbeat:
     disk: DiskReport | None = None
     """None unless it is timing its disk (rule 54)."""
     room: Room | None = None
-    """None unless balancing is on (rule 73)."""
+    """None unless balancing is on (rule 55)."""
 
 
 class HeartbeatResult(enum.Enum):

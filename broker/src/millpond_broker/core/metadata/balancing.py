@@ -1,9 +1,9 @@
-"""The cluster's settings for automatic balancing, and the command that changes them (rule 73)."""
+"""The cluster's settings for automatic balancing, and the command that changes them (rule 55)."""
 
 from __future__ import annotations
 
 from dataclasses import asdict, replace
-from typing import Final
+from typing import Any, Final
 
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.core.metadata.commands import SetBalancing
@@ -18,7 +18,7 @@ STATUS_CHARACTERS_MAX: Final = 500
 
 def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> tuple[MetadataImage, Applied]:
     """Change the settings that the command has. The controller's status ends with any such change."""
-    given = {name: value for name, value in asdict(command).items() if value is not None}
+    given: dict[str, Any] = {name: value for name, value in asdict(command).items() if value is not None}
     changed = replace(image.balancing, **{"status": ""} | given)
     if changed.replace_after_ms < REPLACE_AFTER_MS_MIN:
         raise InvalidConfig(key="replace_after", reason=f"must be at least {REPLACE_AFTER_MS_MIN // 1000} s")

@@ -140,7 +140,7 @@ OWNERS_LEVEL: Final = 11
 PROPOSERS_LEVEL: Final = 11
 """The feature level from which the number of remembered proposers follows that of the brokers (rule 12)."""
 BALANCING_LEVEL: Final = 11
-"""The feature level from which the controller can balance the cluster (rule 73)."""
+"""The feature level from which the controller can balance the cluster (rule 55)."""
 VIEW_LEVEL: Final = 11
 """The feature level from which rules can allow `view`."""
 GROUP_NAMES_LEVEL: Final = 9
@@ -647,7 +647,7 @@ class SetAgreedTime:
 
 @dataclass(frozen=True, slots=True)
 class SetBalancing:
-    """Changes the settings of automatic balancing, or its status (rule 73). None leaves a field as it is."""
+    """Changes the settings of automatic balancing, or its status (rule 55). None leaves a field as it is."""
 
     is_on: bool | None = None
     replace_after_ms: int | None = None

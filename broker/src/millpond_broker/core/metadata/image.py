@@ -234,7 +234,7 @@ MOVES_AT_ONCE: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Balancing:
-    """The settings of automatic balancing (rule 73)."""
+    """The settings of automatic balancing (rule 55)."""
 
     is_on: bool = False
     replace_after_ms: int = 1_800_000

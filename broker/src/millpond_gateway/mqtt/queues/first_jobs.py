@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from millpond.errors import MillpondError, QueueFull, UnknownTopic
-from millpond.wire.companions import PRIORITIES, companion
+from millpond.gateways import PRIORITIES, companion
 from millpond_gateway.mqtt.queues.names import DEFAULT_GROUP
 from millpond_gateway.shared.cluster import Cluster
 

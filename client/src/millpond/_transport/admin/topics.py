@@ -228,7 +228,9 @@ async def balance(
     connection: Connection, deadline: Deadline, *, on: bool | None, after_ms: int | None, throttle: int | None
 ) -> tuple[bool, int, int, str]:
     """Change the settings of balancing. Return whether it is on, its two other settings, and its status."""
-    request = admin_pb2.BalanceRequest(on=on, replace_after_ms=after_ms, throttle=throttle)
+    request = admin_pb2.BalanceRequest(replace_after_ms=after_ms, throttle=throttle)
+    if on is not None:
+        request.on = on
     found = await connection.call_any(
         ADMIN, "Balance", request, deadline, accept=lambda answer: answer.version >= connection.view.version
     )

@@ -1,4 +1,4 @@
-"""Which moves the controller begins while balancing is on, and when it begins none (rule 73)."""
+"""Which moves the controller begins while balancing is on, and when it begins none (rule 55)."""
 
 from collections import Counter
 from dataclasses import replace
