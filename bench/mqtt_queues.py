@@ -81,7 +81,8 @@ def main() -> None:
                 reached, waits_s = asyncio.run(run(name, port, count, rate))
                 print(
                     f"{name:10} {rate or 'full speed':>10}: {reached:7,.0f} jobs/s,"
-                    f" median {1000 * median(waits_s):.1f} ms, p99 {1000 * quantiles(waits_s, n=100)[98]:.1f} ms,"
+                    f" median {1000 * median(waits_s):.1f} ms,"
+                    f" p99 {1000 * quantiles(waits_s, n=100)[98]:.1f} ms,"
                     f" {1e6 * (mqtt.processor_s(pid) - used_s) / count:.0f} µs of the server's for each"
                 )
 
