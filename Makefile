@@ -65,6 +65,7 @@ CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
+.PHONY: jaeger-check
 .PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-large sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
 
 ##@ Every day
@@ -198,6 +199,9 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
 	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(BIN)/python -m pytest --quiet \
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
+
+jaeger-check: $(VENV)/.installed-dev .tools/jaeger/jaeger ## the manual's recipe with a real Jaeger, which takes minutes to build; it needs Go
+	JAEGER='$(CURDIR)/.tools/jaeger/jaeger' $(BIN)/python -m pytest --quiet tests/integration/monitoring/test_jaeger.py
 
 django-check: $(VENV)/.installed-databases .tools/postgresql/.installed .tools/mysql/.installed ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)

@@ -57,6 +57,11 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
 	@touch $@
 
+.tools/jaeger/jaeger:
+	rm -rf $(@D) && mkdir -p $(@D) && cd $(@D) && go mod init jaeger \
+		&& go get -tool github.com/jaegertracing/jaeger/cmd/jaeger@v1.75.0 \
+		&& go build -o jaeger github.com/jaegertracing/jaeger/cmd/jaeger
+
 .tools/mysql/.installed:
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mysql-server
 	@touch $@
