@@ -10,14 +10,11 @@ from typing import Any
 
 import click
 
-from millpond.cli.terminal import lift_guard
-
 
 def import_named(module: str, name: str) -> Any:
     """Return an attribute of a module, which is also looked for in the current directory. Raises UsageError,
     after printing the traceback of an error in the module.
     """
-    lift_guard()
     if (here := os.getcwd()) not in sys.path[:1]:  # noqa: PTH109 - as `python -m` has it
         sys.path.insert(0, here)
     try:

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from millpond.cli.importing import import_named
 from millpond.cli.session import log_beside_program
 from millpond.cli.terminal import guarding, lift_guard
 
@@ -34,3 +35,13 @@ def test_a_failed_job_does_not_steer_it_through_the_programs_own_logging(monkeyp
     logging.getLogger("millpond.failures").error("job %s", "\x1b[8m", exc_info=ValueError("\x1b[8m"))
     logging.getLogger("shop").error("\x1b[1mits own")
     assert out.getvalue() == f"\x1b[31mjob {shown}\nValueError: {shown}\n\x1b[31m\x1b[1mits own\n"
+
+
+def test_importing_an_app_to_look_at_its_jobs_keeps_the_guard(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", out := io.StringIO())
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(out, "isatty", lambda: True)
+    with guarding():
+        import_named("json", "loads")
+        print("\x1b[8m")
+    assert out.getvalue() == "\\x1b[8m\n"

@@ -20,6 +20,7 @@ from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named
 from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
+from millpond.cli.terminal import lift_guard
 from millpond.cli.values import seconds_of, worker_options
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ def run(
     if reload and not reloading.is_child():
         reloading.supervise(sys.argv[1:], options["grace"])
     home = Path.cwd()
+    lift_guard()
     found = _imported(common, app if ":" in app else f"{app}:app")
     log_beside_program(log_level, logs_jobs=options["log_jobs"])
     from millpond.cli.supervising import supervised  # noqa: PLC0415 - --help does not need it

@@ -15,6 +15,7 @@ from millpond.cli.importing import import_named
 from millpond.cli.liveness import answering
 from millpond.cli.output import say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
+from millpond.cli.terminal import lift_guard
 from millpond.cli.values import Seconds, retries_of, worker_options
 
 if TYPE_CHECKING:
@@ -193,6 +194,7 @@ def _import_function(function: str) -> Callable[..., Any]:
     module, _, name = function.partition(":")
     if not (module and name):
         raise click.UsageError(f"{function!r} is not of the form MODULE:FUNCTION")
+    lift_guard()
     found = import_named(module, name)
     if not callable(found):
         raise click.UsageError(f"{function} is not a function")
