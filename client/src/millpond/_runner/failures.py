@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import time
+import math
+import threading
 import traceback
+from collections import Counter
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from millpond._core.wording import counted
 from millpond._core.worker.messages import Message, safe_text
 
 AGAIN_SECONDS: Final = 10.0
@@ -36,11 +40,17 @@ def described(error: BaseException) -> DescribedError:
 
 
 class Failures:
-    """A rate-limited log of handler failures. Threads may share it: at worst a line is logged twice."""
+    """A rate-limited log of handler failures. Make it in the event loop, and call `log_counts` at the end.
+    Threads may share it.
+    """
 
     def __init__(self) -> None:
-        self._told: dict[Place, tuple[float, int]] = {}
-        """By location: when the failure was last logged, and how often it has occurred since."""
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+        self._told_at: dict[Place, float] = {}
+        self._counts: Counter[Place] = Counter()
+        """The failures that were not logged. While there are any, `log_counts` is due."""
+        self._timer: asyncio.TimerHandle | None = None
 
     def tell(self, message: Message[Any, Any], error: BaseException) -> None:
         """Log that a handler has failed on a message."""
@@ -53,20 +63,36 @@ class Failures:
     def _log_rate_limited(
         self, message_id: str, attempt: int, place: Place, error: BaseException | None, text: str
     ) -> None:
-        now = time.monotonic()
-        told_at, more = self._told.get(place, (now - AGAIN_SECONDS, 0))
-        if now - told_at < AGAIN_SECONDS:
-            self._told[place] = told_at, more + 1
-            return
-        if len(self._told) >= PLACES_MAX:
-            self._told.clear()
-        self._told[place] = now, 0
+        now = self._loop.time()
+        with self._lock:
+            if now < self._told_at.get(place, -math.inf) + AGAIN_SECONDS:
+                if not self._counts:
+                    with suppress(RuntimeError):  # an abandoned thread has outlived the loop
+                        self._loop.call_soon_threadsafe(self._start_timer)
+                self._counts[place] += 1
+                return
+            if len(self._told_at) >= PLACES_MAX:
+                self._told_at.clear()
+            self._told_at[place] = now
         if error is not None and "\\ud" in (whole := described(error).traceback):
             error, text = None, f"\n{whole}"  # a file of UTF-8 would refuse half of a surrogate pair
-        since = f", like {more} others since the last such line" if more else ""
-        what = "message %s has failed at attempt %d%s%s"
+        what = "message %s has failed at attempt %d%s"
         with suppress(Exception):  # formatting runs the program's code, and must not cost a slot
-            _log.warning(what, message_id, attempt, since, text, exc_info=error)
+            _log.warning(what, message_id, attempt, text, exc_info=error)
+
+    def _start_timer(self) -> None:
+        if self._counts and self._timer is None:
+            self._timer = self._loop.call_later(AGAIN_SECONDS, self.log_counts)
+
+    def log_counts(self) -> None:
+        """Log how many failures were only counted. Call it in the event loop."""
+        if self._timer is not None:
+            self._timer.cancel()
+        with self._lock:
+            counts, self._counts, self._timer = self._counts, Counter(), None
+        for (kind, where, line), count in counts.items():
+            at = f" at {where}:{line}" if line else where and f" in {where}"
+            _log.warning("%s with %s%s", counted(count, "more failure"), kind, at)
 
 
 def _raise_location(error: BaseException) -> Place:

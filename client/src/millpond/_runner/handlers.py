@@ -93,8 +93,8 @@ class Work:
     """The hooks around the handler, the outermost first."""
     on_start: Callable[[], object] | None = None
     pool: Pool | None = None
-    tell: Callable[[Message[Any, Any], BaseException], None] = field(default_factory=lambda: Failures().tell)
-    """Logs a failure. Called in any thread."""
+    tell: Callable[[Message[Any, Any], BaseException], None] | None = None
+    """Takes a failure in place of the log. Called in any thread."""
     hear: Callable[..., None] | None = None
     """Called with a message, and the note that its handler has sent from a process of the pool."""
 
@@ -130,6 +130,8 @@ class Handlers:
         self._context = contextvars.copy_context()
         """The context that each job starts with a copy of."""
         self._tasks = Tasks("worker")
+        self._failures = Failures()
+        self._tell = work.tell or self._failures.tell
         self._left = asyncio.Event()
         """Set when a slot has ended."""
         self._is_finishing = False
@@ -231,7 +233,7 @@ class Handlers:
     ) -> None:
         assert self._work.reply is not None, "it asks"
         if error is not None:
-            self._work.tell(message, error)
+            self._tell(message, error)
         try:
             await self._work.reply(message, result, error)
         except asyncio.CancelledError:
@@ -248,7 +250,7 @@ class Handlers:
             message.reject(reason_of(error))
         else:
             message.nack(reason=reason_of(error))
-        self._work.tell(message, error)
+        self._tell(message, error)
 
     def _fail_soon(self, message: Message[Any, Any], error: BaseException) -> None:
         """Fail a message from the event loop. For a request, a task sends the error as the reply."""
@@ -284,6 +286,11 @@ class Handlers:
                 self._left.clear()
                 async with asyncio.timeout_at(self._deadline):
                     await self._left.wait()
+
+    async def _close(self) -> None:
+        """End `finish`."""
+        self._failures.log_counts()
+        await self._tasks.stop()
 
     def _release_unfinished_messages(self) -> None:
         """Release the messages of handlers that are still running when the grace period ends."""

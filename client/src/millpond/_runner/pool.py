@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
-from millpond._runner.failures import DescribedError, Failures
+from millpond._runner.failures import DescribedError
 from millpond._runner.frames import LeaseFacts
 from millpond._runner.handlers import Handlers, Slot, Source, Work
 from millpond._runner.job import log_job
@@ -89,7 +89,6 @@ class ProcessHandlers(Handlers):
         self._children: dict[_Child, asyncio.Task[None]] = {}
         self._suspects: deque[Message[Any, Any]] = deque()
         self._numbers = count(1)
-        self._failures = Failures()
         self._has_started = False
         self._failed_starts = 0
         self._unable = ""
@@ -343,7 +342,7 @@ class ProcessHandlers(Handlers):
             try:
                 await asyncio.wait(self._children.values()) if self._children else None
             finally:
-                await self._tasks.stop()
+                await self._close()
 
 
 def _pickle_message(message: Message[Any, Any]) -> bytes:

@@ -151,7 +151,7 @@ class TaskHandlers(Handlers):
             self._deadline = math.inf
             await self._wait_for_slots(STUBBORN_SECONDS)
             self._release_unfinished_messages()
-            await self._tasks.stop()
+            await self._close()
 
 
 def _context_differs(fresh: Context) -> bool:

@@ -129,7 +129,7 @@ class ThreadHandlers(Handlers):
             self._release_unfinished_messages()
             for awaited in list(self._awaited.values()):
                 awaited.cancel()
-            await self._tasks.stop()
+            await self._close()
 
     # --- in the threads ---------------------------------------------------------------------------------
 

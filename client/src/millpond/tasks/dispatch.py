@@ -132,6 +132,7 @@ class Dispatch:
         """Run threads, processes and writers. Leaving the block stores the last endings."""
         writers = Tasks("worker")
         async with AsyncExitStack() as stack:
+            stack.callback(self._unfit.log_counts)
             stack.push_async_callback(self._listeners.close)
             stack.push_async_callback(writers.stop)
             stack.push_async_callback(self._store_the_rest)
