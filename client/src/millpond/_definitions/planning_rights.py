@@ -40,7 +40,7 @@ def plan_grants(plan: Plan, file: Definitions) -> None:
     alone = replace(plan.image, access=replace(access, rights=replace(access.rights, rules=())))
     count = len(plan.mistakes)
     for rule in added:  # one by one, for the place of each mistake
-        with plan.at(file.rules[rule]):
+        with plan.at(file.rules[rule]), calls.explaining_view(alone.feature_level, [rule.operation]):
             rights.change_rules(alone, 0, ChangeRules(added=(rule,)))
     for rules in _parts(added) if len(plan.mistakes) == count else ():
         _change_rules(plan, file.rules[rules[0]], added=rules)

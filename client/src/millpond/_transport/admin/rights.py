@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
@@ -16,6 +17,7 @@ RIGHTS: Final = pb.DESCRIPTOR.services_by_name["RightsService"]
 
 BROKER_SECONDS: Final = 3.0
 """How long one broker may take to describe quotas."""
+VIEW_LEVEL: Final = 11
 
 
 class Rule(NamedTuple):
@@ -52,6 +54,18 @@ def rule_of(subject: str, operation: str, resource: str) -> Rule:
     return Rule(subject, operation, kind, name)
 
 
+@contextmanager
+def explaining_view(feature_level: int, operations: Iterable[str]) -> Iterator[None]:
+    """Say why the right `view` is refused. Earlier brokers only call it unknown."""
+    try:
+        yield
+    except InvalidRequest:
+        if feature_level < VIEW_LEVEL and "view" in operations:
+            reason = "the right to view is available once all brokers have been upgraded"
+            raise InvalidRequest(reason=reason) from None
+        raise
+
+
 async def change_rules(
     connection: Connection, deadline: Deadline, *, added: Iterable[Rule] = (), removed: Iterable[Rule] = ()
 ) -> None:
@@ -59,7 +73,8 @@ async def change_rules(
     request = pb.ChangeRulesRequest(
         added=map(_rule_to_message, added), removed=map(_rule_to_message, removed)
     )
-    await _apply_change(connection, "ChangeRules", request, deadline)
+    with explaining_view(connection.view.feature_level, (rule.operation for rule in request.added)):
+        await _apply_change(connection, "ChangeRules", request, deadline)
 
 
 async def change_members(
@@ -145,7 +160,8 @@ async def test_access(connection: Connection, rule: Rule, deadline: Deadline) ->
     request = pb.TestAccessRequest(
         principal=rule.subject, operation=rule.operation, kind=rule.kind, name=rule.name
     )
-    answer: pb.TestAccessResponse = await connection.call_any(RIGHTS, "TestAccess", request, deadline)
+    with explaining_view(connection.view.feature_level, [rule.operation]):
+        answer: pb.TestAccessResponse = await connection.call_any(RIGHTS, "TestAccess", request, deadline)
     return Tested(
         answer.allowed, _rule_from_message(answer.rule) if answer.HasField("rule") else None, answer.reason
     )
