@@ -173,6 +173,33 @@ def test_what_apps_and_gateways_manage_is_neither_exported_nor_deleted(it: Setup
             admin.delete_topic(name)
 
 
+def test_a_table_of_results_is_celerys_if_it_has_celerys_keys(it: Setup) -> None:
+    keys = {"site.results": "celery-task-meta-17", "exam.results": "anna"}
+    for name, key in keys.items():
+        it.client.admin.create_topic(name, config={"cleanup_policy": "compact", "key_index": "true"})
+        it.cli.run("produce", name, "--key", key, stdin=b"{}\n")
+    try:
+        assert [name for name in keys if name in it.export()] == ["exam.results"]
+        it.apply(EMPTY, *ALL)
+        assert [topic.name for topic in it.client.admin.list_topics()] == ["site.results"]
+    finally:
+        it.client.admin.delete_topic("site.results")
+
+
+def test_groups_of_mqtt_workers_are_not_deleted(it: Setup) -> None:
+    admin = it.client.admin
+    it.apply(text := "topics:\n  jobs: {}")
+    admin.create_topic("mqtt.queues", partitions=1, config={"cleanup_policy": "compact"})
+    it.cli.run("produce", "mqtt.queues", "--key", "+jobs resizer", stdin=b"{}\n")
+    try:
+        for group in ("resizer", "mqtt", "other"):
+            admin.alter_queue("jobs", group)
+        it.apply(text, *ALL)
+        assert sorted(each.group for each in admin.list_queues("jobs")) == ["mqtt", "resizer"]
+    finally:
+        admin.delete_topic("mqtt.queues")
+
+
 def test_a_paused_queue_stays_paused(it: Setup) -> None:
     it.apply(EXAMPLE)
     it.client.admin.pause_queue("emails", "mailers")

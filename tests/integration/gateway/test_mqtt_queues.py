@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from millpond._definitions.exporting import Exporter
+from millpond._definitions.state import fetch
 from millpond.errors import InternalError
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
@@ -660,3 +662,15 @@ async def test_properties_that_are_passed_on_bring_no_expiry_or_reply_address(qu
     properties = told(await device.next())
     assert (properties["kind"], properties.get("millpond-reply-to")) == ("mail", None)
     await device.leave()
+
+
+async def test_apply_keeps_the_groups_that_workers_make_on_an_administrators_topic(queues, queue, connection):
+    client, topic = await connection.client(), queue.replace("/", "--")
+    await client.admin.create_topic(topic, partitions=1)
+    await client.admin.alter_queue(topic, "by-hand")
+    worker = Device(queues, "resizer-1")
+    await worker.subscribe(f"$queue/{queue}")
+    await worker.leave()
+    state = await fetch(client)
+    assert [state.managers.is_of_mqtt(topic, group) for group in ("resizer", "by-hand")] == [True, False]
+    assert Exporter(state).document()["topics"][topic]["queues"] == {"by-hand": {}}

@@ -61,12 +61,16 @@ class Exporter:
         if topic.min_insync != topic.replicas // 2 + 1:
             found["min_insync"] = topic.min_insync
         usual = new_settings(image.queue_defaults, topic.name)
+        queues = {
+            group: self._queue(f"{topic.name} {group}", topic.queues[group], usual)
+            for group in sorted(topic.queues)
+        }
+        is_of_mqtt = self._state.managers.is_of_mqtt
         parts = {
             "config": _shown(topic_settings(topic.config, dict(topic.config_set))),
             "dead_letters": _shown(dead_letter_settings(self._state, topic.name)),
             "queues": {
-                group: self._queue(f"{topic.name} {group}", topic.queues[group], usual)
-                for group in sorted(topic.queues)
+                group: own for group, own in queues.items() if own or not is_of_mqtt(topic.name, group)
             },
         }
         return found | {key: part for key, part in parts.items() if part}

@@ -27,12 +27,19 @@ def within_tenant(name: str) -> str:
 
 
 class Managers:
-    """Who manages which topics. `of_mqtt` has the topics of the queues that were made over MQTT."""
+    """Who manages which topics. `of_mqtt` has the topics of the queues that were made over MQTT, and
+    `TOPIC GROUP` for groups on other topics. `of_results` has the tables in which Celery keeps results.
+    """
 
-    def __init__(self, image: MetadataImage, of_mqtt: Collection[str]) -> None:
+    def __init__(self, image: MetadataImage, of_mqtt: Collection[str], of_results: Collection[str]) -> None:
         self._image = image
         self._of_mqtt = of_mqtt
+        self._of_results = of_results
         self._of_celery = {*_celery_namespaces(image)}
+
+    def is_of_mqtt(self, topic: str, group: str) -> bool:
+        """Whether MQTT's workers have made this group on a topic of the administrator's."""
+        return f"{topic} {group}" in self._of_mqtt or within_tenant(group) == "mqtt"
 
     def of(self, name: str) -> str | None:
         """Return who manages the topic of this name, whether or not it exists. None: the administrator."""
@@ -49,7 +56,7 @@ class Managers:
             return f"the app {app}"
         found = _OF_CELERY.fullmatch(name)
         is_of_celery = found and (found[1] in self._of_celery or within_tenant(found[1]) == "celery")
-        return "Celery" if is_of_celery else None
+        return "Celery" if is_of_celery or name in self._of_results else None
 
 
 def _celery_namespaces(image: MetadataImage) -> Iterator[str]:

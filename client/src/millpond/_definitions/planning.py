@@ -73,6 +73,8 @@ def _plan_deletions(plan: Plan, file: Definitions, place: Place) -> None:
                 delete_topic(name)
             continue
         for group in sorted(image.topics[topic_id].queues.keys() - file.topics[name].queues.keys()):
+            if managers.is_of_mqtt(name, group):
+                continue
             if plan.removes("queue", f"{group} of {name}", has_data=True):
                 delete_queue(name, group)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_settings import QUEUE_SETTINGS
+from millpond._core.scans import cursor_of
 from millpond._definitions.managed import Managers, is_managed_setting, within_tenant
 from millpond._transport.backup.calls import Stored, read_metadata
 from millpond.client import Client
@@ -26,7 +28,10 @@ from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, change
 DEAD_LETTER_DEFAULTS: Final = {"retention_ms": str(RETENTION_MS), "retention_bytes": "-1"}
 """The retention with which brokers create a topic of dead letters."""
 _MQTT_QUEUES: Final = "mqtt.queues"
-"""The MQTT gateway's table of its queues. A key is a topic, after a + if it was made on first use."""
+"""The MQTT gateway's table of its queues. A key is a topic, after a + if it was made on first use,
+or `+TOPIC GROUP`.
+"""
+_CELERY_KEY: Final = re.compile(rb"celery-task(set)?-meta-")
 
 
 class State(NamedTuple):
@@ -53,8 +58,24 @@ async def fetch(client: Client) -> State:
         if _MQTT_QUEUES in (name, within_tenant(name)):
             prefix = name.removesuffix(_MQTT_QUEUES)
             async with client.table(name, key_deserializer=bytes.decode, value_deserializer=bytes) as table:
-                of_mqtt.update(prefix + key.removeprefix("+") for key in table)
-    return State(image, Managers(image, of_mqtt))
+                of_mqtt.update(prefix + key.removeprefix("+").replace(" ", f" {prefix}") for key in table)
+    of_results = [topic.name for topic in image.topics.values() if await _has_celery_results(client, topic)]
+    return State(image, Managers(image, of_mqtt, of_results))
+
+
+async def _has_celery_results(client: Client, topic: TopicImage) -> bool:
+    """An app that has another broker leaves nothing but this table, whose name anybody may choose."""
+    if not topic.name.endswith(".results") or topic.config.key_index != "true":
+        return False
+    admin = client.admin
+    starts, ends = await admin.list_offsets(topic.name), await admin.list_offsets(topic.name, at="end")
+    cursor = cursor_of({key: (starts[key], end) for key, end in ends.items()})
+    while cursor is not None:
+        step = await admin.scan_records(cursor)
+        if step.items:
+            return any(_CELERY_KEY.search(record.key or b"") for record in step.items)
+        cursor = step.rest(0)
+    return False
 
 
 def topic_named(image: MetadataImage, name: str) -> TopicImage | None:

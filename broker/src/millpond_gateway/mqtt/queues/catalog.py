@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -138,6 +139,11 @@ class Catalog:
         await self._wait_until_loaded()
         if self._table is not None:
             await self._table.set(FIRST_USE + topic, StoredSettings())
+
+    async def record_group(self, topic: str, group: str) -> None:
+        """Record that workers make a group on a topic that is not ours, so that `millpond apply` keeps it."""
+        with suppress(Forbidden):  # its workers need no right to write here
+            await self.record_first_use(f"{topic} {group}")  # no topic's name has a space
 
     async def store(self, topic: str, settings: Settings) -> None:
         """Store a queue's settings. On return they are durable, and this gateway applies their bindings."""

@@ -84,6 +84,8 @@ class QueueAdmin:
                     with suppress(Forbidden):  # it had been abandoned
                         await admin.alter_queue(topic, group, **settings.for_new_group("depth"))
                 return found.settings.order
+        if settings is None:
+            await self._catalog.record_group(topic, group)
         wanted = {} if settings is None else settings.for_new_group()
         try:
             try:
