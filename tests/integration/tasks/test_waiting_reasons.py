@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from millpond.tasks import App, JobFilter
+from millpond.tasks import App, JobFilter, TaskAdmin
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -100,3 +100,32 @@ def test_filters_choose_the_jobs_to_cancel_and_retry(real):
     assert [job.info().state for job in jobs] == ["cancelled", "queued", "queued", "cancelled"]
     assert change("retry", task="mail") == 0
     assert change("retry", task="mail", state="cancelled") == 2
+
+
+@pytest.mark.parametrize("has_code", [True, False])
+def test_cancelling_by_filter_tells_prefetched_jobs_from_running_ones(app, millpond_cluster, has_code):
+    ended, topic = threading.Event(), f"tasks.{app.name}.queue-default"
+
+    @app.task
+    def mail(*, hangs: bool = False) -> None:
+        if hangs:
+            ended.wait()
+
+    async def cancel(**options):
+        if has_code:
+            return await app.call_admin(lambda it: it.change_matching("cancel", **options))
+        async with millpond_cluster.client() as client, TaskAdmin(client, app.name) as tasks:
+            return await tasks.change_matching("cancel", **options)
+
+    with working(app, concurrency=1), millpond_cluster.sync_client() as client:
+        try:
+            mail.enqueue_many([()] * 50).results(WAIT_SECONDS)  # a worker prefetches only quick jobs
+            client.admin.pause_queue(topic, topic)
+            jobs = [mail.enqueue(hangs=True) for _ in range(6)]
+            client.admin.resume_queue(topic, topic)
+            block_until(lambda: any(job.info().state == "running" for job in jobs))
+            assert asyncio.run(cancel(wanted=JobFilter(state="running"), dry_run=True)) == 1
+            assert asyncio.run(cancel(wanted=JobFilter(task="mail"))) == 5
+            assert sorted(job.info().state for job in jobs) == [*["cancelled"] * 5, "running"]
+        finally:
+            ended.set()

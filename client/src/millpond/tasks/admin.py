@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
+from itertools import compress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
@@ -29,7 +31,7 @@ from millpond._core.tasks.status import JobInfo, State
 from millpond._core.tasks.waiting import wait
 from millpond.tasks.backends.names import app_in, check_app_name
 from millpond.tasks.options import ScheduleOptions, schedule_of
-from millpond.tasks.scans import Action, JobScans, ScannedJob
+from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import Session
 from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob
@@ -118,22 +120,39 @@ class JobCalls:
         Without a state, `retry` takes the failed jobs, and `cancel` all that wait. Raises InvalidConfig.
         """
         states = states_for(action, wanted.state)
-        return sum([await self._change_in(state, action, wanted, dry_run) for state in states])
+        # Lists show prefetched jobs as running. They come last, or their worker would fetch the next ones.
+        listed: tuple[State, ...] = states
+        if "queued" in states or "retrying" in states:
+            listed = (*states, "running")
+        return sum([await self._change_in(state, action, wanted, dry_run) for state in listed])
+
+    async def _chosen(self, infos: Sequence[JobInfo], action: Action, wanted: JobFilter) -> list[str]:
+        """Return the ids of the listed jobs that match, in their true state."""
+        states, others = states_for(action, wanted.state), replace(wanted, state=None)
+
+        async def is_in_state(info: JobInfo) -> bool:
+            with suppress(UnknownJob):
+                return info.state != "running" or (await self._jobs.look(info.id)).state in states
+            return False
+
+        found = [info for info in infos if others.matches(info)]
+        return [info.id for info in compress(found, await for_each(self._jobs.port, found, is_in_state))]
 
     async def _change_in(self, state: State, action: Action, wanted: JobFilter, dry_run: bool) -> int:
-        ids, before, count = list[str](), None, 0
-        while True:
-            page = await self.jobs(state=state, queue=wanted.queue, limit=PEEK_MAX, before=before)
-            ids += [info.id for info in page if wanted.matches(info)]
-            if len(page) < PEEK_MAX:
-                break
-            before = page[-1].id
-        for job in () if dry_run else ids:
+        async def change(job: str) -> bool:
             with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
                 if action == "retry":
                     await self.retry(job)
-                count += action == "retry" or await self.cancel(job) in ("cancelled", "running")
-        return len(ids) if dry_run else count
+                return action == "retry" or await self.cancel(job) in ("cancelled", "running")
+            return False
+
+        ids, before = list[str](), None
+        while True:
+            page = await self.jobs(state=state, queue=wanted.queue, limit=PEEK_MAX, before=before)
+            ids += await self._chosen(page, action, wanted)
+            if len(page) < PEEK_MAX:
+                return len(ids) if dry_run else sum(await for_each(self._jobs.port, ids, change))
+            before = page[-1].id
 
     async def purge_failed(self, *, queue: str | None = None) -> int:
         """Discard the dead letters of failed jobs, in all queues or in one, and return how many there were.
@@ -244,7 +263,9 @@ class TaskAdmin(JobCalls):
         count, cursor = 0, None
         while True:
             step = await self.scan(state=state, queue=wanted.queue, after=cursor, each=CHANGE_EACH)
-            jobs = [job for job in step.items if job is not None and wanted.matches(job.info)]
+            found = {job.info.id: job for job in step.items if job is not None}
+            chosen = await self._chosen([job.info for job in found.values()], action, wanted)
+            jobs = [found[job] for job in chosen]
             count += len(jobs) if dry_run else await self.change(jobs, action)
             if (cursor := step.rest(len(step.items))) is None:
                 return count

@@ -15,7 +15,7 @@ from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.claims import TOGETHER, known_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.looking import call_in
-from millpond._core.tasks.port import Found
+from millpond._core.tasks.port import Found, Port
 from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, decode_status
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
@@ -65,6 +65,16 @@ class WaitingJob(ScannedJob):
 
     call: Call
     seen_ms: int = 0
+
+
+async def for_each(
+    port: Port, items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, bool]]
+) -> list[bool]:
+    """Do the work for all items, for a bounded number at a time."""
+    results = []
+    for start in range(0, len(items), AT_ONCE):
+        results += await port.together([work(each) for each in items[start : start + AT_ONCE]])
+    return results
 
 
 class JobScans:
@@ -223,16 +233,10 @@ class JobScans:
             part = others[start : start + TOGETHER]
             ended = await self._cancel_waiting(part) if action == "cancel" else set()
             left = [job for job in part if job.info.id not in ended]
-            count += len(ended) + sum(await self._for_each(left, partial(self._change_one, action=action)))
+            count += len(ended) + sum(
+                await for_each(self._jobs.port, left, partial(self._change_one, action=action))
+            )
         return count
-
-    async def _for_each(
-        self, items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, bool]]
-    ) -> list[bool]:
-        results = []
-        for start in range(0, len(items), AT_ONCE):
-            results += await self._jobs.port.together([work(each) for each in items[start : start + AT_ONCE]])
-        return results
 
     async def _cancel_waiting(self, jobs: Sequence[ScannedJob]) -> set[str]:
         """Cancel the jobs that still wait where a scan has found them, and return their ids."""
@@ -254,7 +258,7 @@ class JobScans:
         from millpond.tasks.backends.cluster import withdraw_unheld  # noqa: PLC0415 - it loads gRPC
 
         scheduled = [job.call for job in jobs if job.record is None]
-        taken = compress(scheduled, await self._for_each(scheduled, self._jobs.unschedule))
+        taken = compress(scheduled, await for_each(self._jobs.port, scheduled, self._jobs.unschedule))
         withdrawn = {call.message_key: False for call in taken}
         queues: dict[str, list[Stored]] = {}
         for job in jobs:
