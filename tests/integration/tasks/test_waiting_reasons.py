@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from millpond.tasks import App, JobFilter, TaskAdmin
+from millpond.tasks.backends.cluster import ClusterPort
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -129,3 +130,11 @@ def test_cancelling_by_filter_tells_prefetched_jobs_from_running_ones(app, millp
             assert sorted(job.info().state for job in jobs) == [*["cancelled"] * 5, "running"]
         finally:
             ended.set()
+
+
+async def test_waiting_for_a_job_does_not_count_its_queue(app, millpond_cluster, monkeypatch):
+    """A silent broker can hold that up for seconds, and gateways wait in steps of one."""
+    job = await app.task(name="idle")(lambda: None).aenqueue()
+    monkeypatch.setattr(ClusterPort, "outlook", None)
+    async with millpond_cluster.client() as client, TaskAdmin(client, app.name) as tasks:
+        assert (await tasks.wait(job.id, 0)).state == "queued"

@@ -64,10 +64,10 @@ class JobCalls:
         return await self._jobs.info(id)
 
     async def wait(self, id: str, timeout: Duration | None = None) -> JobInfo:  # noqa: A002 - as above
-        """Describe a job when it has ended, or as it is after `timeout`. Raises UnknownJob."""
+        """Describe a job when it has ended, or as it is after `timeout`, without `why`. Raises UnknownJob."""
         seconds = Session().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
-        return await self._jobs.explained(await wait(self._jobs, id, None, until_ms))
+        return (await self._jobs.described([await wait(self._jobs, id, None, until_ms)]))[0]
 
     async def jobs(
         self,

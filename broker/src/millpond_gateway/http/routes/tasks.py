@@ -282,9 +282,10 @@ async def show_job(gateway: Gateway, call: Call) -> Job:
     until = loop.time() + call.query.wait
     while True:
         info = await tasks.wait(call.path.job, max(0.0, min(until - loop.time(), POLL_SECONDS)))
-        is_over = info.is_final or loop.time() >= until or gateway.cluster.stopping.is_set()
-        if is_over or await call.request.is_disconnected():
+        if info.is_final or gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
             return job_of(info)
+        if loop.time() >= until:
+            return job_of(info if info.state == "running" else await tasks.info(call.path.job))
 
 
 async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:

@@ -60,10 +60,8 @@ class Looking(Claims):
         raise too_many_conflicts()
 
     async def info(self, job: str, lane: str | None = None) -> JobInfo:
-        return await self.explained(await self.look(job, lane))
-
-    async def explained(self, view: View) -> JobInfo:
         """Describe one job, and say why it waits if it does."""
+        view = await self.look(job, lane)
         (info,), call = await self.described([view]), view.status.call
         if info.is_final or info.state == "running":
             return info

@@ -226,8 +226,8 @@ class JobInfo(AsDict):
     `started_at` is when the last attempt began; in a running attempt's first second it can be None.
     `batch` is the id of the job that continues this job's batch.
 
-    `why` says in a sentence why the job waits, and `waits_for` in a word. They are set only if one job was
-    asked for, not in lists.
+    `why` says in a sentence why the job waits, and `waits_for` in a word. Only `info` sets them, since
+    that takes calls of its own.
     """
 
     id: str

@@ -200,7 +200,12 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
       millpond tasks show order-17 --wait 30 -o json | jq .result
     """
     app, name = job
-    info = _with_jobs(common, app, lambda tasks: tasks.info(name) if wait is None else tasks.wait(name, wait))
+
+    async def describe(tasks: JobCalls) -> JobInfo:
+        ended = None if wait is None else await tasks.wait(name, wait)
+        return ended if ended is not None and ended.is_final else await tasks.info(name)
+
+    info = _with_jobs(common, app, describe)
     if common.as_objects:
         common.print_object(info.as_dict())
         return
