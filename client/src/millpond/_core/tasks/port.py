@@ -63,6 +63,8 @@ class Outlook(NamedTuple):
     ready: int = 0
     ahead: int | None = None
     """About how many messages begin first. None if that is not known, as when they take turns."""
+    hides_limits: bool = False
+    """Whether a message that waits at its limit looks ready, as with earlier brokers."""
 
 
 class Withdrawal(NamedTuple):

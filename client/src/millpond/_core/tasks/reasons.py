@@ -80,6 +80,10 @@ def queue_reason(view: View, outlook: Outlook, now_ms: int) -> Reason:
             return Reason("limit", f"It is held to a rate of {outlook.rate:g} a second, {ahead}.")
         if call.lane != call.queue:
             return Reason("limit", f"It is held to its task's rate, or waits for a worker, {ahead}.")
+        if outlook.hides_limits:
+            return Reason(
+                "turn", "A worker is free, so it is about to begin unless its task is at its limit."
+            )
         if not outlook.ahead and now_ms - max(call.enqueued_ms, call.due_ms or 0) < HANDOVER_MS:
             return Reason("turn", "It is about to begin.")
     who = {None: "The workers", 1: "The only worker"}.get(outlook.workers, f"All {outlook.workers} workers")

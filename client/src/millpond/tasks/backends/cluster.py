@@ -68,6 +68,8 @@ PAGE_MESSAGES: Final = 500
 """How many messages of each partition a page of a queue has."""
 PAGE_BYTES_MAX: Final = 4 << 20
 """The read-ahead of each partition while a page is read."""
+PARKED_LEVEL: Final = 11
+"""The feature level from which brokers say that a message waits at its limit."""
 OUTLOOK_SECONDS: Final = 5.0
 """How long the reason for a wait may hold up the rest of a job's description."""
 
@@ -310,7 +312,8 @@ class ClusterPort(RealPort):
             ready, leased = await count_ahead(connection, topic, topic, message.record)
             ahead = ready + max(0, leased - places)  # the rest are prefetched
         rate = next((each.rate for each in terms if each.rate), None)
-        return Outlook(False, queue.workers, queue.leased >= places, rate, queue.ready, ahead)
+        hides_limits = connection.view.feature_level < PARKED_LEVEL
+        return Outlook(False, queue.workers, queue.leased >= places, rate, queue.ready, ahead, hides_limits)
 
     # --- keys -------------------------------------------------------------------------------------------
 
