@@ -3,6 +3,7 @@
 import csv
 import json
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.support.browser import MARKUP
@@ -198,3 +199,19 @@ def test_found_messages_are_downloaded_and_stay_text_in_a_spreadsheet(console, g
 
     assert [row["key"] for row in csv.DictReader(download("CSV"))] == [*keys.values(), *[""] * 60]
     assert [json.loads(line)["key"] for line in download("JSON")] == [*keys, *[None] * 60]
+
+
+@pytest.mark.parametrize(
+    ("count", "told"), [(10_000, "Downloaded 10,000"), (10_001, "Only the first 10,000")]
+)
+def test_a_download_says_when_it_is_cut_off(console, gateway, count, told):
+    topic = gateway.topic()
+    for start in range(0, count, 1000):
+        numbers = range(start, min(count, start + 1000))
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": number} for number in numbers])
+    page = console.open(f"/topics/{topic}?tab=messages")
+    with page.expect_download() as started:
+        page.get_by_role("button", name="Download JSON").click()
+    expect(page.get_by_text(told)).to_be_visible()
+    values = [json.loads(line)["value"] for line in started.value.path().read_text().splitlines()]
+    assert len(values) == len({*values}) == 10_000
