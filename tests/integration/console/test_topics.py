@@ -184,6 +184,8 @@ def test_a_reader_sees_no_button_that_changes_anything(console, gateway):
 def test_found_messages_are_downloaded_and_stay_text_in_a_spreadsheet(console, gateway):
     topic = gateway.topic()
     keys = {"=1+1": "'=1+1", " @x": "' @x", "007": "'007", "a;-b": "a;'-b", 'Mü,"x"': 'Mü,"x"'}
+    rewritten = ("TRUE", "Jan 5", "$5", "(5)", "5 €", "12:30 PM", "1e5", "2026-01-02T03:04:05Z")
+    keys |= {key: f"'{key}" for key in rewritten} | {key: key for key in ("May", "18f5e7", "order 5")}
     sent = [{"key": key, "value": json.dumps({"user": {"name": "Müller"}})} for key in keys]
     more = [{"value": {"user": {"name": name}}} for name in ("Müller", "Maier") for _ in range(60)]
     gateway.ok("POST", f"/v1/topics/{topic}/messages", sent + more)

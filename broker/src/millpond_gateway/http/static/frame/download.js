@@ -9,9 +9,11 @@ const CHARACTERS_MAX = 100_000_000;
 const STEP_ROWS = 1000;
 
 // A spreadsheet runs what begins like a formula, also after a separator of another locale, and rewrites what
-// looks like a number or a date, such as 007. An apostrophe keeps both as text.
+// looks like a number, an amount, a time or a truth value, such as 007 or Jan 5. An apostrophe keeps both as text.
 const FORMULA = /(^|[;\t\r\n])(?=[\s"]{0,100}[=+\-@＝＋－＠])/g;
-const NUMBER = /^[\s.]*\d[\d\s.,:/eE%+-]*$/;
+const WORDS = /\b(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*|(?<=\d)\s*([etz]|[ap]m)(?![a-z])/gi;
+const NUMBER = /^(?=\D*\d)[\d\s.,:/%()\p{Sc}+-]+$|^\s*(true|false)\s*$/iu;
+const isRewritten = (text) => NUMBER.test(text.replace(WORDS, ""));
 
 // `value` is users' data, unless it is a Date or a number of our own.
 function cellOf(value, isNumber) {
@@ -19,7 +21,7 @@ function cellOf(value, isNumber) {
   if (value instanceof Date) return value.toJSON() ?? "";
   if (isNumber) return String(value);
   const text = (typeof value === "string" ? value : JSON.stringify(value)).replace(FORMULA, "$1'");
-  return `"${NUMBER.test(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
+  return `"${isRewritten(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
 }
 
 // Without the byte order mark, Excel does not read UTF-8.
