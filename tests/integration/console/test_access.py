@@ -26,7 +26,7 @@ def test_a_rule_is_added_checked_and_removed(console, client):
     page = console.open(f"/access?rules.q={who}")
     button(page, "Add a rule").click()
     dialog(page).get_by_label("Who").fill(who)
-    dialog(page).get_by_label("Operation").select_option("read")
+    dialog(page).get_by_label("May").select_option("read")
     dialog(page).get_by_label("Resource").fill(resource)
     button(dialog(page), "Add").click()
     expect(rows(page)).to_contain_text(resource)
