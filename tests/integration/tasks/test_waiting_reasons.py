@@ -106,12 +106,11 @@ def test_filters_choose_the_jobs_to_cancel_and_retry(real):
 
 @pytest.mark.parametrize("has_code", [True, False])
 def test_cancelling_by_filter_tells_prefetched_jobs_from_running_ones(app, millpond_cluster, has_code):
-    began, ended, topic = threading.Event(), threading.Event(), f"tasks.{app.name}.queue-default"
+    ended, topic = threading.Event(), f"tasks.{app.name}.queue-default"
 
     @app.task
     def mail(*, hangs: bool = False) -> None:
         if hangs:
-            began.set()
             ended.wait()
 
     async def cancel(**options):
@@ -126,12 +125,13 @@ def test_cancelling_by_filter_tells_prefetched_jobs_from_running_ones(app, millp
             client.admin.pause_queue(topic, topic)
             jobs = [mail.enqueue(hangs=True) for _ in range(12)]
             client.admin.resume_queue(topic, topic)
-            assert began.wait(WAIT_SECONDS)
+            block_until(lambda: any(job.info().started_at for job in jobs))
+            assert asyncio.run(cancel(wanted=JobFilter(state="running"), dry_run=True)) == 1
             asyncio.run(cancel(wanted=JobFilter(task="mail")))
-            assert {job.info().state for job in jobs} == {"cancelled", "running"}
         finally:
             ended.set()
-        block_until(lambda: {job.info().state for job in jobs} == {"cancelled", "done"})
+        block_until(lambda: all(job.info().is_final for job in jobs))
+        assert sorted(job.info().state for job in jobs) == [*["cancelled"] * 11, "done"]
 
 
 async def test_waiting_for_a_job_does_not_count_its_queue(app, millpond_cluster, monkeypatch):

@@ -5,9 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
-from itertools import compress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
@@ -15,7 +13,7 @@ from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._core.tasks.enqueueing import Enqueued
-from millpond._core.tasks.filters import JobFilter, states_for
+from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import PEEK_MAX, count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_tasks, task_named
@@ -120,23 +118,11 @@ class JobCalls:
         Without a state, `retry` takes the failed jobs, and `cancel` all that wait. Raises InvalidConfig.
         """
         states = states_for(action, wanted.state)
-        # Lists show prefetched jobs as running. They come last, or their worker would fetch the next ones.
+        # Lists show prefetched jobs as running. They come second, or their worker would fetch the next ones.
         listed: tuple[State, ...] = states
         if "queued" in states or "retrying" in states:
-            listed = (*states, "running")
+            listed = (*states, "running", *(() if dry_run else states))  # workers also give jobs back
         return sum([await self._change_in(state, action, wanted, dry_run) for state in listed])
-
-    async def _chosen(self, infos: Sequence[JobInfo], action: Action, wanted: JobFilter) -> list[str]:
-        """Return the ids of the listed jobs that match, in their true state."""
-        states, others = states_for(action, wanted.state), replace(wanted, state=None)
-
-        async def is_in_state(info: JobInfo) -> bool:
-            with suppress(UnknownJob):
-                return info.state != "running" or (await self._jobs.look(info.id)).state in states
-            return False
-
-        found = [info for info in infos if others.matches(info)]
-        return [info.id for info in compress(found, await for_each(self._jobs.port, found, is_in_state))]
 
     async def _change_in(self, state: State, action: Action, wanted: JobFilter, dry_run: bool) -> int:
         async def change(job: str) -> bool:
@@ -149,7 +135,7 @@ class JobCalls:
         ids, before = list[str](), None
         while True:
             page = await self.jobs(state=state, queue=wanted.queue, limit=PEEK_MAX, before=before)
-            ids += await self._chosen(page, action, wanted)
+            ids += [info.id for info in page if is_chosen(info, wanted, action)]
             if len(page) < PEEK_MAX:
                 return len(ids) if dry_run else sum(await for_each(self._jobs.port, ids, change))
             before = page[-1].id
@@ -263,9 +249,7 @@ class TaskAdmin(JobCalls):
         count, cursor = 0, None
         while True:
             step = await self.scan(state=state, queue=wanted.queue, after=cursor, each=CHANGE_EACH)
-            found = {job.info.id: job for job in step.items if job is not None}
-            chosen = await self._chosen([job.info for job in found.values()], action, wanted)
-            jobs = [found[job] for job in chosen]
+            jobs = [job for job in step.items if job is not None and is_chosen(job.info, wanted, action)]
             count += len(jobs) if dry_run else await self.change(jobs, action)
             if (cursor := step.rest(len(step.items))) is None:
                 return count

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from millpond._core.failure_kinds import FailureKind, kind_of
@@ -53,6 +53,15 @@ class JobFilter:
         return has_field(self.field, arguments) and has_text(
             self.text, info.id, info.task, arguments, *errors
         )
+
+
+def is_chosen(info: JobInfo, wanted: JobFilter, action: str) -> bool:
+    """Whether an action is to change a listed job. Brokers cannot tell whether a job that a worker holds has
+    begun, so it waits until the worker has recorded its start.
+    """
+    if info.state == "running" and info.started_at is None:
+        info = replace(info, state="retrying" if info.errors else "queued")
+    return info.state in states_for(action, wanted.state) and wanted.matches(info)
 
 
 def states_for(action: str, state: State | None) -> tuple[State, ...]:
