@@ -168,7 +168,7 @@ class Backlogs:
         for group, settings in self.groups_of(partition.topic_id):
             is_given_up = today - settings.seen_day > UNATTENDED_DAYS
             state = self.state(group, partition)
-            if state is None or state.changes.progress.head < end:
+            if state is None or state.first_accepted(state.changes.progress.head) < end:
                 found = found or state is None or not is_given_up
                 if state is not None:
                     behind.append((group, state))

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.queues import backlog as queue_backlogs
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.counters import QueueCounters
+from tests.unit.broker.core.queues.leasing import Queue
 
 
 def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatch) -> None:
     """Rule Q12."""
-    counters, state = {}, SimpleNamespace(changes=SimpleNamespace(progress=Progress(head=2)))
+    counters, state = {}, Queue(10).table
+    state.advance(2, 10)
     clock = SimpleNamespace(now_ms=lambda: 100 * 24 * 3_600_000)
     backlogs = Backlogs(None, None, SimpleNamespace(counters=counters), clock)
     partition = SimpleNamespace(topic_id=b"t", name=SimpleNamespace(partition=0))
@@ -23,6 +24,10 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
     monkeypatch.setattr(queue_backlogs, "hidden_offset_counter", lambda _partition: lambda _start, _end: 0)
     assert backlogs.is_needed(partition, 10, is_cut=False)
     assert not counters
+    state.follow(QueueSettings(filter="key = a"))
+    state.take_verdicts(2, [False] * 4 + [True])
+    assert [backlogs.is_needed(partition, end, is_cut=False) for end in (6, 7)] == [False, True]
+    state.follow(QueueSettings())
     del groups["here"]
     assert not backlogs.is_needed(partition, 10, is_cut=False)
     assert counters["gone", b"t", 0].cut == 8

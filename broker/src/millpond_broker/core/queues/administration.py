@@ -127,7 +127,8 @@ def describe(
     leased = sum(offset in counted for offset in held)
     free = (part for open_ in is_open for part in busy.missing(*open_))
     shelved, blocked = progress.shelf.count_in(*counted), _judge_of(table).count_blocked(counted.end, now_ms)
-    first_open = next((at for at, end in is_open if end - at > count_hidden(at, end)), OFFSET_MAX)
+    firsts = (table.first_accepted(at) for at, end in is_open if end - at > count_hidden(at, end))
+    first_open = next(firsts, OFFSET_MAX)
     oldest = min(first_open, progress.shelf.first)
     ready = sum(part.end - part.start - count_hidden(*part) for part in free) + shelved - blocked
     if _is_all_blocked(table, now_ms):
@@ -489,10 +490,11 @@ def _accepted_parts(table: LeaseTable, start: int, end: int) -> Iterator[Range]:
     """Yield a range without what the queue's filter rejects, or has yet to judge."""
     if table.sieve is not None:
         end = min(end, table.sieve.end)
-        for part in table.sieve.rejected(start, end):
+        while (part := next(table.sieve.rejected(start, end), None)) is not None:
             yield Range(start, part.start)
-            start = part.end
-    yield Range(start, end)
+            start = table.sieve.first_accepted(part.end)
+    if start < end:
+        yield Range(start, end)
 
 
 def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:

@@ -178,16 +178,22 @@ class LeaseTable(Supply):
 
     def sift(self, now: float) -> None:
         """Settle the next records that the filter rejects, which frees the accepted ones between them."""
+        if self.is_new:  # until the first worker, another filter finds all records
+            return
         first = self._next
         while self.sieve is not None and (found := self.sieve.take_rejected(self._next)):
             self._pass_over(OffsetSet(found))
-        if self._next > first and not self.is_new:
+        if self._next > first:
             self.look_ahead(now)
 
     @property
     def may_sift(self) -> bool:
         """Whether leasing has used up what `sift` has freed, although more is judged."""
-        return self.sieve is not None and self.sieve.start <= self._next < self.sieve.end
+        return self.sieve is not None and not self.is_new and self.sieve.start <= self._next < self.sieve.end
+
+    def first_accepted(self, start: int) -> int:
+        """Return the first offset from `start` on that the filter is not known to reject."""
+        return start if self.sieve is None else self.sieve.first_accepted(start)
 
     def _pass_over(self, records: OffsetSet) -> None:
         if records:

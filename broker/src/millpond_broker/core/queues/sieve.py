@@ -7,6 +7,7 @@ ahead of its leases, since each range between two matches is part of the stored 
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -94,6 +95,12 @@ class Sieve:
             for run in _REJECTED.finditer(f"{bits:b}"[::-1]):
                 yield Range(start + run.start(), start + run.end())
             start += length
+
+    def first_accepted(self, start: int) -> int:
+        """Skip the offsets from `start` on that are rejected and not settled, in logarithmic time."""
+        return start + bisect_left(
+            range(start, self.end), True, key=lambda at: self.count(start, at + 1) <= at - start
+        )
 
     def count(self, start: int, end: int) -> int:
         """Count those offsets, in constant time."""

@@ -36,6 +36,7 @@ def test_verdicts_are_counted_and_taken_across_chunks(monkeypatch, seed):
         assert [at for part in sieve.rejected(start, end) for at in range(*part)] == some
         assert [at for at in range(start, end) if at in sieve] == some
         assert sieve.count(start, end) == len(some)
+        assert sieve.first_accepted(start) == min({*range(start, sieve.end + 9)} - rejected)
         leased = random.randint(leased, sieve.start)
 
 
@@ -71,6 +72,7 @@ def work(table, is_accepted, now=0):
 
 def test_only_matches_are_backlog_and_the_stored_state_stays_small():
     table, is_accepted = table_of(9000), lambda offset: offset % 3 == 1
+    table.connect("w", (), 0)
     judge(table, is_accepted)
     assert describe(table, 0).ready == 3000
     assert len(table.next_change().settled) <= RANGES_MAX + 1
@@ -98,10 +100,22 @@ def test_a_new_leader_judges_what_the_last_one_may_have_leased():
 
 def test_a_new_filter_judges_what_waits_and_leaves_what_is_in_work():
     table = table_of(10)
-    judge(table, lambda _: True)
     table.connect("other", (), 0)
+    judge(table, lambda _: True)
     table.next_change(), table.stored(0, 0)
     (lease,) = table.take("other", 2, 0)
     table.follow(replace(FILTERED, filter="key = b"))
     assert work(table, lambda offset: offset > 7) == [8, 9]
     assert (lease.records, describe(table, 0).leased) == (Range(0, 2), 2)
+
+
+def test_a_filter_drops_nothing_before_the_first_worker():
+    table = table_of(9000)
+    judge(table, lambda offset: offset == 8500)
+    assert not table.changes.has_changes
+    assert not table.may_sift
+    found = describe(table, 0)
+    assert (found.ready, found.oldest_offset, table.first_accepted(0)) == (1, 8500, 8500)
+    assert [each.offset for each in list_records(table, State.READY, 0, 0, 9)] == [8500]
+    table.follow(replace(FILTERED, filter="key = b"))
+    assert work(table, lambda offset: offset < 3) == [0, 1, 2]
