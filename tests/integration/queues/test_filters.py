@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
-from millpond.errors import InvalidConfig, QueueFull
+from millpond.errors import InvalidConfig, QueueFull, UnknownGroup
 
 WAIT_SECONDS = 60
 
@@ -106,3 +107,22 @@ async def test_transactions_and_redrives_go_with_a_filter(client, millpond_topic
         while not await admin.redrive(topic, group):
             await asyncio.sleep(0.05)
     assert await work(client, topic, group) == [2]
+
+
+async def test_a_queue_that_is_deleted_while_it_is_watched_stays_deleted(client, millpond_topic):
+    topic, admin = millpond_topic, client.admin
+    await admin.create_topic(topic, partitions=4)
+    await send(client, topic, [b"a", b"b"] * 10)
+    groups = [f"{topic}-{number}" for number in range(8)]
+
+    async def watch(group):
+        with suppress(UnknownGroup):
+            for _ in range(5):
+                await admin.describe_queue(topic, group)
+
+    for group in groups:
+        await admin.alter_queue(topic, group, filter="header:type = a", depth=1000)
+        await asyncio.gather(watch(group), admin.delete_queue(topic, group), send(client, topic, [b"c"] * 9))
+    assert await admin.list_queues(topic) == []
+    await admin.alter_queue(topic, groups[-1], filter="header:type = b")
+    assert await work(client, topic, groups[-1]) == [*range(1, 20, 2)]

@@ -150,7 +150,7 @@ class Dispatcher:
         self._is_superseded = False
         self.flush_timer: Final = FlushTimer(clock)
         self._has_lease, self._level, self._settings = has_lease, level, settings
-        self._find_bucket = bucket
+        self._find_bucket, self._since = bucket, settings().since
         self._bucket: SharedBucket | None = None
         """The queue's token bucket, if it has a rate limit."""
         self._has_room_at = 0.0
@@ -289,19 +289,24 @@ class Dispatcher:
     def _is_leading(self) -> bool:
         return self.partition.leader is self.leader and not self._is_superseded
 
+    def _is_deleted(self) -> bool:
+        """Whether the queue was deleted since this began. Its next worker starts from scratch."""
+        self._since = self._since or self._settings().since
+        return self._since != self._settings().since
+
     @property
     def may_lease(self) -> bool:
         """Whether messages may be leased, because no other broker can be the leader yet (rule Q3)."""
         return self._is_leading and self._has_lease()
 
     async def _load_state(self) -> bool:
-        """Load the state. Return False if the leadership has ended."""
+        """Load the state. Return False if the leadership or the queue has ended."""
         while self._is_leading and self.partition.bounds().high_watermark < self.leader.epoch_start:
             # This leader does not know yet that the earlier records are committed, so it could not read
             # messages that were leased before.
             self.partition.watch(self)
             await self._sleep(RETRY_SECONDS)
-        while self._is_leading:
+        while self._is_leading and not self._is_deleted():
             log, _ = self.partition.leading()
             epochs = [*log.epochs.entries()]
             epoch = self.leader.term.leader_epoch
@@ -320,6 +325,8 @@ class Dispatcher:
             assert isinstance(loaded, Loaded), "it was a request to load"
             for _ in loaded.progress.shelf.build_index():
                 await asyncio.sleep(0)
+            if self._is_deleted():
+                break
             self._load = loaded.load
             self.table = self.build_table(loaded)
             self.is_quiet = False
@@ -368,10 +375,9 @@ class Dispatcher:
                     await self._wait_for_lease(table)
                     continue
                 now, bounds = self._clock.monotonic(), self.partition.stable_bounds()
-                settings = self._settings()
-                if table.settings.since and settings.since != table.settings.since:
-                    break  # the queue was deleted, and its next worker starts from scratch
-                if settings is not table.settings:
+                if self._is_deleted():
+                    break
+                if (settings := self._settings()) is not table.settings:
                     table.follow(settings)
                     self._has_room_at = 0.0
                 if table.is_in_order and not keeps_keys:
@@ -657,7 +663,7 @@ class Dispatchers:
         if found.partition.bounds().high_watermark < min(end, found.leader.epoch_start):
             raise BrokerNotReady(reason="the partition's new leader does not know yet what is committed")
         if self._settings(topic_id, group).filter and self._has_letters(topic_id):
-            return await self._wait_for_verdicts(self.of(group, topic_id, number))
+            return await self._wait_for_verdicts(group, topic_id, number)
         table = found.table or await self._read_table(found, group, topic_id, number)
         # A dispatcher does not follow its log while it waits for the broker's lease.
         table.advance(table.log_start, found.partition.stable_bounds().high_watermark)
@@ -682,19 +688,21 @@ class Dispatchers:
             await asyncio.sleep(LEASE_POLL_SECONDS)
         return dispatcher.table
 
-    async def _wait_for_verdicts(self, dispatcher: Dispatcher) -> LeaseTable:
+    async def _wait_for_verdicts(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
         """Return the table once its filter has judged the log as it is now, or after a moment."""
-        end, until = dispatcher.partition.stable_end, self._clock.monotonic() + VERDICTS_SECONDS
-        while True:
-            table = await self._wait_for_table(dispatcher)
-            is_current = table.settings is self._settings(dispatcher.partition.topic_id, dispatcher.key[0])
-            if (
-                is_current and (table.sieve is None or table.sieve.end >= end)
-            ) or self._clock.monotonic() >= until:
-                table.advance(table.log_start, dispatcher.partition.stable_bounds().high_watermark)
-                return table
+        end, began = self._partitions.find(topic_id, number).stable_end, self._clock.monotonic()
+        while (settings := self._settings(topic_id, group)).filter:
+            dispatcher = self.of(group, topic_id, number)  # that of a deleted queue ends meanwhile
+            table, waited_s = dispatcher.table, self._clock.monotonic() - began
+            if table is not None and table.settings is settings:
+                if table.sieve is None or table.sieve.end >= end or waited_s >= VERDICTS_SECONDS:
+                    table.advance(table.log_start, dispatcher.partition.stable_bounds().high_watermark)
+                    return table
+            elif waited_s >= VIEW_SECONDS:
+                raise BrokerNotReady(reason="the queue's waiting messages are being loaded")
             dispatcher.look()
             await asyncio.sleep(LEASE_POLL_SECONDS / 10)
+        return await self.view(group, topic_id, number)
 
     def _find(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """Return the running dispatcher, or a new one that is not started."""

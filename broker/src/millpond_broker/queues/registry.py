@@ -68,8 +68,10 @@ class QueueRegistry:
         """Send a request to the queue's coordinator, as `Queues.ask`; a load also registers the group. Raises
         InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
         """
+        # A group that is deleted while its state is loading stays deleted.
+        is_new = isinstance(request, LoadProgress) and not self._is_registered(*request.key[:2])
         reply = await self._queues.ask(request)
-        if isinstance(request, LoadProgress):
+        if is_new and isinstance(request, LoadProgress):
             assert isinstance(reply, Loaded), "it was a request to load"
             await self._register(request.key, has_begun=reply.progress.leased_to > 0)
         return reply
