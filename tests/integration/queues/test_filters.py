@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from millpond.errors import InvalidConfig, QueueFull, UnknownGroup
+from millpond.errors import InvalidConfig, PartialDelivery, QueueFull, UnknownGroup
 
 WAIT_SECONDS = 60
 
@@ -126,3 +126,14 @@ async def test_a_queue_that_is_deleted_while_it_is_watched_stays_deleted(client,
     assert await admin.list_queues(topic) == []
     await admin.alter_queue(topic, groups[-1], filter="header:type = b")
     assert await work(client, topic, groups[-1]) == [*range(1, 20, 2)]
+
+
+async def test_a_batch_that_is_too_large_to_judge_fills_no_queue_that_it_is_not_for(client, millpond_topic):
+    topic, group, admin = millpond_topic, f"{millpond_topic}-g", client.admin
+    await admin.create_topic(topic, partitions=1)
+    await admin.alter_queue(topic, group, filter="header:type matches order" + ".#" * 31, depth=3)
+    await admin.describe_queue(topic, group)
+    await send(client, topic, [b"ping"] * 2000 + [b"order"] * 4)
+    assert len(await admin.peek(topic, group)) == 4
+    with pytest.raises(PartialDelivery):
+        await send(client, topic, [b"ping"] * 2000 + [b"order"])

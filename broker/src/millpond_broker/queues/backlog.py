@@ -213,10 +213,7 @@ class Backlogs:
             if (
                 header.record_count > room
                 and partition.leading()[0].producers.check(header, first_epoch) is None
-                and (
-                    not limit.filter
-                    or count_accepted(Batch(header, batch), parse_filter(limit.filter)) > max(0, room)
-                )
+                and not (limit.filter and _do_matches_fit(Batch(header, batch), limit.filter, room))
             ):
                 topic = partition.name.topic
                 raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
@@ -255,3 +252,11 @@ class Backlogs:
             end = sieve.end
             settled += sum(starmap(sieve.count, progress.passed.missing(sieve.start, end)))
         return max(0, end - max(progress.head, bounds.log_start) - settled)
+
+
+def _do_matches_fit(batch: Batch, text: str, room: int) -> bool:
+    """Whether a queue has room for what its filter accepts. The part of a large batch that is not judged
+    counts only once the queue is over its depth, so that an empty queue does not refuse what is for others.
+    """
+    accepted, unjudged = count_accepted(batch, parse_filter(text))
+    return accepted <= room if room >= 0 else not (accepted or unjudged)

@@ -7,7 +7,6 @@ import logging
 import math
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Final
 
 from millpond.wire.batch import Batch, decode_batch_parts
@@ -136,11 +135,16 @@ def _judge_records(batch: Batch, by: Filter) -> Iterator[tuple[list[int], list[b
             yield offsets, by.accepts(keys, headers), len(offsets) * by.cost + decoded
 
 
-def count_accepted(batch: Batch, by: Filter) -> int:
-    """Count the records of a batch that a filter accepts. One that is too much work for a turn of the loop,
-    or unreadable, counts whole.
+def count_accepted(batch: Batch, by: Filter) -> tuple[int, int]:
+    """Return how many records of a batch a filter accepts, and how many it has not judged, since they are
+    too much work for a turn of the loop. Unreadable ones are accepted.
     """
-    if batch.header.record_count * by.cost <= COUNTED_MAX:
-        with suppress(CorruptBatch, UnsupportedFormat):
-            return sum(sum(accepted) for _, accepted, _ in _judge_records(batch, by))
-    return batch.header.record_count
+    count, left, work = 0, batch.header.record_count, 0
+    try:
+        for _, accepted, cost in _judge_records(batch, by):
+            count, left, work = count + sum(accepted), left - len(accepted), work + cost
+            if work >= COUNTED_MAX:
+                break
+    except (CorruptBatch, UnsupportedFormat):
+        return count + left, 0
+    return count, left
