@@ -166,13 +166,10 @@ class LeaseTable(Supply):
         """Take whether the filter accepts each offset from `start` on. None before `unjudged` is left out."""
         sieve, end = self.sieve, start + len(accepted)
         assert sieve is not None, "something was unjudged"
-        rejected = OffsetSet(
-            (offset, offset + 1)
-            for part in sieve.doubtful.pop(Range(start, end))
-            for offset in range(*part)
-            if not accepted[offset - start] and offset in self.doubtful
-        )
-        self._pass_over(rejected)
+        for part in sieve.doubtful.pop(Range(start, end)):
+            for offset in range(*part):
+                if not accepted[offset - start]:
+                    sieve.unwanted.add(offset, offset + 1)
         if start <= sieve.end < end:
             sieve.add(accepted[sieve.end - start :])
 
@@ -500,6 +497,8 @@ class LeaseTable(Supply):
                 tried = AttemptHistory(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
         if self._may_end_doubt and (now >= self._doubtful_until or not self.holders.awaited):
+            unwanted = self.sieve.unwanted.pop(Range(0, OFFSET_MAX)) if self.sieve is not None else ()
+            self._pass_over(OffsetSet(part for each in unwanted for part in self.doubtful.within(*each)))
             for part in self.doubtful:
                 for offset in range(*part):
                     before = self._progress.again.get(offset, NEVER_LEASED)
@@ -582,7 +581,7 @@ class LeaseTable(Supply):
         if self._tick_at is not None:
             times.append(self._tick_at)
         if self._may_end_doubt:
-            times.append(self._doubtful_until)
+            times.append(self._doubtful_until if self.holders.awaited else now)
         if self._may_claim and (ask_at := self.parked.ask_at) is not None:
             times.append(ask_at)
         if (deadline := self.receipts.next_deadline) is not None:

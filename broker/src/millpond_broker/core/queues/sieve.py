@@ -33,6 +33,8 @@ class Sieve:
         self.text: Final = text
         self.filter: Final = parsed
         self.doubtful: Final = doubtful
+        self.unwanted: Final = OffsetSet()
+        """Those of them that it rejects. They are settled unless a worker reclaims them."""
         self.start = self.end = start
         self._first = start // CHUNK
         self._chunks: list[int] = []

@@ -119,3 +119,11 @@ def test_a_filter_drops_nothing_before_the_first_worker():
     assert [each.offset for each in list_records(table, State.READY, 0, 0, 9)] == [8500]
     table.follow(replace(FILTERED, filter="key = b"))
     assert work(table, lambda offset: offset < 3) == [0, 1, 2]
+
+
+def test_what_a_worker_has_outlasts_a_new_filter_and_a_new_leader():
+    table = table_of(4, Progress(leased_to=4), epoch_start=4)
+    judge(table, lambda _: False)
+    table.connect("holder", [(7, Range(1, 2))], 1)
+    table.settle("holder", Settlement(None, 7, Range(1, 2), Verdict.RELEASE), 0)
+    assert work(table, lambda _: False, 60) == [1]
