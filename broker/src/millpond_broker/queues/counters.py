@@ -51,9 +51,9 @@ class QueueCounters:
         for death in deaths:
             self.dead[death.cause] += death.records.end - death.records.start
 
-    def count(self, change: Change) -> None:
-        """Count a change that has been stored."""
-        self.settled += sum(end - start for start, end in change.settled)
+    def count(self, change: Change, rejected: int = 0) -> None:
+        """Count a change that has been stored, without the records that a filter has rejected."""
+        self.settled += sum(end - start for start, end in change.settled) - rejected
         self.redelivered += sum(
             each.failures > 0 and not (each.is_dead or each.is_out) for _, each in change.again
         )

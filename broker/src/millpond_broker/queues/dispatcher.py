@@ -560,7 +560,8 @@ class Dispatcher:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
             if change is None or not await self._store_step(change, table.holders.next_change()):
                 continue
-            self.counters.count(change)
+            assert table.changes.storing is not None, "it was under way"
+            self.counters.count(change, table.changes.storing.rejected)
             if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), *self._granted):
                 self.counters.count_deaths(deaths)
                 self._died(self.partition, self.key[0], deaths)

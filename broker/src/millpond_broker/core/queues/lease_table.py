@@ -194,7 +194,9 @@ class LeaseTable(Supply):
 
     def _pass_over(self, records: OffsetSet) -> None:
         if records:
-            self.changes.pending.settled += records
+            for part in records:
+                self.changes.pending.add_settled(part)
+            self.changes.pending.rejected += records.count
             self._progress.apply(Change([*records]))
             for part in records if self.doubtful else ():
                 self.doubtful.discard(*part)

@@ -71,6 +71,8 @@ class Step:
     """Messages that failed for good in this step, to be reported to any listener."""
     settling: int = 0
     """The number of records that were settled with `PendingChanges.settle`."""
+    rejected: int = 0
+    """How many of the settled records the queue's filter has rejected."""
     has_claims: bool = False
     """Whether the step is to be stored even without changes, to ask for slots or to list workers."""
     moves: list[Move] = field(default_factory=list)
@@ -80,6 +82,13 @@ class Step:
         return bool(self.has_claims or self.moves) or bool(
             self.settled or self.again or self.answers or self.leased_to or self.posting or self.reopened
         )
+
+    def add_settled(self, records: Range) -> None:
+        """Add settled records. Those that came one by one are stored as one range."""
+        if self.settled and self.settled[-1].end == records.start:
+            self.settled[-1] = Range(self.settled[-1].start, records.end)
+        else:
+            self.settled.append(records)
 
     def split(self) -> Step | None:
         """Split off a step with the first moves and redeliveries, if there are too many for one step. Answers
@@ -148,11 +157,7 @@ class PendingChanges:
 
     def settle(self, records: Range, *, is_finished: bool = True) -> None:
         """Settle records, so that they are not leased again. Unfinished dead letters can be reopened."""
-        settled = self.pending.settled
-        if settled and settled[-1].end == records.start:  # jobs that came one by one are stored as one range
-            settled[-1] = Range(settled[-1].start, records.end)
-        else:
-            settled.append(records)
+        self.pending.add_settled(records)
         self.pending.settling += records.end - records.start
         self.settling += records.end - records.start
         if is_finished and self.progress.is_closed:

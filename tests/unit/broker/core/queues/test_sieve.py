@@ -13,6 +13,7 @@ from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.progress import Progress, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS
 from millpond_broker.core.queues.sieve import RANGES_MAX, Sieve
+from millpond_broker.queues.counters import QueueCounters
 
 FILTERED = replace(DEFAULTS, filter="key = a")
 
@@ -127,3 +128,13 @@ def test_what_a_worker_has_outlasts_a_new_filter_and_a_new_leader():
     table.connect("holder", [(7, Range(1, 2))], 1)
     table.settle("holder", Settlement(None, 7, Range(1, 2), Verdict.RELEASE), 0)
     assert work(table, lambda _: False, 60) == [1]
+
+
+def test_rejected_records_are_one_range_and_do_not_count_as_work():
+    table, counters = table_of(0), QueueCounters()
+    table.connect("w", (), 0)
+    for count in range(1, 50):
+        table.advance(0, count)
+        judge(table, lambda _: False)
+    counters.count(change := table.next_change(), table.changes.storing.rejected)
+    assert (change.settled, counters.settled) == ((Range(0, 49),), 0)
