@@ -434,7 +434,8 @@ class LeaseTable(Supply):
 
     def _attempt_of(self, held: Held, terms: Terms) -> AttemptHistory:
         """Return the history of a lease's records."""
-        delivered_ms = self._wall_ms(held.begins_at) if held.begins_at else 0
+        # In an order, a record may have waited in its worker for the retries of others.
+        delivered_ms = self._wall_ms(held.begins_at) if held.begins_at and not self.is_in_order else 0
         return AttemptHistory(
             held.lease.failures, held.lease.deaths, terms.retries_s, delivered_ms=delivered_ms
         )
