@@ -115,10 +115,12 @@ def test_a_move_is_throttled_ends_under_faster_writes_and_can_be_paused():
             await client.admin.balance(on=True, throttle=64 << 10)  # 16 KiB a second for each move
             began = world.loop.time()
             await client.admin.reassign("big", {0: [*state_of(world, "big").replicas[:2], 4]})
+            assert (await client.admin.balance(on=False)).status.startswith("off, and finishing")
             while state_of(world, "big").adding:
                 await producer.send("big", bytes(16 << 10))
                 await asyncio.sleep(0.5)
                 assert world.loop.time() - began < 60
             assert world.loop.time() - began > 10
+            await within(30, lambda: not world.image.balancing.status)
 
     play(story, brokers=4)

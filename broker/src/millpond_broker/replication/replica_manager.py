@@ -692,8 +692,8 @@ class ReplicaManager:
 
     def _rate_of_move(self, key: Key, follower: int) -> int | None:
         balancing, topic = self._image.balancing, self._image.topics.get(key[0])
-        is_moved = balancing.is_on and topic is not None and follower in topic.partitions[key[1]].adding
-        return balancing.rate // MOVES_AT_ONCE if is_moved else None
+        is_moved = topic is not None and follower in topic.partitions[key[1]].adding
+        return balancing.rate // MOVES_AT_ONCE if is_moved and balancing.guards_moves else None
 
     def _options_for(self, config: TopicConfig, keys: KeyRules | None = None) -> PartitionOptions:
         return PartitionOptions(

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.metadata.balancing import has_moves
 from millpond_broker.core.metadata.commands import (
     Command,
     Reassignment,
@@ -53,7 +54,7 @@ class Balancer:
         self._absent_since = {each: self._absent_since.get(each, now_ms) for each in absent}
         if not image.balancing.is_on:
             self._unrest = self._passed = None
-            return []
+            return [SetBalancing(status="")] if image.balancing.status and not has_moves(image) else []
         since_max = now_ms - image.balancing.replace_after_ms
         gone = {each for each, since in self._absent_since.items() if since <= since_max}
         moves: list[Reassignment] = []

@@ -245,7 +245,7 @@ def _may_finish(image: MetadataImage, topic: TopicImage, partition: PartitionIma
     """While balancing is on, a replica in sync is dropped only if all that stay are in sync (rule 55)."""
     isr = set(partition.isr)
     if (
-        image.balancing.is_on
+        image.balancing.guards_moves
         and isr.intersection(partition.removing)
         and not isr.issuperset(partition.target)
     ):

@@ -14,6 +14,7 @@ REPLACE_AFTER_MS_MIN: Final = 10_000
 """A broker that only restarts must not lose its replicas."""
 RATE_MIN: Final = 64 << 10
 STATUS_CHARACTERS_MAX: Final = 500
+FINISHING: Final = "off, and finishing the moves that have begun"
 
 
 def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> tuple[MetadataImage, Applied]:
@@ -24,5 +25,12 @@ def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> t
         raise InvalidConfig(key="replace_after", reason=f"must be at least {REPLACE_AFTER_MS_MIN // 1000} s")
     if changed.rate < RATE_MIN:
         raise InvalidConfig(key="throttle", reason=f"must be at least {RATE_MIN} bytes a second")
-    status = changed.status[:STATUS_CHARACTERS_MAX] if changed.is_on else ""
+    status = changed.status[:STATUS_CHARACTERS_MAX]
+    if not changed.is_on:
+        status = FINISHING if image.balancing.guards_moves and has_moves(image) else ""
     return replace(image, balancing=replace(changed, status=status)), Applied()
+
+
+def has_moves(image: MetadataImage) -> bool:
+    """Whether any partition is getting a new replica."""
+    return any(each.adding for topic in image.topics.values() for each in topic.partitions)

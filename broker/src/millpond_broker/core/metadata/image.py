@@ -244,6 +244,11 @@ class Balancing:
     status: str = ""
     """What the controller does or waits for, in its words. Empty until it has said so."""
 
+    @property
+    def guards_moves(self) -> bool:
+        """Whether moves are throttled and keep their copies: also while the last ones end after a pause."""
+        return self.is_on or bool(self.status)
+
 
 @dataclass(frozen=True, slots=True)
 class MetadataImage:

@@ -140,3 +140,16 @@ def test_a_move_to_a_broker_that_is_gone_goes_back_if_no_other_can_take_it():
     bench.now += bench.cluster.image.balancing.replace_after_ms
     bench.step()
     assert bench.topic.partitions[0].replicas == (1,)
+
+
+def test_moves_stay_guarded_after_a_pause_until_they_have_ended():
+    bench = Bench("aaaa", (1, 2, 3))
+    whole = bench.topic.partitions[0]
+    bench.set_partitions([replace(whole, replicas=(1, 2, 4, 3), isr=(1, 4, 3), adding=(4,), removing=(3,))])
+    bench.cluster.must(SetBalancing(is_on=False))
+    assert bench.step().startswith("off, and finishing")
+    assert bench.cluster.image.balancing.guards_moves
+    assert plan(bench.cluster.image, bench.live, 0) == [], "broker 3 has one of the whole copies"
+    bench.set_partitions([whole])
+    assert bench.step() == ""
+    assert not bench.cluster.image.balancing.guards_moves
