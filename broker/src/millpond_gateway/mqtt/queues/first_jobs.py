@@ -35,6 +35,8 @@ class _Tally:
     allowed: int = 0
     """How many more may be stored before the next count."""
     full_until: float = 0.0
+    has_group: bool = False
+    """As of the last count that succeeded."""
 
 
 class FirstJobs:
@@ -75,10 +77,12 @@ class FirstJobs:
         with suppress(MillpondError, TimeoutError):
             async with asyncio.timeout(COUNT_SECONDS):
                 stored = await self._count(topic)
-            if stored is None:
-                tally.jobs, tally.allowed = 0, JOBS_WITH_GROUP
-                return
-            tally.jobs = max(stored, min(tally.jobs, stored + storing))  # the count may include some of those
+            tally.has_group = stored is None
+            if stored is not None:  # the count may include some of those that are being stored
+                tally.jobs = max(stored, min(tally.jobs, stored + storing))
+        if tally.has_group:
+            tally.jobs, tally.allowed = 0, JOBS_WITH_GROUP
+            return
         tally.allowed = max(0, -((tally.jobs - tally.depth) // SHARES))
         if not tally.allowed:
             tally.full_until = asyncio.get_running_loop().time() + FULL_SECONDS
