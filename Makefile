@@ -63,6 +63,8 @@ GRPCIO_NEWEST := grpcio<2
 CELERY_OLDEST := celery[redis]==5.3.0 kombu==5.3.0 billiard==4.1.0
 CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
+GO_MODULE := millpond.invalid/millpond
+GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys metadata offsets produce queues schedules)
 
 .DELETE_ON_ERROR:
 .PHONY: jaeger-check
@@ -315,6 +317,11 @@ proto: $(PROTO_VENV)/.installed ## regenerate the protobuf stubs; a second run l
 	cd proto && for stubs in $(STUBS); do root=../$${stubs%%/src/*}/src; \
 		../$(PROTO_VENV)/bin/python -m grpc_tools.protoc --proto_path=. --python_out=$$root --pyi_out=$$root \
 		$${stubs#*/src/}/*.proto || exit 1; done
+
+go-proto: $(PROTO_VENV)/.installed .tools/go/.generators ## regenerate the stubs of the Go client
+	cd proto && PATH="$(CURDIR)/.tools/go:$$PATH" ../$(PROTO_VENV)/bin/python -m grpc_tools.protoc --proto_path=. \
+		$(foreach plugin,go go-grpc,--$(plugin)_out=../client/go --$(plugin)_opt=module=$(GO_MODULE) \
+			$(foreach file,$(GO_PROTOS),--$(plugin)_opt=M$(file)=$(GO_MODULE)/internal/pb)) $(GO_PROTOS)
 
 console-picture: $(VENV)/.installed-dev chromium ## take the README's picture of the console again: two minutes
 	$(BIN)/python -m tests.integration.console.picture

@@ -1,0 +1,318 @@
+package millpond
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+)
+
+const (
+	attemptTimeout  = 10 * time.Second
+	messageBytesMax = 2 * bodyBytesMax
+	windowBytes     = 4 << 20
+)
+
+// Client is the connection to one cluster. All goroutines may share it.
+type Client struct {
+	bootstrap []string
+	token, id string
+	tls       *tls.Config
+	log       *slog.Logger
+	timeout   time.Duration
+
+	ctx      context.Context
+	cancel   context.CancelFunc
+	watching sync.WaitGroup
+	view     atomic.Pointer[view]
+	close    func() error
+
+	mu          sync.Mutex
+	connections map[string]*grpc.ClientConn
+	owned       map[*func() error]stage
+	closedUpTo  stage
+}
+
+// An Option configures a [Client].
+type Option func(*Client)
+
+// WithToken signs in with a token of `millpond token create`. The default is $MILLPOND_TOKEN.
+func WithToken(token string) Option { return func(c *Client) { c.token = token } }
+
+// WithTLS encrypts all connections. By default they are encrypted if $MILLPOND_CA names a certificate file.
+func WithTLS(config *tls.Config) Option {
+	return func(c *Client) { c.tls = cmp.Or(config, &tls.Config{}) }
+}
+
+// WithClientID names the client in the brokers' logs and metrics.
+func WithClientID(id string) Option { return func(c *Client) { c.id = id } }
+
+// WithLogger takes the place of [slog.Default]. The client warns of what it waits for, and of failed handlers.
+func WithLogger(log *slog.Logger) Option { return func(c *Client) { c.log = cmp.Or(log, c.log) } }
+
+// WithTimeout limits calls whose context has no deadline, and closing. The default is 30 seconds.
+func WithTimeout(timeout time.Duration) Option { return func(c *Client) { c.timeout = timeout } }
+
+// Connect finds a cluster at any of the addresses in bootstrap, "HOST:PORT,HOST:PORT". If that is empty, it
+// takes $MILLPOND_BOOTSTRAP, or else localhost:7070. The context limits only this call.
+func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client, error) {
+	c := &Client{
+		token: strings.TrimSpace(os.Getenv("MILLPOND_TOKEN")), id: "millpond-go", log: slog.Default(),
+		timeout: 30 * time.Second, connections: map[string]*grpc.ClientConn{}, owned: map[*func() error]stage{},
+	}
+	for _, option := range options {
+		option(c)
+	}
+	if err := c.configure(cmp.Or(bootstrap, os.Getenv("MILLPOND_BOOTSTRAP"), "localhost:7070")); err != nil {
+		return nil, err
+	}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.close = sync.OnceValue(c.shutDown)
+	c.view.Store(&view{outdated: make(chan struct{})})
+	var first *watch
+	err := c.retry(ctx, "connecting", func(ctx context.Context, v *view) (err error) {
+		first, err = c.findWatch(ctx, v)
+		return err
+	})
+	if err != nil {
+		return nil, errors.Join(err, c.Close())
+	}
+	c.publish(first.view)
+	c.watching.Go(func() { c.keepWatching(first) })
+	return c, nil
+}
+
+func (c *Client) configure(bootstrap string) error {
+	for address := range strings.SplitSeq(bootstrap, ",") {
+		address = strings.TrimSpace(address)
+		if _, port, err := net.SplitHostPort(address); err != nil || port == "" {
+			return errorf(ErrInvalidConfig, "the bootstrap address %q is not HOST:PORT", address)
+		}
+		c.bootstrap = append(c.bootstrap, address)
+	}
+	if strings.ContainsFunc(c.token+c.id, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return errorf(ErrInvalidConfig, "the token and the client id must be printable ASCII")
+	}
+	if c.timeout <= 0 {
+		return errorf(ErrInvalidConfig, "the timeout must be greater than 0, not %v", c.timeout)
+	}
+	if path := os.Getenv("MILLPOND_CA"); c.tls == nil && path != "" {
+		c.tls = &tls.Config{RootCAs: x509.NewCertPool()}
+		if pem, err := os.ReadFile(path); err != nil || !c.tls.RootCAs.AppendCertsFromPEM(pem) {
+			return errorf(ErrInvalidConfig, "MILLPOND_CA: there is no certificate in %s", path).because(err)
+		}
+	}
+	return nil
+}
+
+// stage orders the closing: handlers may still consume and send.
+type stage int
+
+const (
+	stageWorkers stage = iota + 1
+	stageConsumers
+	stageProducers
+)
+
+// own has Close call closer, unless disown is called first.
+func (c *Client) own(at stage, closer func() error) (disown func(), err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if at <= c.closedUpTo {
+		return nil, errorf(ErrClientClosed, "the client is closed")
+	}
+	c.owned[&closer] = at
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.owned, &closer)
+	}, nil
+}
+
+// Close stops the client's workers, closes its consumers and producers, and then its connections. It returns
+// their errors, and leaves no goroutine behind.
+func (c *Client) Close() error { return c.close() }
+
+func (c *Client) shutDown() (err error) {
+	for at := stageWorkers; at <= stageProducers; at++ {
+		c.mu.Lock()
+		c.closedUpTo = at
+		owned := maps.Clone(c.owned)
+		c.mu.Unlock()
+		maps.DeleteFunc(owned, func(_ *func() error, of stage) bool { return of != at })
+		results := make(chan error)
+		for closer := range owned {
+			go func() { results <- (*closer)() }()
+		}
+		for range owned {
+			err = errors.Join(err, <-results)
+		}
+	}
+	c.cancel()
+	c.watching.Wait()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, connection := range c.connections {
+		err = errors.Join(err, connection.Close())
+	}
+	return err
+}
+
+func (c *Client) dial(address string) (*grpc.ClientConn, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.ctx.Err() != nil {
+		return nil, errorf(ErrClientClosed, "the client is closed")
+	}
+	if connection := c.connections[address]; connection != nil {
+		return connection, nil
+	}
+	security := insecure.NewCredentials()
+	if c.tls != nil {
+		security = credentials.NewTLS(c.tls)
+	}
+	connection, err := grpc.NewClient("passthrough:///"+address,
+		grpc.WithTransportCredentials(security), grpc.WithUnaryInterceptor(convertErrors),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytesMax)),
+		grpc.WithInitialWindowSize(windowBytes), grpc.WithInitialConnWindowSize(4*windowBytes),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{
+				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond,
+			},
+			MinConnectTimeout: attemptTimeout,
+		}))
+	if err != nil {
+		return nil, errorf(ErrInvalidConfig, "cannot dial %q", address).because(err)
+	}
+	c.connections[address] = connection
+	return connection, nil
+}
+
+func convertErrors(ctx context.Context, method string, request, response any, connection *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	var trailer metadata.MD
+	if err := invoke(ctx, method, request, response, connection, append(options, grpc.Trailer(&trailer))...); err != nil {
+		return errorOfCall(err, trailer)
+	}
+	return nil
+}
+
+// signed returns a context for a call, with the client's credentials and these further pairs.
+func (c *Client) signed(ctx context.Context, pairs ...string) context.Context {
+	pairs = append(pairs, "millpond-client-id", c.id)
+	if c.token != "" {
+		pairs = append(pairs, "authorization", "Bearer "+c.token)
+	}
+	return metadata.NewOutgoingContext(ctx, metadata.Pairs(pairs...))
+}
+
+// limited gives a context the client's timeout, unless it has a deadline.
+func (c *Client) limited(ctx context.Context) (context.Context, context.CancelFunc) {
+	if _, has := ctx.Deadline(); has {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, c.timeout)
+}
+
+// retry repeats an attempt until it succeeds, is refused for good, or time is up.
+func (c *Client) retry(ctx context.Context, what string, attempt func(context.Context, *view) error) error {
+	ctx, cancel := c.limited(ctx)
+	defer cancel()
+	var last error
+	unknown := false
+	for failures := 0; ctx.Err() == nil; failures++ {
+		if c.ctx.Err() != nil {
+			return errorf(ErrClientClosed, "the client is closed").withOutcome(unknown)
+		}
+		v := c.view.Load()
+		once, cancel := context.WithTimeout(ctx, attemptTimeout)
+		err := attempt(once, v)
+		cancel()
+		if err == nil {
+			return nil
+		}
+		e := asError(err)
+		if unknown = unknown || e.unknown; !e.Retriable() {
+			return e.withOutcome(unknown)
+		}
+		if last == nil || ctx.Err() == nil {
+			last = e.withOutcome(false)
+		}
+		pause(ctx, v, failures)
+	}
+	return timedOut(ctx, what, last).withOutcome(unknown)
+}
+
+// timedOut is the error of a call whose context has ended. last is what it was waiting for, or nil.
+func timedOut(ctx context.Context, what string, last error) *Error {
+	return errorf(ErrOperationTimeout, "%s did not finish", what).because(errors.Join(ctx.Err(), last))
+}
+
+// retryDelay doubles up to half a second, with jitter. Workers must be back within five (rule Q2).
+func retryDelay(failures int) time.Duration {
+	delay := 16 * time.Millisecond << min(failures, 5)
+	return delay/2 + rand.N(delay/2)
+}
+
+// pause waits before a retry, but not past a change of the metadata.
+func pause(ctx context.Context, v *view, failures int) {
+	select {
+	case <-ctx.Done():
+	case <-v.outdated:
+	case <-time.After(retryDelay(failures)):
+	}
+}
+
+// signal wakes a loop. Signals that come before it looks count as one.
+type signal chan struct{}
+
+func (s signal) raise() {
+	select {
+	case s <- struct{}{}:
+	default:
+	}
+}
+
+// broadcast wakes all who wait for a change of some state. That state's lock guards it.
+type broadcast struct{ changed chan struct{} }
+
+// wait releases the lock until the next change, and returns false if the context ends first.
+func (b *broadcast) wait(ctx context.Context, lock sync.Locker) bool {
+	if b.changed == nil {
+		b.changed = make(chan struct{})
+	}
+	changed := b.changed
+	lock.Unlock()
+	defer lock.Lock()
+	select {
+	case <-changed:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+func (b *broadcast) notify() {
+	if b.changed != nil {
+		close(b.changed)
+		b.changed = nil
+	}
+}

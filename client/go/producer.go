@@ -1,0 +1,366 @@
+package millpond
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	"millpond.invalid/millpond/internal/pb"
+)
+
+const batchBytes = 512 << 10 // a batch is full at this size; a larger record goes alone
+
+// Producer writes records in batches. Its retries write no record twice, and keep the order within a
+// partition. A record is acknowledged when all in-sync replicas have it. All goroutines may share a producer.
+type Producer struct {
+	linkOwner
+	compression     Compression
+	bufferBytes     int
+	deliveryTimeout time.Duration
+	close           func() error
+	schedulers      [coordinators]chan *scheduler
+
+	isClosed   bool
+	buffered   int
+	line       []*int // the callers that wait for room, so that small records do not starve a large one
+	progress   broadcast
+	topics     map[string]*outTopic // by id
+	busy       map[*outPartition]bool
+	links      map[uint32]*produceLink
+	attempts   uint64
+	failed     int // records of Enqueue since the last Flush
+	firstError *Error
+}
+
+// outTopic has a topic's partitions, and the one that takes records without a key now.
+type outTopic struct {
+	partitions []*outPartition
+	turn       int
+}
+
+// A ProducerOption configures a [Producer].
+type ProducerOption func(*Producer)
+
+// Compress sets the codec of batches. The default is [NoCompression].
+func Compress(codec Compression) ProducerOption { return func(p *Producer) { p.compression = codec } }
+
+// BufferBytes bounds the records that are not yet acknowledged. The default is 32 MiB.
+func BufferBytes(size int) ProducerOption { return func(p *Producer) { p.bufferBytes = size } }
+
+// DeliveryTimeout limits how long a record is retried. The default is two minutes.
+func DeliveryTimeout(timeout time.Duration) ProducerOption {
+	return func(p *Producer) { p.deliveryTimeout = timeout }
+}
+
+// NewProducer returns a producer for any topics.
+func (c *Client) NewProducer(options ...ProducerOption) (*Producer, error) {
+	p := &Producer{
+		bufferBytes: 32 << 20, deliveryTimeout: 2 * time.Minute, topics: map[string]*outTopic{},
+		busy: map[*outPartition]bool{}, links: map[uint32]*produceLink{},
+	}
+	for _, option := range options {
+		option(p)
+	}
+	if !slices.Contains([]Compression{NoCompression, Gzip, LZ4, Zstd}, p.compression) {
+		return nil, errorf(ErrInvalidConfig, "there is no codec %d", p.compression)
+	}
+	if p.bufferBytes <= 0 || p.deliveryTimeout <= 0 {
+		return nil, errorf(ErrInvalidConfig, "BufferBytes and DeliveryTimeout must be greater than 0")
+	}
+	for i := range p.schedulers {
+		p.schedulers[i] = make(chan *scheduler, 1)
+		p.schedulers[i] <- &scheduler{producerID: newProducerID()}
+	}
+	p.init(c, "a producer's records are not taken")
+	p.goroutines.Go(func() { p.loop(p.step) })
+	shutDown := sync.OnceValue(p.shutDown)
+	disown, err := c.own(stageProducers, shutDown)
+	if err != nil {
+		p.end()
+		return nil, err
+	}
+	p.close = func() error {
+		defer disown()
+		return shutDown()
+	}
+	return p, nil
+}
+
+func newProducerID() int64 { return rand.Int64N(1 << 62) } // rule 16
+
+// A SendOption says where or when a record or a job goes.
+type SendOption func(*sending)
+
+type sending struct {
+	partition  *int
+	priority   Priority
+	delay      time.Duration
+	scheduleID string
+}
+
+// ToPartition takes the place of the partition that the key or the producer would choose.
+func ToPartition(number int) SendOption { return func(s *sending) { s.partition = &number } }
+
+// AtPriority sends a message of a work queue with another priority than [Normal].
+func AtPriority(priority Priority) SendOption { return func(s *sending) { s.priority = priority } }
+
+// After has the brokers keep the record, and post it once when the delay has passed. Such a record takes
+// neither a Timestamp nor [ToPartition], and Enqueue waits until it is stored. A delay of 0 or less is none.
+func After(delay time.Duration) SendOption { return func(s *sending) { s.delay = delay } }
+
+func sendingOf(options []SendOption) sending {
+	if len(options) == 0 { // without the allocation below
+		return sending{}
+	}
+	var s sending
+	for _, option := range options {
+		option(&s)
+	}
+	return s
+}
+
+// Ack says where a record is. For a delayed one, Partition and Offset are -1, and ScheduledID names it.
+type Ack struct {
+	Topic       string
+	Partition   int
+	Offset      int64
+	ScheduledID string
+}
+
+// Delivery is the outcome of an enqueued record.
+type Delivery struct {
+	batch *outBatch
+	index int
+}
+
+// Wait returns when the record is acknowledged or has failed, at the latest after [DeliveryTimeout]. The end
+// of the context does not take the record back, so its error matches [ErrOutcomeUnknown].
+func (d Delivery) Wait(ctx context.Context) (Ack, error) {
+	if d.batch == nil {
+		return Ack{}, errorf(ErrInvalidRequest, "the record was not enqueued")
+	}
+	select {
+	case <-d.batch.done:
+	default:
+		select {
+		case <-d.batch.done:
+		case <-ctx.Done():
+			return Ack{}, timedOut(ctx, "the delivery", nil).withOutcome(true)
+		}
+	}
+	for _, part := range d.batch.parts {
+		if d.index < part.count {
+			return Delivery{part, d.index}.Wait(ctx)
+		}
+		d.index -= part.count
+	}
+	if d.batch.err != nil {
+		return Ack{}, d.batch.err
+	}
+	ack := d.batch.ack
+	ack.Offset += int64(d.index)
+	return ack, nil
+}
+
+// Send writes a record and waits for its acknowledgement. Concurrent calls share batches.
+func (p *Producer) Send(ctx context.Context, record Record, options ...SendOption) (Ack, error) {
+	delivery, err := p.put(ctx, &record, sendingOf(options), false)
+	if err != nil {
+		return Ack{}, err
+	}
+	return delivery.Wait(ctx)
+}
+
+// Enqueue copies a record to the buffer, and waits only for room there. Its [Delivery] or [Producer.Flush]
+// tells what became of it.
+func (p *Producer) Enqueue(ctx context.Context, record Record, options ...SendOption) (Delivery, error) {
+	return p.put(ctx, &record, sendingOf(options), true)
+}
+
+func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued bool) (Delivery, error) {
+	if ctx.Err() != nil {
+		return Delivery{}, timedOut(ctx, "sending", nil)
+	}
+	topic, err := p.client.topic(ctx, r.Topic)
+	if err != nil {
+		return Delivery{}, err
+	}
+	size, v := r.size(), p.client.view.Load()
+	limit := min(cmp.Or(v.batchBytesMax, bodyBytesMax), bodyBytesMax) - bodyStart
+	if err := checkRecord(r, s, topic, min(limit, p.bufferBytes)); err != nil {
+		return Delivery{}, err
+	}
+	if s.delay > 0 {
+		return p.schedule(ctx, topic, r, s)
+	}
+	if s.priority != "" && s.priority != Normal {
+		if topic, err = p.client.priorityTopic(ctx, topic, s.priority); err != nil {
+			return Delivery{}, err
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if err := p.awaitRoom(ctx, size); err != nil {
+		return Delivery{}, err
+	}
+	fullAt := min(limit, batchBytes) - size
+	partition, err := p.choose(v, topic, r.Key, s.partition, fullAt)
+	if err != nil {
+		return Delivery{}, err
+	}
+	b := partition.openBatch()
+	if b == nil || b.size > fullAt {
+		b = &outBatch{columns: &columns{}, done: make(chan struct{}), deadline: time.Now().Add(p.deliveryTimeout)}
+		partition.batches, p.busy[partition] = append(partition.batches, b), true
+		p.wake.raise()
+	}
+	if r.Timestamp.IsZero() {
+		r.Timestamp = time.Now()
+	}
+	b.columns.add(r, r.Timestamp.UnixMilli())
+	b.count, b.size, p.buffered = b.count+1, b.size+size, p.buffered+size
+	b.enqueued = append(b.enqueued, isEnqueued)
+	return Delivery{b, b.count - 1}, nil
+}
+
+func checkRecord(r *Record, s sending, topic *pb.Topic, limit int) error {
+	content := r.size() - recordOverhead - headerOverhead*len(r.Headers)
+	allowed, unset := strconv.Atoi(topic.Config["record_bytes_max"])
+	switch {
+	case unset == nil && content > allowed:
+		return errorf(ErrRecordTooLarge, "a record of %d bytes; topic %q allows %d", content, topic.Name, allowed)
+	case r.size() > limit:
+		return errorf(ErrRecordTooLarge, "a record of %d bytes; %d are allowed", r.size(), limit)
+	case s.priority != "" && !slices.Contains(priorities, s.priority):
+		return errorf(ErrInvalidRequest, "the priority must be one of %v, not %q", priorities, s.priority)
+	case s.delay > 0 && (s.partition != nil || !r.Timestamp.IsZero()):
+		return errorf(ErrInvalidRequest, "a delayed record takes neither a partition nor a timestamp")
+	case slices.ContainsFunc(r.Headers, func(h Header) bool { return !utf8.ValidString(h.Name) }):
+		return errorf(ErrInvalidRecord, "the name of a header is not UTF-8")
+	case !r.Timestamp.IsZero() && (r.Timestamp.Year() < 0 || r.Timestamp.Year() > 9999):
+		return errorf(ErrInvalidRecord, "the timestamp %v is out of range", r.Timestamp)
+	case r.Key == nil && isCompacted(topic.Config["cleanup_policy"]):
+		return errorf(ErrInvalidRecord, "topic %q is compacted, so its records need a key", topic.Name)
+	}
+	return nil
+}
+
+func isCompacted(policy string) bool { return policy == "both" || strings.HasPrefix(policy, "compact") }
+
+func (p *Producer) awaitRoom(ctx context.Context, size int) error {
+	if len(p.line) > 0 || p.buffered+size > p.bufferBytes {
+		ctx, cancel := p.client.limited(ctx)
+		defer cancel()
+		place := new(int)
+		p.line = append(p.line, place)
+		defer func() {
+			p.line = slices.DeleteFunc(p.line, func(other *int) bool { return other == place })
+			p.progress.notify()
+		}()
+		for !p.isClosed && (p.line[0] != place || p.buffered+size > p.bufferBytes) {
+			if !p.progress.wait(ctx, &p.mu) {
+				return errorf(ErrBufferFull, "the buffer of %d bytes has no room", p.bufferBytes).because(ctx.Err())
+			}
+		}
+	}
+	if p.isClosed {
+		return errorf(ErrClientClosed, "the producer is closed")
+	}
+	return nil
+}
+
+// choose returns a record's partition. Those without a key fill a batch, and go on to the next partition
+// whose leader takes records.
+func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int, fullAt int) (*outPartition, error) {
+	count, out := len(topic.Partitions), p.topics[string(topic.TopicId)]
+	if out == nil {
+		for id := range p.topics {
+			if v.byID[id] == nil && p.client.view.Load().byID[id] == nil {
+				delete(p.topics, id)
+			}
+		}
+		out = &outTopic{turn: rand.N(count)}
+		p.topics[string(topic.TopicId)] = out
+	}
+	for n := len(out.partitions); n < count; n++ {
+		out.partitions = append(out.partitions,
+			&outPartition{id: idOf(topic, n), topic: topic.Name, producerID: newProducerID()})
+	}
+	switch {
+	case chosen != nil && (*chosen < 0 || *chosen >= count):
+		return nil, errorf(ErrUnknownPartition, "topic %q has no partition %d", topic.Name, *chosen)
+	case chosen != nil:
+		return out.partitions[*chosen], nil
+	case key != nil:
+		number, err := partitionFor(topic.Config["key_hash"], key, count)
+		if err != nil {
+			return nil, err
+		}
+		return out.partitions[number], nil
+	}
+	isWell := func(o *outPartition) bool { return v.leader(o.id) != 0 && o.failures == 0 }
+	if b := out.partitions[out.turn].openBatch(); b == nil || b.size > fullAt || !isWell(out.partitions[out.turn]) {
+		for range count {
+			if out.turn = (out.turn + 1) % count; isWell(out.partitions[out.turn]) {
+				break
+			}
+		}
+	}
+	return out.partitions[out.turn], nil
+}
+
+// Flush waits for the records that were enqueued before it, at most for [DeliveryTimeout]. It returns
+// [ErrDeliveryFailed] around the first error if any have failed since the last Flush.
+func (p *Producer) Flush(ctx context.Context) error {
+	p.mu.Lock()
+	var waiting []*outBatch
+	for partition := range p.busy {
+		waiting = append(waiting, partition.batches...)
+	}
+	p.mu.Unlock()
+	for i := 0; i < len(waiting); i++ {
+		select {
+		case <-waiting[i].done:
+			waiting = append(waiting, waiting[i].parts...)
+		case <-ctx.Done():
+			return timedOut(ctx, "flushing", nil).withOutcome(true)
+		}
+	}
+	return p.takeFailures()
+}
+
+func (p *Producer) takeFailures() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.failed == 0 {
+		return nil
+	}
+	err := errorf(ErrDeliveryFailed, "%d enqueued records were not delivered", p.failed).because(p.firstError)
+	p.failed, p.firstError = 0, nil
+	return err.withOutcome(true) // the others were written
+}
+
+// Close delivers what is buffered, within the client's timeout, and reports failures as Flush does.
+func (p *Producer) Close() error { return p.close() }
+
+func (p *Producer) shutDown() error {
+	ctx, cancel := p.client.limited(context.Background())
+	defer cancel()
+	p.mu.Lock()
+	p.isClosed = true
+	p.progress.notify()
+	for p.buffered > 0 && p.progress.wait(ctx, &p.mu) {
+	}
+	for partition := range p.busy {
+		p.failAll(partition, errorf(ErrClientClosed, "the producer was closed before the record was acknowledged"))
+	}
+	p.mu.Unlock()
+	p.end()
+	return p.takeFailures()
+}

@@ -1,0 +1,201 @@
+package millpond
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+)
+
+func TestFailuresAreRetriedBecomeDeadLettersAndReturnAfterARedrive(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.ok(errOf(s.producer.Send(s.ctx, s.record("fails"), AtPriority(High))))
+	s.send("rejected")
+	seen := make(chan string, 10)
+	stop := s.work(func(_ context.Context, m *Message) error {
+		seen <- fmt.Sprint(strings.TrimPrefix(m.ID(), s.name), " ", m.Priority, " ", m.Attempt, m.IsLast, m.IsRedriven)
+		switch {
+		case m.IsRedriven:
+			return nil
+		case string(m.Value) == "rejected":
+			return fmt.Errorf("wrapped: %w", Reject(errors.New("bad \xff")))
+		case m.Attempt == 1:
+			return RetryAfter(0, nil)
+		}
+		panic("broken")
+	}, Retries(time.Hour))
+	take := func(count int) map[string]bool {
+		found := map[string]bool{}
+		for range count {
+			found[next(s, seen)] = true
+		}
+		return found
+	}
+	equal(t, take(3), map[string]bool{
+		"-0-0 normal 1 false false": true, ".high-0-0 high 1 false false": true, ".high-0-0 high 2 true false": true,
+	})
+	s.python("n = 0", "while n < 2: n += client.admin.redrive(topic, topic)")
+	equal(t, take(2), map[string]bool{"-0-0 normal 1 false true": true, ".high-0-0 high 1 false true": true})
+	s.ok(stop())
+}
+
+func TestHandlersRunSideBySideAndAStopLetsThemFinish(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(20)...)
+	seen, finish := make(chan string, 40), make(chan bool)
+	ctx, stop := context.WithCancel(s.ctx)
+	ended := make(chan error)
+	go func() {
+		ended <- s.Work(ctx, s.name, s.name, func(ctx context.Context, m *Message) error {
+			seen <- fmt.Sprint(string(m.Value), " ", m.Attempt)
+			<-finish
+			return ctx.Err()
+		}, Concurrency(4))
+	}()
+	found := map[string]int{}
+	for range 4 {
+		found[next(s, seen)]++
+	}
+	stop()
+	close(finish)
+	s.ok(next(s, ended))
+	stopSecond := s.work(func(_ context.Context, m *Message) error {
+		seen <- fmt.Sprint(string(m.Value), " ", m.Attempt)
+		return nil
+	})
+	for range 16 {
+		found[next(s, seen)]++
+	}
+	s.ok(stopSecond())
+	for _, value := range numbers(20) {
+		equal(t, found[value+" 1"], 1)
+	}
+	equal(t, len(seen), 0)
+}
+
+func TestAStuckWorkerGivesBackWhatWaitsAndAfterItsGraceWhatRuns(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send("a", "b")
+	seen := make(chan string, 4)
+	stop := s.work(func(ctx context.Context, m *Message) error {
+		seen <- string(m.Value)
+		<-ctx.Done()
+		return ctx.Err()
+	}, Grace(0))
+	equal(t, next(s, seen), "a")
+	stopSecond := s.work(func(_ context.Context, m *Message) error {
+		seen <- fmt.Sprint(string(m.Value), m.Attempt)
+		return nil
+	})
+	equal(t, next(s, seen), "b1")
+	s.ok(stop())
+	equal(t, next(s, seen), "a1")
+	s.ok(stopSecond())
+}
+
+func TestAnOrderedQueueStaysInOrderThroughFailures(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.python("client.admin.alter_queue(topic, topic, order='strict')")
+	s.send(numbers(20)...)
+	seen, running := make(chan string, 20), atomic.Int32{}
+	stop := s.work(func(_ context.Context, m *Message) error {
+		defer running.Add(-1)
+		if running.Add(1) > 1 {
+			t.Error("two handlers run")
+		}
+		if m.Offset%5 == 0 && m.Attempt == 1 {
+			return errors.New("once")
+		}
+		seen <- string(m.Value)
+		return nil
+	}, Concurrency(8), Retries(20*time.Millisecond))
+	for _, value := range numbers(20) {
+		equal(t, next(s, seen), value)
+	}
+	s.ok(stop())
+}
+
+func TestDelayedMessagesComeWithTheirPriorityAndExpiredOnesDoNot(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.ok(errOf(s.producer.Send(s.ctx, Record{Topic: s.name, Headers: []Header{{"millpond-expires", []byte("1")}}})))
+	s.ok(errOf(s.producer.Send(s.ctx, s.record("tomorrow"), After(24*time.Hour))))
+	ack := must(s.producer.Send(s.ctx, s.record("soon"), After(200*time.Millisecond), AtPriority(Low)))
+	equal(t, ack.ScheduledID != "", true)
+	seen := make(chan string, 3)
+	stop := s.work(func(_ context.Context, m *Message) error {
+		seen <- string(m.Value) + " " + string(m.Priority)
+		return nil
+	})
+	equal(t, next(s, seen), "soon low")
+	s.ok(stop())
+	equal(t, len(seen), 0)
+}
+
+func TestACancelledMessageEndsItsHandlersContext(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.ok(errOf(s.producer.Send(s.ctx, Record{Topic: s.name, Key: []byte("k")})))
+	seen := make(chan error, 2)
+	stop := s.work(func(ctx context.Context, _ *Message) error {
+		seen <- nil
+		<-ctx.Done()
+		seen <- ctx.Err()
+		return ctx.Err()
+	})
+	next(s, seen)
+	s.python("client.admin.cancel_message(topic, topic, key=b'k')")
+	s.is(next(s, seen), context.Canceled)
+	s.ok(stop())
+}
+
+func TestPrioritiesTakeTurnsByTheirWeights(t *testing.T) {
+	w := &worker{}
+	for _, tier := range []int{0, 2, 2, 4} {
+		l := &workLink{tier: tier}
+		for range 100 {
+			l.ready = append(l.ready, &job{Message: Message{Priority: priorities[tier]}})
+		}
+		w.links = append(w.links, l)
+	}
+	taken := map[Priority]int{}
+	for range 136 {
+		taken[w.take().Priority]++
+	}
+	equal(t, taken, map[Priority]int{Critical: 100, Normal: 30, Background: 6})
+}
+
+func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	tasks := s.producer.Tasks("shop")
+	s.is(errOf(s.producer.Tasks("nobody").Enqueue(s.ctx, "add", nil)), ErrUnknownTask)
+	app := exec.CommandContext(s.ctx, pythonPath, "-m", "millpond", "tasks", "run", "shop:app")
+	app.Dir, app.Stderr = "testdata", t.Output()
+	s.ok(app.Start())
+	defer app.Wait()
+	defer app.Process.Signal(syscall.SIGTERM)
+	for ticks := time.Tick(tick); errors.Is(errOf(tasks.find(s.ctx, "add")), ErrUnknownTask); {
+		next(s, ticks)
+	}
+	for _, options := range [][]SendOption{nil, {After(100 * time.Millisecond), AtPriority(High)}} {
+		for _, task := range []string{"add", "shop.add_in_turns"} {
+			var sum int
+			s.ok(must(tasks.Enqueue(s.ctx, task, map[string]int{"a": 1}, options...)).Result(s.ctx, &sum))
+			equal(t, sum, 3)
+		}
+	}
+	err := must(tasks.Enqueue(s.ctx, "fail", nil)).Result(s.ctx, nil)
+	s.is(err, ErrJobFailed)
+	equal(t, asError(err).Facts["type"], "ValueError")
+	s.is(errOf(tasks.Enqueue(s.ctx, "add", nil)), ErrInvalidArguments)
+	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1, "c": 1})), ErrInvalidArguments)
+	s.is(errOf(tasks.Enqueue(s.ctx, "once", nil)), ErrInvalidRequest)
+
+	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
+	equal(t, must(lost.lookInQueue(s.ctx, lost.call)), "")
+	s.python("with client.producer() as producer: assert producer.cancel('tasks.shop.queue-default', '" + lost.ID + "')")
+	s.is(lost.Result(s.ctx, nil), ErrJobFailed)
+}

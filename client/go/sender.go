@@ -1,0 +1,371 @@
+package millpond
+
+import (
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"millpond.invalid/millpond/internal/pb"
+)
+
+const (
+	inFlightMax       = 5 // what a partition remembers of a producer (rule 16)
+	requestBatchesMax = 1000
+)
+
+// outBatch is a batch from its first record until its outcome.
+type outBatch struct {
+	columns     *columns // nil once it is sealed
+	data        []byte
+	count, size int
+	enqueued    []bool // by record: whether Flush reports its failure
+	deadline    time.Time
+	partition   *outPartition
+
+	isNumbered bool
+	sequence   int32
+	link       *produceLink // where an attempt is under way
+	attempt    uint64
+	unknown    bool // an attempt may have been written
+	isDone     bool
+
+	done  chan struct{} // once it is closed, these three no longer change
+	ack   Ack
+	err   *Error
+	parts []*outBatch // it was split into these
+}
+
+// outPartition has a partition's batches in order. Finished ones stay behind an unfinished one, so that a retry
+// is always among the last five.
+type outPartition struct {
+	id         partitionID
+	topic      string
+	batches    []*outBatch
+	inFlight   int
+	producerID int64
+	epoch      int16
+	sequence   int32
+	isKnown    bool // the partition has a batch of this epoch, so none can overtake the first (rule 18)
+	isDraining bool // an attempt has failed: nothing is sent until the others are answered
+	hasGap     bool // a numbered batch was given up
+	lastError  error
+	retrying
+}
+
+func (o *outPartition) openBatch() *outBatch {
+	if n := len(o.batches); n > 0 && o.batches[n-1].columns != nil {
+		return o.batches[n-1]
+	}
+	return nil
+}
+
+type produceLink struct {
+	*link[pb.ProduceRequest, pb.ProduceResponse]
+	sent    map[uint64]*outBatch
+	request *pb.ProduceRequest
+	size    int
+}
+
+func (p *Producer) step(v *view, now time.Time) time.Duration {
+	for partition := range p.busy {
+		p.expire(partition, v, now)
+		if partition.inFlight == 0 {
+			partition.isDraining = false
+			p.closeGap(partition)
+		}
+		for len(partition.batches) > 0 && partition.batches[0].isDone {
+			partition.batches[0] = nil
+			partition.batches = partition.batches[1:]
+		}
+		if len(partition.batches) == 0 {
+			partition.failures = 0
+			delete(p.busy, partition)
+		} else if !partition.isDraining && !partition.hasGap && !now.Before(partition.retryAt) {
+			p.transmit(partition, v)
+		}
+	}
+	for _, l := range p.links {
+		if l.flush(); l.isOpen && len(l.sent) == 0 {
+			l.heardAt = now
+		} else if now.Sub(l.heardAt) > linkSilence {
+			l.cancel()
+		}
+	}
+	return 0
+}
+
+// expire ends the batches that are out of time or without a topic, and attempts at a former leader.
+func (p *Producer) expire(partition *outPartition, v *view, now time.Time) {
+	if v.partition(partition.id) == nil && p.client.view.Load().partition(partition.id) == nil {
+		p.failAll(partition, errorf(ErrUnknownTopic, "topic %q was deleted", partition.topic))
+	}
+	for i, b := range partition.batches {
+		if leader := v.leader(partition.id); b.link != nil && leader != 0 && leader != b.link.broker {
+			b.detach(true)
+			partition.isDraining = true
+		}
+		if now.After(b.deadline) {
+			late := errorf(ErrDeliveryTimeout, "a record was not acknowledged within %v", p.deliveryTimeout)
+			p.finish(partition, b, late.because(partition.lastError))
+		} else if i >= inFlightMax {
+			break
+		}
+	}
+}
+
+// closeGap continues in a new epoch after a loss (rule 19). Only what is certainly not written gets a new number.
+func (p *Producer) closeGap(partition *outPartition) {
+	if !partition.hasGap {
+		return
+	}
+	for _, b := range partition.batches {
+		if b.isNumbered && b.unknown {
+			p.finish(partition, b, errorf(ErrOutOfOrderSequence, "an earlier batch of the partition was given up"))
+		}
+		b.isNumbered = false
+	}
+	if partition.epoch == math.MaxInt16 {
+		partition.producerID, partition.epoch = newProducerID(), -1
+	}
+	partition.epoch++
+	partition.sequence, partition.isKnown, partition.hasGap = 0, false, false
+}
+
+func (p *Producer) transmit(partition *outPartition, v *view) {
+	leader := v.leader(partition.id)
+	if leader == 0 {
+		partition.lastError = errNoLeader
+		p.trouble.note(errNoLeader)
+		return
+	}
+	l := p.linkTo(v, leader)
+	if !l.isOpen {
+		return // no attempt without a connection (rule 8)
+	}
+	var follows *int32
+	for i, b := range partition.batches[:min(inFlightMax, len(partition.batches))] {
+		if b.isDone {
+			continue
+		}
+		if b.link == nil {
+			isGrowing := b.columns != nil && i == len(partition.batches)-1
+			if partition.inFlight > 0 && (isGrowing || !partition.isKnown) {
+				return
+			}
+			partition.number(b, p.compression)
+			p.attempts++
+			b.link, b.attempt, b.partition, l.sent[p.attempts] = l, p.attempts, partition, b
+			partition.inFlight++
+			l.add(&pb.ProduceBatch{
+				Id: b.attempt, TopicId: []byte(partition.id.topicID), Partition: partition.id.number, Batch: b.data,
+				Follows: follows,
+			})
+		} else if b.link != l {
+			return
+		}
+		follows = proto.Int32(b.sequence)
+	}
+}
+
+// number seals a batch and gives it its place in the sequence, unless it has one.
+func (o *outPartition) number(b *outBatch, codec Compression) {
+	if b.isNumbered {
+		return
+	}
+	if b.columns != nil {
+		b.data, b.columns = b.columns.encode(codec), nil
+	} else {
+		b.data = slices.Clone(b.data) // a stream may still read the bytes of an earlier attempt
+	}
+	b.isNumbered, b.sequence = true, o.sequence
+	o.sequence = (o.sequence + int32(b.count)) & math.MaxInt32
+	stamp(b.data, o.producerID, o.epoch, b.sequence)
+}
+
+func (l *produceLink) add(b *pb.ProduceBatch) {
+	if l.size+len(b.Batch) > 2*batchBytes || len(l.request.GetBatches()) == requestBatchesMax {
+		l.flush()
+	}
+	if l.request == nil {
+		l.request = &pb.ProduceRequest{Acks: pb.Acks_ACKS_ALL}
+	}
+	l.request.Batches, l.size = append(l.request.Batches, b), l.size+len(b.Batch)
+}
+
+func (l *produceLink) flush() {
+	if l.request != nil {
+		l.send(l.request)
+		l.request, l.size = nil, 0
+	}
+}
+
+func (p *Producer) linkTo(v *view, broker uint32) *produceLink {
+	if l := p.links[broker]; l != nil {
+		return l
+	}
+	l := &produceLink{sent: map[uint64]*outBatch{}}
+	receive := func(response *pb.ProduceResponse) {
+		for _, result := range response.Results {
+			if b := l.sent[result.Id]; b != nil {
+				p.answered(b, result)
+			}
+		}
+	}
+	l.link = openLink[pb.ProduceRequest](&p.linkOwner, v, broker, pb.ProduceService_Produce_FullMethodName, receive,
+		func(err *Error) { p.linkEnded(l, err) })
+	p.links[broker] = l
+	return l
+}
+
+func (p *Producer) linkEnded(l *produceLink, err *Error) {
+	delete(p.links, l.broker)
+	for _, b := range l.sent {
+		b.detach(true)
+		b.partition.isDraining = true
+	}
+	v := p.client.view.Load()
+	for partition := range p.busy {
+		if v.leader(partition.id) != l.broker {
+			continue
+		}
+		if isDenial(err) {
+			p.failAll(partition, err)
+		} else {
+			p.retryLater(partition, err)
+		}
+	}
+}
+
+// detach ends the attempt that is under way, if there is one.
+func (b *outBatch) detach(unknown bool) {
+	if b.link != nil {
+		delete(b.link.sent, b.attempt)
+		b.partition.inFlight--
+		b.link, b.unknown = nil, b.unknown || unknown
+	}
+}
+
+func (p *Producer) answered(b *outBatch, result *pb.ProduceResult) {
+	partition := b.partition
+	if result.Error == nil {
+		b.detach(false)
+		b.ack = Ack{Topic: partition.topic, Partition: int(partition.id.number), Offset: result.BaseOffset}
+		partition.isKnown, partition.failures, partition.lastError = true, 0, nil
+		p.trouble.clear()
+		p.finish(partition, b, nil)
+		return
+	}
+	err := errorOf(result.Error)
+	b.detach(err.unknown && err.Code != ErrOutOfOrderSequence)
+	isFirst := b == partition.batches[slices.IndexFunc(partition.batches, func(o *outBatch) bool { return !o.isDone })]
+	switch {
+	case !isFirst || (err.Code == ErrOutOfOrderSequence && partition.isDraining):
+		partition.isDraining = true // it is sent again once the earlier ones have their answers
+	case err.Code == ErrOutOfOrderSequence:
+		partition.hasGap = true // the partition has lost earlier batches
+		p.retryLater(partition, err)
+	case p.split(partition, b, err):
+	case err.Retriable() || isBehind(err):
+		p.retryLater(partition, err)
+	default:
+		p.finish(partition, b, err)
+	}
+}
+
+func (p *Producer) retryLater(partition *outPartition, err *Error) {
+	if !partition.isDraining {
+		partition.backOff()
+	}
+	partition.isDraining, partition.lastError = true, err.withOutcome(false)
+	p.trouble.note(err)
+}
+
+// split replaces a refused batch by smaller ones if some of its records may be taken (rule 19).
+func (p *Producer) split(partition *outPartition, b *outBatch, err *Error) bool {
+	if b.unknown || b.count == 1 {
+		return false
+	}
+	isBad, most := positionsIn(err.Facts["positions"], b.count), (b.count+1)/2
+	switch depth := int(err.number("depth")); {
+	case err.Code == ErrInvalidRecord && slices.Contains(isBad, true):
+		most = b.count
+	case err.Code == ErrQueueFull && b.count > depth/2:
+		most = max(1, depth/2)
+	case err.Code != ErrInvalidRecord && err.Code != ErrRecordTooLarge:
+		return false
+	}
+	decoded, _, damage := decodeBatch(b.data)
+	if damage != nil {
+		return false
+	}
+	for start, end := 0, 0; start < b.count; start = end {
+		part := &outBatch{columns: &columns{}, done: make(chan struct{}), deadline: b.deadline}
+		for ; end < b.count && end-start < most && isBad[end] == isBad[start]; end++ {
+			r := &decoded.records[end]
+			part.columns.add(r, r.Timestamp.UnixMilli())
+			part.size += r.size()
+		}
+		part.count, part.enqueued = end-start, b.enqueued[start:end]
+		part.data, part.columns = part.columns.encode(p.compression), nil
+		if b.parts = append(b.parts, part); isBad[start] {
+			p.finish(partition, part, err)
+		}
+	}
+	at := slices.Index(partition.batches, b)
+	partition.batches, partition.hasGap = slices.Replace(partition.batches, at, at+1, b.parts...), true
+	partition.isDraining, b.isDone, b.data = true, true, nil
+	close(b.done)
+	return true
+}
+
+// positionsIn parses indexes such as "0-4,7". The text may be cut off.
+func positionsIn(text string, count int) []bool {
+	named := make([]bool, count)
+	for part := range strings.SplitSeq(text, ",") {
+		from, to, isRange := strings.Cut(part, "-")
+		if !isRange {
+			to = from
+		}
+		first, err := strconv.Atoi(from)
+		last, other := strconv.Atoi(to)
+		for i := first; err == nil && other == nil && i <= min(last, count-1); i++ {
+			named[i] = true
+		}
+	}
+	return named
+}
+
+// finish gives a batch its outcome, unless it has one.
+func (p *Producer) finish(partition *outPartition, b *outBatch, err *Error) {
+	if b.isDone {
+		return
+	}
+	if err != nil {
+		b.detach(true)
+		b.err = err.withOutcome(b.unknown)
+		if b.isNumbered {
+			partition.hasGap, partition.isDraining = true, true
+		}
+		for _, isEnqueued := range b.enqueued {
+			if isEnqueued {
+				if p.failed++; p.firstError == nil {
+					p.firstError = b.err
+				}
+			}
+		}
+	}
+	b.isDone, b.data, b.columns, b.enqueued = true, nil, nil, nil
+	p.buffered -= b.size
+	close(b.done)
+	p.progress.notify()
+}
+
+func (p *Producer) failAll(partition *outPartition, err *Error) {
+	for _, b := range partition.batches {
+		p.finish(partition, b, err)
+	}
+}

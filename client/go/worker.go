@@ -1,0 +1,302 @@
+package millpond
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"time"
+
+	"millpond.invalid/millpond/internal/pb"
+)
+
+const (
+	concurrencyMax = 10_000
+	suspectDeaths  = 2                // rule Q6
+	suspectWait    = 30 * time.Second // after this, a suspect begins although other handlers still run
+	cancelWait     = 5 * time.Second  // how long cancelled handlers get to return
+)
+
+// worker has the handlers of one call of Work. Its streams are in leases.go.
+type worker struct {
+	linkOwner
+	topic, group     string
+	handler          Handler
+	concurrency      int
+	retries          *pb.RetryDelays
+	grace, timeLimit time.Duration
+	tiers            []Priority
+	id               string
+
+	idle      sync.Cond // handlers wait here
+	progress  broadcast
+	running   map[*job]bool
+	suspects  []*job
+	suspectAt time.Time // since when the first suspect waits
+	isAlone   bool      // a suspect runs
+	holdUntil time.Time // no message begins before, so that all priorities have arrived
+	isStopped bool
+	isDone    bool
+	refusal   *Error
+	stop      context.CancelFunc
+
+	partitions map[partitionID]*workPartition
+	links      []*workLink
+	planned    *view
+	redriven   map[string]bool // the topics that have redriven dead letters
+	numbers    uint64
+	isStalled  bool
+	begun      int // messages since pacedAt
+	begunAt    time.Time
+	pacedAt    time.Time
+	pace       float64 // messages a second
+}
+
+// A WorkerOption configures [Client.Work].
+type WorkerOption func(*worker)
+
+// Concurrency is how many handlers run at once. The default is 1.
+func Concurrency(handlers int) WorkerOption { return func(w *worker) { w.concurrency = handlers } }
+
+// Retries sets the delay before each further attempt. Without delays, the first failure is the last. The default
+// is the queue's setting.
+func Retries(delays ...time.Duration) WorkerOption {
+	return func(w *worker) {
+		w.retries = &pb.RetryDelays{}
+		for _, delay := range delays {
+			w.retries.DelaysMs = append(w.retries.DelaysMs, uint64(max(0, delay.Milliseconds())))
+		}
+	}
+}
+
+// TimeLimit is the deadline of a handler's context. The default is an hour.
+func TimeLimit(limit time.Duration) WorkerOption { return func(w *worker) { w.timeLimit = limit } }
+
+// Grace is how long running handlers may go on after a stop. The default is 25 seconds.
+func Grace(grace time.Duration) WorkerOption { return func(w *worker) { w.grace = grace } }
+
+// OnlyPriorities leaves the other priorities to other workers.
+func OnlyPriorities(only ...Priority) WorkerOption {
+	return func(w *worker) { w.tiers = slices.Clone(only) }
+}
+
+// Work handles the messages of a topic's queue, together with the group's other workers in any language. Each
+// message is handled at least once. If the queue has an order, a partition gives one message at a time.
+//
+// When the context ends or the client is closed, Work gives back the messages that have not begun, lets running
+// handlers finish, and waits until their outcomes are durable. It then returns nil. After the [Grace], it cancels
+// the handlers' contexts, and those messages return to the queue without a failure.
+func (c *Client) Work(ctx context.Context, topic, group string, handler Handler, options ...WorkerOption) error {
+	w := &worker{
+		topic: topic, group: group, handler: handler, concurrency: 1, grace: 25 * time.Second, timeLimit: time.Hour,
+		tiers: priorities, id: rand.Text(), running: map[*job]bool{}, partitions: map[partitionID]*workPartition{},
+		redriven: map[string]bool{},
+	}
+	for _, option := range options {
+		option(w)
+	}
+	if err := w.check(); err != nil {
+		return err
+	}
+	if _, err := c.topic(ctx, topic); err != nil {
+		return err
+	}
+	ctx, w.stop = context.WithCancel(ctx)
+	defer w.stop()
+	ended := make(chan struct{})
+	defer close(ended)
+	disown, err := c.own(stageWorkers, func() error {
+		w.stop()
+		<-ended
+		return nil // the caller of Work gets the error
+	})
+	if err != nil {
+		return err
+	}
+	defer disown()
+	w.init(c, "a worker gets no messages")
+	defer w.end()
+	w.idle.L = &w.mu
+	w.goroutines.Go(func() { w.loop(w.step) })
+	handling, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	var handlers sync.WaitGroup
+	for range w.concurrency {
+		handlers.Go(func() { w.handle(handling) })
+	}
+	<-ctx.Done()
+	if err = w.shutDown(cancel); err == nil {
+		handlers.Wait()
+	}
+	return err
+}
+
+func (w *worker) check() error {
+	switch {
+	case w.handler == nil:
+		return errorf(ErrInvalidConfig, "a worker needs a handler")
+	case w.concurrency < 1 || w.concurrency > concurrencyMax:
+		return errorf(ErrInvalidConfig, "Concurrency must be from 1 to %d, not %d", concurrencyMax, w.concurrency)
+	case w.timeLimit <= 0 || w.grace < 0:
+		return errorf(ErrInvalidConfig, "TimeLimit must be greater than 0, and Grace at least 0")
+	case len(w.tiers) == 0 || slices.ContainsFunc(w.tiers, func(p Priority) bool { return !slices.Contains(priorities, p) }):
+		return errorf(ErrInvalidConfig, "the priorities must be some of %v, not %v", priorities, w.tiers)
+	}
+	return checkName(ErrInvalidGroupName, w.group)
+}
+
+func (w *worker) shutDown(cancelHandlers func()) (err error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	await := func(most time.Duration, condition func() bool) bool {
+		ctx, cancel := context.WithTimeout(context.Background(), most)
+		defer cancel()
+		w.wake.raise()
+		for !condition() && w.progress.wait(ctx, &w.mu) {
+		}
+		return condition()
+	}
+	w.isStopped = true
+	w.idle.Broadcast()
+	w.releaseWaiting(func(*job) bool { return true })
+	isIdle := func() bool { return len(w.running) == 0 }
+	await(w.grace, isIdle)
+	if cancelHandlers(); !await(cancelWait, isIdle) {
+		err = errorf(ErrOperationTimeout, "%d handlers ignore their context, and still run", len(w.running))
+	}
+	if !await(w.client.timeout, func() bool { return w.refusal != nil || w.isSettled() }) {
+		late := errorf(ErrOperationTimeout, "some outcomes are not durable, so their messages may come again")
+		err = errors.Join(err, late.withOutcome(true))
+	}
+	w.isDone = true
+	for _, l := range w.links {
+		l.send(&pb.WorkRequest{Done: true})
+		l.send(nil)
+	}
+	await(pingInterval, func() bool { return len(w.links) == 0 })
+	if w.refusal != nil {
+		return errors.Join(w.refusal, err)
+	}
+	return err
+}
+
+// handle is one of the worker's handlers.
+func (w *worker) handle(handling context.Context) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for !w.isStopped {
+		j := w.take()
+		if j == nil {
+			w.idle.Wait()
+			continue
+		}
+		w.begun++
+		if j.expiresMs != 0 && time.Now().UnixMilli() >= j.expiresMs {
+			w.settle(j, j.lease.with(pb.Verdict_VERDICT_EXPIRE))
+			continue
+		}
+		w.run(handling, j)
+	}
+}
+
+// run calls the handler without the lock.
+func (w *worker) run(handling context.Context, j *job) {
+	ctx, cancel := context.WithTimeout(handling, w.timeLimit)
+	j.cancel, w.running[j] = cancel, true
+	w.mu.Unlock()
+	err := errGoexit
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("panic: %v\n%s", cause, debug.Stack())
+		}
+		cancel()
+		result := j.lease.after(err)
+		if result.verdict == pb.Verdict_VERDICT_NACK && handling.Err() != nil {
+			result = j.lease.with(pb.Verdict_VERDICT_RELEASE)
+		} else if err != nil {
+			w.client.log.Warn("millpond: a handler has failed", "id", j.ID(), "attempt", j.Attempt, "error", err)
+		}
+		if err == errGoexit { // this goroutine ends, so another takes its place
+			go w.handle(handling)
+		}
+		w.mu.Lock()
+		delete(w.running, j)
+		w.settle(j, result)
+	}()
+	err = w.handler(ctx, &j.Message)
+}
+
+var errGoexit = errors.New("the handler has called runtime.Goexit")
+
+func (w *worker) settle(j *job, result outcome) {
+	j.partition.outcomes = append(j.partition.outcomes, result)
+	if j.isSuspect {
+		w.isAlone = false
+		w.idle.Broadcast()
+	}
+	w.wake.raise()
+}
+
+// take returns the message that begins next, or nil. Priorities take turns by their weights, and a message with
+// which workers have died runs alone (rule Q6).
+func (w *worker) take() *job {
+	if w.isAlone || !w.holdUntil.IsZero() {
+		return nil
+	}
+	if len(w.suspects) > 0 {
+		if len(w.running) > 0 && time.Since(w.suspectAt) < suspectWait {
+			return nil
+		}
+		j := w.suspects[0]
+		w.suspects, w.suspectAt, w.isAlone = w.suspects[1:], time.Now(), true
+		return j
+	}
+	var sharing [5]float64
+	for _, l := range w.links {
+		if len(l.ready) > 0 {
+			sharing[l.tier]++
+		}
+	}
+	var best *workLink
+	total := 0.0
+	for _, l := range w.links {
+		if len(l.ready) > 0 {
+			weight := weights[l.tier] / sharing[l.tier]
+			if l.turn, total = l.turn+weight, total+weight; best == nil || l.turn > best.turn {
+				best = l
+			}
+		}
+	}
+	if best == nil {
+		return nil
+	}
+	j := best.ready[0]
+	best.ready[0] = nil
+	best.turn, best.ready, best.readyBytes = best.turn-total, best.ready[1:], best.readyBytes-j.size
+	if len(best.ready) == 0 {
+		w.wake.raise()
+	}
+	return j
+}
+
+// releaseWaiting gives back the chosen ones of the messages that have not begun.
+func (w *worker) releaseWaiting(isChosen func(*job) bool) {
+	release := func(j *job) bool {
+		if !isChosen(j) {
+			return false
+		}
+		result := j.lease.with(pb.Verdict_VERDICT_RELEASE)
+		result.isUnstarted = true
+		if j.partition.outcomes = append(j.partition.outcomes, result); !j.isSuspect {
+			j.partition.link.readyBytes -= j.size
+		}
+		return true
+	}
+	w.suspects = slices.DeleteFunc(w.suspects, release)
+	for _, l := range w.links {
+		l.ready = slices.DeleteFunc(l.ready, release)
+	}
+}

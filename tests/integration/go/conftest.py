@@ -1,0 +1,11 @@
+"""The Go client against real brokers. Only `make go-check` runs these tests, so the others need no Go."""
+
+import os
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _only_with_go():
+    if not os.environ.get("GO_CHECK"):
+        pytest.skip("`make go-check` runs it")

@@ -1,0 +1,41 @@
+"""The Go module's own tests, and the program of its page in the manual."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from millpond.testing import LocalCluster
+
+ROOT = Path(__file__).parents[3]
+pytestmark = pytest.mark.timeout(400)  # the first run compiles gRPC
+
+
+def run(command, where, **variables):
+    done = subprocess.run(command, cwd=where, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
+    with LocalCluster(3, secure=True, config={"security.required": True}) as cluster:
+        run(
+            ["go", "test", "-race", "-count=1", "-parallel=4", "-timeout=180s", "."],
+            ROOT / "client/go",
+            MILLPOND_BOOTSTRAP=cluster.bootstrap,
+            MILLPOND_CA=cluster.ca,
+            MILLPOND_TOKEN=cluster.admin_token,
+            MILLPOND_TEST_PYTHON=sys.executable,
+        )
+
+
+def test_the_program_of_the_manual_is_built_outside_the_checkout_as_the_page_says(tmp_path):
+    page = (ROOT / "docs/connect/go.md").read_text(encoding="utf-8")
+    program, commands, output = (re.search(rf"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("go", "sh", "text"))
+    (tmp_path / "main.go").write_text(program)
+    with LocalCluster() as cluster:
+        commands = commands.replace("/path/to/millpond", str(ROOT))
+        assert run(["sh", "-ec", commands], tmp_path, MILLPOND_BOOTSTRAP=cluster.bootstrap, GOFLAGS="-race") == output
