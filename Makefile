@@ -68,7 +68,7 @@ GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys met
 
 .DELETE_ON_ERROR:
 .PHONY: jaeger-check
-.PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-large sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-large sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-go bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
 
 ##@ Every day
 
@@ -196,6 +196,11 @@ kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed
 		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
 	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
 
+go-check: $(VENV)/.installed-dev .tools/go/.staticcheck ## the Go client: vet, staticcheck, its tests with the race detector on real brokers, and beside the SDK under GO_KILLS=n kills
+	@wrong=$$(gofmt -l client/go bench/go); [ -z "$$wrong" ] || { echo "gofmt would change $$wrong" >&2; exit 1; }
+	cd client/go && go vet -race ./... && GOFLAGS=-race '$(CURDIR)/.tools/go/staticcheck' ./...
+	GO_CHECK=1 GO_KILLS=$(GO_KILLS) $(BIN)/python -m pytest --quiet -rP --numprocesses 2 --dist loadfile tests/integration/go $(PYTEST_ARGS)
+
 mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gateway beside a real Mosquitto, and with its clients, its bridges and MQTT.js
 	@if $(MAKE) --no-print-directory .mqtt/node/.installed; then export MQTT_JS='$(CURDIR)/.mqtt/node/node_modules'; \
 		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
@@ -283,6 +288,9 @@ bench: $(VENV)/.installed-dev ## the benchmark table; writes bench.json
 
 bench-kafka: $(VENV)/.installed-dev .kafka/.installed ## what a consumer group reads, beside Kafka's: needs Java 17 and Maven
 	$(BIN)/python -m bench kafka
+
+bench-go: $(VENV)/.installed-dev ## the Go client beside the SDK, and beside franz-go through the Kafka gateway
+	$(BIN)/python -m bench.go_client
 
 bench-queues: ## only the work queues of `make compare`, on three nodes
 	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--setting "3 nodes" --works jobs handle-200 --systems millpond NATS Redis RabbitMQ'

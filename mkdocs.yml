@@ -54,6 +54,7 @@ nav:
       - use/tracing.md
       - Examples: [examples/README.md]
   - Connect:
+      - connect/go.md
       - connect/http.md
       - connect/mqtt.md
       - connect/kafka.md

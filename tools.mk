@@ -66,6 +66,15 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mysql-server
 	@touch $@
 
+.tools/go/.staticcheck:
+	GOBIN='$(CURDIR)/$(@D)' go install honnef.co/go/tools/cmd/staticcheck@v0.8.2
+	@touch $@
+
+.tools/go/.generators:
+	GOBIN='$(CURDIR)/$(@D)' go install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
+	GOBIN='$(CURDIR)/$(@D)' go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
+	@touch $@
+
 .peers/.nats:
 	GOBIN='$(CURDIR)/.peers' go install github.com/nats-io/nats-server/v2@v2.11.4
 	@touch $@

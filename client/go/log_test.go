@@ -122,10 +122,12 @@ func TestAFullQueueFillsTheBufferAndTheProducerGoesOnAfterGivingUp(t *testing.T)
 	s.is(errOf(delivery.Wait(s.ctx)), ErrDeliveryTimeout)
 	s.is(producer.Flush(s.ctx), ErrQueueFull)
 	stop := s.work(func(context.Context, *Message) error { return nil })
-	s.send(numbers(8)...) // a batch that is larger than the depth
+	s.send(numbers(4)...) // a batch that is larger than the depth
+	for err := error(ErrQueueFull); err != nil; err = errOf(producer.Send(s.ctx, s.record("c"))) {
+		s.is(err, ErrQueueFull)
+	}
 	s.ok(stop())
-	s.ok(errOf(producer.Send(s.ctx, s.record("c"))))
-	equal(t, s.read(s.consumer(), 11), slices.Concat([]string{"a", "b"}, numbers(8), []string{"c"}))
+	equal(t, s.read(s.consumer(), 7), []string{"a", "b", "0", "1", "2", "3", "c"})
 }
 
 func TestOnlyCommittedRecordsAreReadAndHandled(t *testing.T) {

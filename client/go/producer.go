@@ -196,13 +196,14 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	if err := checkRecord(r, s, topic, min(limit, p.bufferBytes)); err != nil {
 		return Delivery{}, err
 	}
-	if s.delay > 0 {
-		return p.schedule(ctx, topic, r, s)
-	}
+	owner := topic
 	if s.priority != "" && s.priority != Normal {
 		if topic, err = p.client.priorityTopic(ctx, topic, s.priority); err != nil {
 			return Delivery{}, err
 		}
+	}
+	if s.delay > 0 {
+		return p.schedule(ctx, owner, r, s)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -15,7 +15,9 @@ pytestmark = pytest.mark.timeout(400)  # the first run compiles gRPC
 
 
 def run(command, where, **variables):
-    done = subprocess.run(command, cwd=where, env=os.environ | variables, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=where, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -34,8 +36,13 @@ def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
 
 def test_the_program_of_the_manual_is_built_outside_the_checkout_as_the_page_says(tmp_path):
     page = (ROOT / "docs/connect/go.md").read_text(encoding="utf-8")
-    program, commands, output = (re.search(rf"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("go", "sh", "text"))
+    program, commands, output = (
+        re.search(rf"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("go", "sh", "text")
+    )
     (tmp_path / "main.go").write_text(program)
     with LocalCluster() as cluster:
         commands = commands.replace("/path/to/millpond", str(ROOT))
-        assert run(["sh", "-ec", commands], tmp_path, MILLPOND_BOOTSTRAP=cluster.bootstrap, GOFLAGS="-race") == output
+        assert (
+            run(["sh", "-ec", commands], tmp_path, MILLPOND_BOOTSTRAP=cluster.bootstrap, GOFLAGS="-race")
+            == output
+        )

@@ -38,12 +38,17 @@ class Account:
 
     async def progress(self):
         """Wait until every member and worker has had further records, and each producer acknowledgements."""
+
         def counts():
             producers = Counter(value.partition("-")[0] for value in list(self.acked))
-            return [producers[name] for name in ("go0", "go3", "python")] + [len(it) for it in self.seen.values()]
+            return [producers[name] for name in ("go0", "go3", "python")] + [
+                len(it) for it in self.seen.values()
+            ]
 
         before = counts()
-        await until(lambda: all(new >= old + 50 for old, new in zip(before, counts(), strict=True)), PATIENCE)
+        await until(
+            lambda: all(new >= old + 50 for old, new in zip(before, counts(), strict=True)), seconds=PATIENCE
+        )
 
     def total(self, what):
         return self.seen[what, "go"] + self.seen[what, "python"]
@@ -78,7 +83,9 @@ async def work(client, account):
 async def check(client, account):
     async with client.consumer(TOPIC, stop="end") as consumer:
         log = [(record.value.decode(), (record.partition, record.offset)) async for record in consumer]
-    assert sorted(log) == sorted(account.acked.items()), "each record is there once, where it was acknowledged"
+    assert sorted(log) == sorted(account.acked.items()), (
+        "each record is there once, where it was acknowledged"
+    )
     numbers = defaultdict(list)
     for value, (partition, _) in log:
         producer, number = value.split("-")
@@ -88,7 +95,8 @@ async def check(client, account):
     for what in ("read", "handled"):
         assert account.total(what).keys() == account.acked.keys()
         by_go, again = len(account.seen[what, "go"]), account.total(what).total() - len(log)
-        print(f"all were {what}: {by_go} by Go, {again} again")  # noqa: T201 - the report
+        in_go = account.seen[what, "go"].total() - by_go
+        print(f"all were {what}: {by_go} by Go; {again} came again, {in_go} of them from Go to Go")  # noqa: T201 - the report
 
 
 async def test_every_record_is_accounted_for(tmp_path):
@@ -116,8 +124,11 @@ async def test_every_record_is_accounted_for(tmp_path):
             stopped.set()
             go.stdin.write(b"\n")
             await producing
-            await until(lambda: account.has_go_sent_all, PATIENCE)
-            await until(lambda: min(len(account.total(it)) for it in ("read", "handled")) >= len(account.acked), PATIENCE)
+            await until(lambda: account.has_go_sent_all, seconds=PATIENCE)
+            await until(
+                lambda: min(len(account.total(it)) for it in ("read", "handled")) >= len(account.acked),
+                seconds=PATIENCE,
+            )
             go.stdin.close()
             assert await go.wait() == 0
             for each in readers:

@@ -1,0 +1,24 @@
+// A module of its own, so that the client does not depend on franz-go.
+module bench
+
+go 1.26.0
+
+require (
+	github.com/twmb/franz-go v1.22.4
+	millpond.invalid/millpond v0.0.0
+)
+
+require (
+	github.com/klauspost/compress v1.21.0 // indirect
+	github.com/pierrec/lz4/v4 v4.2.0 // indirect
+	github.com/twmb/franz-go/pkg/kmsg v1.15.2 // indirect
+	golang.org/x/crypto v0.57.0 // indirect
+	golang.org/x/net v0.60.0 // indirect
+	golang.org/x/sys v0.48.0 // indirect
+	golang.org/x/text v0.42.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20260921155816-b14227669459 // indirect
+	google.golang.org/grpc v1.86.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
+)
+
+replace millpond.invalid/millpond => ../../client/go
