@@ -20,9 +20,10 @@ from tests.support.gateway import running
 VALUE = bytes(100)
 ROUNDS = 3
 WORKS = {
-    "write": ("records written", 500_000),
+    "write": ("records written, with a call for each", 500_000),
     "read": ("records read", 500_000),
     "work": ("messages handled by a worker", 500_000),
+    "bulk": ("records written; the SDK takes them as one list", 500_000),
     "send": ("records sent one at a time", 500),
 }
 CLIENTS = ("millpond", "python", "franz-go")
@@ -33,6 +34,10 @@ async def with_sdk(client: Client, work: str, topic: str, count: int) -> float:
     async with client.producer() as producer:
         bound, began = producer.topic(topic), time.perf_counter()
         if work == "write":
+            for _ in range(count):
+                await bound.enqueue(VALUE)
+            await producer.flush()
+        elif work == "bulk":
             await bound.send_many([VALUE] * count)
         elif work == "send":
             for _ in range(count):

@@ -29,8 +29,13 @@ func must[T any](result T, err error) T {
 func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	run := map[string]func(context.Context, string, string, string, int) time.Duration{"millpond": ours, "franz-go": franz}
-	fmt.Println(run[os.Args[1]](ctx, os.Args[2], os.Args[3], os.Args[4], must(strconv.Atoi(os.Args[5]))).Seconds())
+	run := map[string]func(context.Context, string, string, string, int) time.Duration{
+		"millpond": ours,
+		"franz-go": franz,
+	}
+	fmt.Println(
+		run[os.Args[1]](ctx, os.Args[2], os.Args[3], os.Args[4], must(strconv.Atoi(os.Args[5]))).Seconds(),
+	)
 }
 
 func ours(ctx context.Context, work, address, topic string, count int) time.Duration {
@@ -39,7 +44,7 @@ func ours(ctx context.Context, work, address, topic string, count int) time.Dura
 	producer, record := must(client.NewProducer()), millpond.Record{Topic: topic, Value: value}
 	began := time.Now()
 	switch work {
-	case "write":
+	case "write", "bulk":
 		for range count {
 			must(producer.Enqueue(ctx, record))
 		}
@@ -75,7 +80,7 @@ func franz(ctx context.Context, work, address, topic string, count int) time.Dur
 	must(0, client.Ping(ctx))
 	began := time.Now()
 	switch work {
-	case "write":
+	case "write", "bulk":
 		for range count {
 			client.Produce(ctx, &kgo.Record{Value: value}, func(_ *kgo.Record, err error) { must(0, err) })
 		}

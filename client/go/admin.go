@@ -45,12 +45,21 @@ func (c *Client) CreateTopic(ctx context.Context, topic Topic) error {
 
 func (c *Client) createTopic(ctx context.Context, request *pb.CreateTopicRequest) error {
 	var response *pb.TopicResponse
-	err := c.admin(ctx, "creating a topic", request.Name, func(ctx context.Context, a pb.AdminServiceClient) (err error) {
-		response, err = a.CreateTopic(ctx, request)
-		return err
-	})
+	err := c.admin(
+		ctx,
+		"creating a topic",
+		request.Name,
+		func(ctx context.Context, a pb.AdminServiceClient) (err error) {
+			response, err = a.CreateTopic(ctx, request)
+			return err
+		},
+	)
 	if errors.Is(err, ErrTopicExists) && errors.Is(err, ErrOutcomeUnknown) { // an attempt's answer was lost
-		if topic, e := c.topic(ctx, request.Name); e == nil && len(topic.Partitions) == int(request.Partitions) {
+		if topic, e := c.topic(
+			ctx,
+			request.Name,
+		); e == nil &&
+			len(topic.Partitions) == int(request.Partitions) {
 			return nil
 		}
 	}
@@ -63,10 +72,15 @@ func (c *Client) createTopic(ctx context.Context, request *pb.CreateTopicRequest
 // DeleteTopic deletes a topic with its records, priorities and dead letters.
 func (c *Client) DeleteTopic(ctx context.Context, name string) error {
 	var response *pb.DeleteTopicResponse
-	err := c.admin(ctx, "deleting a topic", name, func(ctx context.Context, a pb.AdminServiceClient) (err error) {
-		response, err = a.DeleteTopic(ctx, &pb.DeleteTopicRequest{Name: name})
-		return err
-	})
+	err := c.admin(
+		ctx,
+		"deleting a topic",
+		name,
+		func(ctx context.Context, a pb.AdminServiceClient) (err error) {
+			response, err = a.DeleteTopic(ctx, &pb.DeleteTopicRequest{Name: name})
+			return err
+		},
+	)
 	if errors.Is(err, ErrUnknownTopic) && errors.Is(err, ErrOutcomeUnknown) { // as in createTopic
 		return nil
 	}
@@ -121,7 +135,12 @@ func (c *Client) catchUp(ctx context.Context, topics ...string) error {
 		return err
 	}
 	version, controller := told.Version, told.ControllerId
-	if ctx, connection, err := c.reach(ctx, c.view.Load(), controller); err == nil && controller != told.ToldBy {
+	if ctx, connection, err := c.reach(
+		ctx,
+		c.view.Load(),
+		controller,
+	); err == nil &&
+		controller != told.ToldBy {
 		ctx, cancel := context.WithTimeout(ctx, pingInterval)
 		defer cancel()
 		if describe(ctx, connection) == nil {
@@ -162,7 +181,12 @@ func (c *Client) priorityTopic(ctx context.Context, owner *pb.Topic, priority Pr
 	}
 	topic, err := c.topic(ctx, name)
 	if err == nil && !isCompanion(topic.TopicId, owner.TopicId) {
-		return nil, errorf(ErrInvalidRequest, "%q is a topic of its own, which no worker of %q reads", name, owner.Name)
+		return nil, errorf(
+			ErrInvalidRequest,
+			"%q is a topic of its own, which no worker of %q reads",
+			name,
+			owner.Name,
+		)
 	}
 	return topic, err
 }

@@ -1,9 +1,10 @@
 package millpond
 
 import (
+	"bytes"
 	"encoding/binary"
 	"hash/crc32"
-	"slices"
+	"sync"
 	"time"
 )
 
@@ -47,6 +48,23 @@ type columns struct {
 	keys, values, names, contents             []byte
 }
 
+var columnPool = sync.Pool{New: func() any { return new(columns) }}
+
+// recycle keeps the memory for another batch, unless a large record has blown it up.
+func (c *columns) recycle() {
+	if cap(c.keys)+cap(c.values)+cap(c.names)+cap(c.contents) > 4*batchBytes {
+		return
+	}
+	for _, column := range []*[]byte{
+		&c.valueLengths, &c.keyLengths, &c.nullKeys, &c.nullValues, &c.headerCounts, &c.nameLengths,
+		&c.contentLengths, &c.timeDeltas, &c.keys, &c.values, &c.names, &c.contents,
+	} {
+		*column = (*column)[:0]
+	}
+	c.count, c.bits, c.hasNullKeys = 0, 0, false
+	columnPool.Put(c)
+}
+
 func (c *columns) add(r *Record, timeMs int64) {
 	if c.count == 0 {
 		c.baseTime, c.maxTime = timeMs, timeMs
@@ -72,9 +90,6 @@ func (c *columns) add(r *Record, timeMs int64) {
 	c.timeDeltas = little.AppendUint64(c.timeDeltas, uint64(timeMs-c.baseTime))
 	c.keyLengths, c.keys = little.AppendUint32(c.keyLengths, uint32(len(r.Key))), append(c.keys, r.Key...)
 	c.valueLengths = little.AppendUint32(c.valueLengths, uint32(len(r.Value)))
-	if cap(c.values)-len(c.values) < len(r.Value) { // append grows large slices by only a quarter
-		c.values = slices.Grow(c.values, len(c.values)+len(r.Value))
-	}
 	c.values = append(c.values, r.Value...)
 	c.headerCounts = little.AppendUint32(c.headerCounts, uint32(len(r.Headers)))
 	for _, header := range r.Headers {
@@ -97,9 +112,12 @@ func (c *columns) encode(codec Compression) []byte {
 		}
 		return column
 	}
-	data := slices.Concat(make([]byte, bodyStart), c.valueLengths, when(bitKeys, c.keyLengths),
+	data := bytes.Join([][]byte{
+		make([]byte, bodyStart), c.valueLengths, when(bitKeys, c.keyLengths),
 		when(bitNullKeys, c.nullKeys), when(bitNullValues, c.nullValues), when(bitHeaders, c.headerCounts),
-		c.nameLengths, c.contentLengths, when(bitTimeDeltas, c.timeDeltas), c.keys, c.values, c.names, c.contents)
+		c.nameLengths, c.contentLengths, when(bitTimeDeltas, c.timeDeltas),
+		c.keys, c.values, c.names, c.contents,
+	}, nil)
 	size := len(data) - bodyStart
 	if codec != NoCompression {
 		if packed := compress(codec, make([]byte, bodyStart), data[bodyStart:]); len(packed) < len(data) {
@@ -144,7 +162,13 @@ func decodeBatch(data []byte) (b batch, rest []byte, err *Error) {
 		return b, nil, errorf(ErrCorruptBatch, "a batch of %d bytes in %d", size, len(data))
 	}
 	data, rest = data[:size], data[size:]
-	bits, lastDelta, count := big.Uint16(data[21:]), int64(big.Uint32(data[23:])), int64(big.Uint32(data[57:]))
+	bits, lastDelta, count := big.Uint16(
+		data[21:],
+	), int64(
+		big.Uint32(data[23:]),
+	), int64(
+		big.Uint32(data[57:]),
+	)
 	switch {
 	case data[16] != magic:
 		return b, rest, errorf(ErrUnsupportedFormat, "a batch of magic %d", data[16])
@@ -164,7 +188,11 @@ func decodeBatch(data []byte) (b batch, rest []byte, err *Error) {
 	if size < bodyStart || little.Uint32(data[headerBytes:]) > bodyBytesMax {
 		return b, rest, errorf(ErrCorruptBatch, "a batch has no valid size of its body")
 	}
-	body, err := decompress(Compression(bits&codecMask), data[bodyStart:], int(little.Uint32(data[headerBytes:])))
+	body, err := decompress(
+		Compression(bits&codecMask),
+		data[bodyStart:],
+		int(little.Uint32(data[headerBytes:])),
+	)
 	if err == nil {
 		b.records, err = decodeColumns(data, &bodyReader{rest: body}, b.nextOffset)
 	}
@@ -211,7 +239,11 @@ func decodeColumns(header []byte, body *bodyReader, nextOffset int64) ([]Record,
 	pairs := sum(headerCounts)
 	nameLengths, contentLengths := body.take(4*pairs), body.take(4*pairs)
 	timeDeltas, offsetDeltas := column(bitTimeDeltas, 8*count), column(bitOffsetDeltas, 4*count)
-	keys, values := bodyReader{rest: body.take(sum(keyLengths))}, bodyReader{rest: body.take(sum(valueLengths))}
+	keys, values := bodyReader{
+		rest: body.take(sum(keyLengths)),
+	}, bodyReader{
+		rest: body.take(sum(valueLengths)),
+	}
 	names := bodyReader{rest: body.take(sum(nameLengths))}
 	contents := bodyReader{rest: body.take(sum(contentLengths))}
 	if body.isShort || len(body.rest) > 0 {

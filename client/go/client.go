@@ -64,7 +64,8 @@ func WithTLS(config *tls.Config) Option {
 // WithClientID names the client in the brokers' logs and metrics.
 func WithClientID(id string) Option { return func(c *Client) { c.id = id } }
 
-// WithLogger takes the place of [slog.Default]. The client warns of what it waits for, and of failed handlers.
+// WithLogger takes the place of [slog.Default]. The client warns of what it waits for, and of failed
+// handlers.
 func WithLogger(log *slog.Logger) Option { return func(c *Client) { c.log = cmp.Or(log, c.log) } }
 
 // WithTimeout limits calls whose context has no deadline, and closing. The default is 30 seconds.
@@ -74,8 +75,12 @@ func WithTimeout(timeout time.Duration) Option { return func(c *Client) { c.time
 // takes $MILLPOND_BOOTSTRAP, or else localhost:7070. The context limits only this call.
 func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client, error) {
 	c := &Client{
-		token: strings.TrimSpace(os.Getenv("MILLPOND_TOKEN")), id: "millpond-go", log: slog.Default(),
-		timeout: 30 * time.Second, connections: map[string]*grpc.ClientConn{}, owned: map[*func() error]stage{},
+		token:       strings.TrimSpace(os.Getenv("MILLPOND_TOKEN")),
+		id:          "millpond-go",
+		log:         slog.Default(),
+		timeout:     30 * time.Second,
+		connections: map[string]*grpc.ClientConn{},
+		owned:       map[*func() error]stage{},
 	}
 	for _, option := range options {
 		option(c)
@@ -188,17 +193,26 @@ func (c *Client) dial(address string) (*grpc.ClientConn, error) {
 	if c.tls != nil {
 		security = credentials.NewTLS(c.tls)
 	}
-	connection, err := grpc.NewClient("passthrough:///"+address,
-		grpc.WithTransportCredentials(security), grpc.WithUnaryInterceptor(convertErrors),
+	connection, err := grpc.NewClient(
+		"passthrough:///"+address,
+		grpc.WithTransportCredentials(security),
+		grpc.WithUnaryInterceptor(convertErrors),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytesMax)),
-		grpc.WithInitialWindowSize(windowBytes), grpc.WithInitialConnWindowSize(4*windowBytes),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
+		grpc.WithInitialWindowSize(windowBytes),
+		grpc.WithInitialConnWindowSize(4*windowBytes),
+		grpc.WithKeepaliveParams(
+			keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second},
+		),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond,
+				BaseDelay:  50 * time.Millisecond,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   500 * time.Millisecond,
 			},
 			MinConnectTimeout: attemptTimeout,
-		}))
+		}),
+	)
 	if err != nil {
 		return nil, errorf(ErrInvalidConfig, "cannot dial %q", address).because(err)
 	}
@@ -209,7 +223,13 @@ func (c *Client) dial(address string) (*grpc.ClientConn, error) {
 func convertErrors(ctx context.Context, method string, request, response any, connection *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 	var trailer metadata.MD
-	if err := invoke(ctx, method, request, response, connection, append(options, grpc.Trailer(&trailer))...); err != nil {
+	if err := invoke(
+		ctx,
+		method,
+		request,
+		response,
+		connection,
+		append(options, grpc.Trailer(&trailer))...); err != nil {
 		return errorOfCall(err, trailer)
 	}
 	return nil

@@ -25,11 +25,15 @@ var (
 	gzipWriters = sync.Pool{New: func() any { return gzip.NewWriter(nil) }}
 	// Brokers and the SDK need the size in the frame, which a single segment always has.
 	zstdWriter = sync.OnceValue(func() *zstd.Encoder {
-		return must(zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithSingleSegment(true),
-			zstd.WithEncoderCRC(false)))
+		return must(
+			zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithSingleSegment(true),
+				zstd.WithEncoderCRC(false)),
+		)
 	})
 	zstdReader = sync.OnceValue(func() *zstd.Decoder {
-		return must(zstd.NewReader(nil, zstd.WithDecoderMaxMemory(bodyBytesMax), zstd.WithDecodeAllCapLimit(true)))
+		return must(
+			zstd.NewReader(nil, zstd.WithDecoderMaxMemory(bodyBytesMax), zstd.WithDecodeAllCapLimit(true)),
+		)
 	})
 )
 
@@ -81,7 +85,11 @@ func decompress(codec Compression, block []byte, size int) ([]byte, *Error) {
 		return nil, errorf(ErrUnsupportedFormat, "a batch with the codec %d", codec)
 	}
 	if err != nil || len(body) != size {
-		return nil, errorf(ErrCorruptBatch, "a batch does not hold the %d bytes that it declares", size).because(err)
+		return nil, errorf(
+			ErrCorruptBatch,
+			"a batch does not hold the %d bytes that it declares",
+			size,
+		).because(err)
 	}
 	return body, nil
 }

@@ -86,8 +86,8 @@ func SessionTimeout(timeout time.Duration) ConsumerOption {
 	return func(c *Consumer) { c.session = timeout }
 }
 
-// FromEnd begins with the records that come from now on. Like [FromOffset] and [FromTime], it applies where
-// a group has no offset yet. The default is the beginning.
+// FromEnd begins with the records that come from now on. Like [FromOffset] and [FromTime], it applies where a
+// group has no offset yet. The default is the beginning.
 func FromEnd() ConsumerOption { return func(c *Consumer) { c.start = start{atEnd: true} } }
 
 // FromOffset begins at this offset in each partition.
@@ -103,8 +103,16 @@ func FromTime(t time.Time) ConsumerOption {
 
 // NewConsumer returns once the consumer knows where it begins, or has joined its group. The context limits
 // only this call.
-func (c *Client) NewConsumer(ctx context.Context, topics []string, options ...ConsumerOption) (*Consumer, error) {
-	k := &Consumer{topics: slices.Clone(topics), cursors: map[partitionID]*cursor{}, links: map[uint32]*fetchLink{}}
+func (c *Client) NewConsumer(
+	ctx context.Context,
+	topics []string,
+	options ...ConsumerOption,
+) (*Consumer, error) {
+	k := &Consumer{
+		topics:  slices.Clone(topics),
+		cursors: map[partitionID]*cursor{},
+		links:   map[uint32]*fetchLink{},
+	}
 	for _, option := range options {
 		option(k)
 	}
@@ -172,23 +180,28 @@ func (k *Consumer) beginning(ctx context.Context, id partitionID) (position, err
 		return at, nil
 	}
 	query := &pb.OffsetQuery{TopicId: []byte(id.topicID), Partition: id.number, Timestamp: k.start.timeMs}
-	err := k.client.callLeader(ctx, "asking for offsets", id, func(ctx context.Context, c *grpc.ClientConn) error {
-		request := &pb.ListOffsetsRequest{Queries: []*pb.OffsetQuery{query}}
-		response, err := pb.NewOffsetServiceClient(c).ListOffsets(ctx, request)
-		for _, found := range response.GetOffsets() {
-			switch {
-			case found.Error != nil:
-				return errorOf(found.Error)
-			case found.Offset != nil:
-				at.offset = *found.Offset
-			case k.start.atEnd || k.start.timeMs != nil:
-				at.offset = found.HighWatermark
-			default:
-				at.offset = found.LogStart
+	err := k.client.callLeader(
+		ctx,
+		"asking for offsets",
+		id,
+		func(ctx context.Context, c *grpc.ClientConn) error {
+			request := &pb.ListOffsetsRequest{Queries: []*pb.OffsetQuery{query}}
+			response, err := pb.NewOffsetServiceClient(c).ListOffsets(ctx, request)
+			for _, found := range response.GetOffsets() {
+				switch {
+				case found.Error != nil:
+					return errorOf(found.Error)
+				case found.Offset != nil:
+					at.offset = *found.Offset
+				case k.start.atEnd || k.start.timeMs != nil:
+					at.offset = found.HighWatermark
+				default:
+					at.offset = found.LogStart
+				}
 			}
-		}
-		return err
-	})
+			return err
+		},
+	)
 	return at, err
 }
 
@@ -249,7 +262,8 @@ func (k *Consumer) finished(c *cursor) position {
 }
 
 // Commit stores the position behind all records that were returned, and waits until that is durable. After
-// [ErrCommitFenced], some of them go to another member again; the others are committed, and reading can go on.
+// [ErrCommitFenced], some of them go to another member again; the others are committed, and reading can go
+// on.
 func (k *Consumer) Commit(ctx context.Context) error {
 	if k.member == nil {
 		return errorf(ErrInvalidRequest, "only a consumer with InGroup can commit")
@@ -297,7 +311,11 @@ func (k *Consumer) awaitCommit(ctx context.Context) error {
 	}
 	if k.isFenced {
 		k.isFenced = false
-		return errorf(ErrCommitFenced, "partitions went to another member of group %q before the commit", k.group)
+		return errorf(
+			ErrCommitFenced,
+			"partitions went to another member of group %q before the commit",
+			k.group,
+		)
 	}
 	return nil
 }

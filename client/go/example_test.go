@@ -21,13 +21,22 @@ func Example() {
 	client, err := millpond.Connect(ctx, "")
 	check(err)
 	defer client.Close()
-	if err := client.CreateTopic(ctx, millpond.Topic{Name: "greetings"}); !errors.Is(err, millpond.ErrTopicExists) {
+	if err := client.CreateTopic(
+		ctx,
+		millpond.Topic{Name: "greetings"},
+	); !errors.Is(
+		err,
+		millpond.ErrTopicExists,
+	) {
 		check(err)
 	}
 
 	producer, err := client.NewProducer(millpond.Compress(millpond.Zstd))
 	check(err)
-	_, err = producer.Send(ctx, millpond.Record{Topic: "greetings", Key: []byte("ann"), Value: []byte("hello")})
+	_, err = producer.Send(
+		ctx,
+		millpond.Record{Topic: "greetings", Key: []byte("ann"), Value: []byte("hello")},
+	)
 	check(err)
 
 	consumer, err := client.NewConsumer(ctx, []string{"greetings"}, millpond.InGroup("greeters"))
@@ -47,12 +56,22 @@ func ExampleClient_Work() {
 	client, err := millpond.Connect(ctx, "")
 	check(err)
 	defer client.Close()
-	if err := client.CreateTopic(ctx, millpond.Topic{Name: "mails"}); !errors.Is(err, millpond.ErrTopicExists) {
+	if err := client.CreateTopic(
+		ctx,
+		millpond.Topic{Name: "mails"},
+	); !errors.Is(
+		err,
+		millpond.ErrTopicExists,
+	) {
 		check(err)
 	}
 	producer, err := client.NewProducer()
 	check(err)
-	_, err = producer.Send(ctx, millpond.Record{Topic: "mails", Value: []byte("ann")}, millpond.AtPriority(millpond.High))
+	_, err = producer.Send(
+		ctx,
+		millpond.Record{Topic: "mails", Value: []byte("ann")},
+		millpond.AtPriority(millpond.High),
+	)
 	check(err)
 
 	check(client.Work(ctx, "mails", "senders", func(_ context.Context, m *millpond.Message) error {

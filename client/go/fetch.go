@@ -107,7 +107,14 @@ func (k *Consumer) linkTo(v *view, broker uint32) *fetchLink {
 			k.refused(c, err)
 		}
 	}
-	l.link = openLink[pb.FetchRequest](&k.linkOwner, v, broker, pb.FetchService_Fetch_FullMethodName, receive, ended)
+	l.link = openLink[pb.FetchRequest](
+		&k.linkOwner,
+		v,
+		broker,
+		pb.FetchService_Fetch_FullMethodName,
+		receive,
+		ended,
+	)
 	k.links[broker] = l
 	return l
 }
@@ -124,7 +131,10 @@ func (k *Consumer) receive(l *fetchLink, fetched *pb.Fetched) {
 		k.fetched = append(k.fetched, chunk{cursor: c, link: l, data: fetched.Batches})
 	}
 	if fetched.DivergedAt != nil || Code(fetched.Error.GetCode()) == ErrOffsetOutOfRange {
-		k.fetched = append(k.fetched, chunk{cursor: c, link: l, end: fetched}) // it moves the cursor, in its turn
+		k.fetched = append(
+			k.fetched,
+			chunk{cursor: c, link: l, end: fetched},
+		) // it moves the cursor, in its turn
 	} else if fetched.Error != nil {
 		k.refused(c, errorOf(fetched.Error))
 	}
@@ -203,8 +213,17 @@ func (k *Consumer) openNext() {
 		return
 	}
 	if b.isLost {
-		k.client.log.Warn("millpond: records were given up as damaged", "topic", c.topic, "partition", c.id.number,
-			"from", c.offset, "to", b.nextOffset)
+		k.client.log.Warn(
+			"millpond: records were given up as damaged",
+			"topic",
+			c.topic,
+			"partition",
+			c.id.number,
+			"from",
+			c.offset,
+			"to",
+			b.nextOffset,
+		)
 	}
 	k.current, c.isSuspect = opened{b, c}, false
 	if first.link.request.CreditBytes += uint64(len(first.data) - len(rest)); len(rest) > 0 {
@@ -229,7 +248,17 @@ func (k *Consumer) skip(c *cursor, end *pb.Fetched) {
 		}
 	}
 	if end.DivergedAt != nil || to-c.offset > end.HiddenOffsets {
-		k.client.log.Warn("millpond: "+why, "topic", c.topic, "partition", c.id.number, "from", c.offset, "to", to)
+		k.client.log.Warn(
+			"millpond: "+why,
+			"topic",
+			c.topic,
+			"partition",
+			c.id.number,
+			"from",
+			c.offset,
+			"to",
+			to,
+		)
 	}
 	c.position = position{to, -1}
 }

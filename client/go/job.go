@@ -12,7 +12,8 @@ import (
 	"millpond.invalid/millpond/internal/pb"
 )
 
-// keyWait is how long one read waits for a change. After that, the queue is asked whether it still has the job.
+// keyWait is how long one read waits for a change. After that, the queue is asked whether it still has the
+// job.
 const keyWait = 3 * time.Second
 
 // Job is an enqueued call of a task.
@@ -31,11 +32,11 @@ type jobStatus struct {
 	Errors   []struct{ Type, Message, Traceback string }
 }
 
-// Result waits until the job has ended, and decodes its JSON result into result, unless that is nil. It waits for
-// as long as the context lasts, but for a cluster that is away only for the client's timeout.
+// Result waits until the job has ended, and decodes its JSON result into result, unless that is nil. It waits
+// for as long as the context lasts, but for a cluster that is away only for the client's timeout.
 //
-// A job that has failed, was cancelled or has expired gives [ErrJobFailed]. Its facts are "state", and from the
-// last exception "type", "message" and "traceback".
+// A job that has failed, was cancelled or has expired gives [ErrJobFailed]. Its facts are "state", and from
+// the last exception "type", "message" and "traceback".
 func (j *Job) Result(ctx context.Context, result any) error {
 	c, seen := j.tasks.producer.client, uint64(0)
 	for lostAs := ""; ; {
@@ -80,14 +81,15 @@ func (j *Job) failure(status jobStatus, state string) error {
 	err.Facts = map[string]string{"id": j.ID, "task": j.call.Task, "state": state}
 	if n := len(status.Errors); n > 0 && state == "failed" {
 		last := status.Errors[n-1]
-		err.Facts["type"], err.Facts["message"], err.Facts["traceback"] = last.Type, last.Message, last.Traceback
+		err.Facts["type"], err.Facts["message"] = last.Type, last.Message
+		err.Facts["traceback"] = last.Traceback
 		err.Message += ": " + last.Type + ": " + last.Message
 	}
 	return err
 }
 
-// lookInQueue returns the state of a job that no worker will finish, such as one that has killed its workers or
-// was purged, and otherwise "". It looks in the order in which a message moves (rule Q14).
+// lookInQueue returns the state of a job that no worker will finish, such as one that has killed its workers
+// or was purged, and otherwise "". It looks in the order in which a message moves (rule Q14).
 func (j *Job) lookInQueue(ctx context.Context, call jobCall) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, keyWait)
 	defer cancel()
@@ -102,7 +104,12 @@ func (j *Job) lookInQueue(ctx context.Context, call jobCall) (string, error) {
 			return "", err
 		}
 		for n := range known.GetPartitions() {
-			request := &pb.FindWorkRequest{Group: name, TopicId: known.TopicId, Partition: uint32(n), Key: []byte(key)}
+			request := &pb.FindWorkRequest{
+				Group:     name,
+				TopicId:   known.TopicId,
+				Partition: uint32(n),
+				Key:       []byte(key),
+			}
 			var found *pb.FindWorkResponse
 			find := func(ctx context.Context, connection *grpc.ClientConn) (err error) {
 				found, err = pb.NewQueueServiceClient(connection).Find(ctx, request)
@@ -114,7 +121,9 @@ func (j *Job) lookInQueue(ctx context.Context, call jobCall) (string, error) {
 			switch found.State {
 			case pb.WorkState_WORK_STATE_DEAD:
 				state = "failed"
-			case pb.WorkState_WORK_STATE_READY, pb.WorkState_WORK_STATE_LEASED, pb.WorkState_WORK_STATE_WAITING:
+			case pb.WorkState_WORK_STATE_READY,
+				pb.WorkState_WORK_STATE_LEASED,
+				pb.WorkState_WORK_STATE_WAITING:
 				return "", nil
 			}
 		}
@@ -138,7 +147,8 @@ func (c *Client) isScheduled(ctx context.Context, topic, id string) (is bool, er
 	return is, err
 }
 
-// readKey returns a key's value and version (rule K2). With unless, it waits up to keyWait for another version.
+// readKey returns a key's value and version (rule K2). With unless, it waits up to keyWait for another
+// version.
 func (c *Client) readKey(ctx context.Context, topic, key string, unless *uint64) ([]byte, uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout+keyWait)
 	defer cancel()
@@ -157,27 +167,32 @@ func (c *Client) readKey(ctx context.Context, topic, key string, unless *uint64)
 		}}}
 	}
 	var result *pb.KeyResult
-	err = c.callLeader(ctx, "reading "+key, idOf(known, number), func(ctx context.Context, conn *grpc.ClientConn) error {
-		stream, err := pb.NewKeyServiceClient(conn).Use(ctx)
-		if err != nil {
-			return errorOfCall(err, nil)
-		}
-		_ = stream.Send(read(1, unless)) // Recv has the reason of a failure
-		defer time.AfterFunc(keyWait, func() { _ = stream.Send(read(2, nil)) }).Stop()
-		for {
-			response, err := stream.Recv()
+	err = c.callLeader(
+		ctx,
+		"reading "+key,
+		idOf(known, number),
+		func(ctx context.Context, conn *grpc.ClientConn) error {
+			stream, err := pb.NewKeyServiceClient(conn).Use(ctx)
 			if err != nil {
-				return errorOfCall(err, stream.Trailer())
+				return errorOfCall(err, nil)
 			}
-			for _, result = range response.Results {
-				if result.Error != nil {
-					return errorOf(result.Error)
-				} else if result.Outcome != pb.KeyOutcome_KEY_OUTCOME_READ {
-					return errorf(ErrNotLeader, "the key cannot be read now")
+			_ = stream.Send(read(1, unless)) // Recv has the reason of a failure
+			defer time.AfterFunc(keyWait, func() { _ = stream.Send(read(2, nil)) }).Stop()
+			for {
+				response, err := stream.Recv()
+				if err != nil {
+					return errorOfCall(err, stream.Trailer())
 				}
-				return nil
+				for _, result = range response.Results {
+					if result.Error != nil {
+						return errorOf(result.Error)
+					} else if result.Outcome != pb.KeyOutcome_KEY_OUTCOME_READ {
+						return errorf(ErrNotLeader, "the key cannot be read now")
+					}
+					return nil
+				}
 			}
-		}
-	})
+		},
+	)
 	return result.GetValue(), result.GetVersion(), err
 }

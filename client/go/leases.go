@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"sort"
 	"strings"
 	"time"
 
@@ -31,8 +32,8 @@ type workPartition struct {
 	isRedriven, hasLetters bool
 	link                   *workLink
 	handle                 uint64
-	records                []Record // of the batches that came last
-	damage                 *Error   // why some of those could not be read
+	records                [][]Record // of the batches that came last
+	damage                 *Error     // why some of those could not be read
 	outcomes               []outcome
 	sent                   map[uint64]outcome // by number, until they are durable
 	retrying
@@ -78,16 +79,18 @@ func (w *worker) step(v *view, now time.Time) time.Duration {
 		for _, p := range l.partitions {
 			w.report(p, request)
 		}
-		if len(request.Start)+len(request.Settlements) > 0 || request.Ping != 0 || request.Credit > 0 || request.Revoke {
+		if len(request.Start)+len(request.Settlements) > 0 || request.Ping != 0 || request.Credit > 0 ||
+			request.Revoke {
 			l.send(request)
 			l.starts = nil
 		}
 	}
 	w.progress.notify()
-	if w.pace > 5000 { // each request costs the broker time, so let the next one carry more
-		return 5 * time.Millisecond
+	if slices.ContainsFunc(w.links, func(l *workLink) bool { return l.isFair }) {
+		return 0 // it prefetches too little to pause
 	}
-	return 200 * time.Microsecond
+	// Each request costs the broker time, so a fast worker lets the next one carry more.
+	return min(gather, time.Duration(w.pace/5)*time.Microsecond)
 }
 
 // plan finds the partitions of all priorities, and of their redriven dead letters (rules Q8 and Q10).
@@ -126,7 +129,7 @@ func (w *worker) subscribe(v *view, p *workPartition) {
 	p.link, p.handle = w.linkTo(v, known.Leader, p.tier), w.numbers
 	p.link.partitions[p.handle] = p
 	held := slices.Clone(p.outcomes)
-	for j := range w.running {
+	for _, j := range w.running {
 		if j.partition == p {
 			held = append(held, j.lease)
 		}
@@ -147,16 +150,21 @@ func merged(outcomes []outcome) (joined []outcome) {
 		return cmp.Or(cmp.Compare(a.ticket, b.ticket), cmp.Compare(a.start, b.start))
 	})
 	for _, o := range outcomes {
-		if n := len(joined) - 1; n >= 0 && joined[n].end == o.start {
-			longer, wanted := joined[n], o
-			if longer.end, wanted.start = o.end, longer.start; longer == wanted {
-				joined[n] = longer
-				continue
-			}
-		}
-		joined = append(joined, o)
+		joined = appendOutcome(joined, o)
 	}
 	return joined
+}
+
+// appendOutcome adds an outcome, or extends the last one if it differs only by its offsets.
+func appendOutcome(outcomes []outcome, o outcome) []outcome {
+	if n := len(outcomes) - 1; n >= 0 && outcomes[n].end == o.start {
+		longer, wanted := outcomes[n], o
+		if longer.end, wanted.start = o.end, longer.start; longer == wanted {
+			outcomes[n] = longer
+			return outcomes
+		}
+	}
+	return append(outcomes, o)
 }
 
 // detach ends a subscription. Messages that have not begun go back, since their leases may end meanwhile, and
@@ -194,7 +202,11 @@ func (w *worker) linkTo(v *view, broker uint32, tier int) *workLink {
 		func(response *pb.WorkResponse) { w.receive(l, response) }, ended)
 	// Without FollowsOrder, the broker keeps a queue's order by leasing one message at a time (rule Q7).
 	l.send(&pb.WorkRequest{Worker: &pb.Worker{
-		Group: w.group, WorkerId: w.id, Concurrency: uint32(w.concurrency), Retries: w.retries, Weight: weights[tier],
+		Group:       w.group,
+		WorkerId:    w.id,
+		Concurrency: uint32(w.concurrency),
+		Retries:     w.retries,
+		Weight:      weights[tier],
 	}})
 	w.links = append(w.links, l)
 	return l
@@ -279,8 +291,15 @@ func (w *worker) report(p *workPartition, request *pb.WorkRequest) {
 		w.numbers++
 		p.sent[w.numbers], p.link.awaited[w.numbers] = o, p
 		request.Settlements = append(request.Settlements, &pb.Settlement{
-			Number: w.numbers, Handle: p.handle, Ticket: o.ticket, Start: o.start, End: o.end, Verdict: o.verdict,
-			DelayMs: o.delayMs, Reason: o.reason, Unstarted: o.isUnstarted,
+			Number:    w.numbers,
+			Handle:    p.handle,
+			Ticket:    o.ticket,
+			Start:     o.start,
+			End:       o.end,
+			Verdict:   o.verdict,
+			DelayMs:   o.delayMs,
+			Reason:    o.reason,
+			Unstarted: o.isUnstarted,
 		})
 	}
 	p.outcomes = p.outcomes[:0]
@@ -345,9 +364,10 @@ func (w *worker) leased(p *workPartition, leased *pb.LeasedMessages) {
 	}
 	for data := leased.Batches; len(data) > 0; {
 		b, rest, err := decodeBatch(data)
-		p.records, p.damage, data = append(p.records, b.records...), cmp.Or(p.damage, err), rest
+		p.records, p.damage, data = append(p.records, b.records), cmp.Or(p.damage, err), rest
 	}
-	// Offsets without a record are done: markers, aborted and compacted records. But not if a batch is damaged.
+	// Offsets without a record are done: markers, aborted and compacted records. But not if a batch is
+	// damaged.
 	next := leased.Start
 	skipTo := func(end uint64) {
 		if gap := (outcome{ticket: leased.Ticket, start: next, end: end}); next < end && p.damage != nil {
@@ -357,17 +377,19 @@ func (w *worker) leased(p *workPartition, leased *pb.LeasedMessages) {
 		}
 		next = end + 1
 	}
-	at, _ := slices.BinarySearchFunc(p.records, int64(leased.Start), func(r Record, offset int64) int {
-		return cmp.Compare(r.Offset, offset)
-	})
-	for ; at < len(p.records) && uint64(p.records[at].Offset) < leased.End; at++ {
-		j := newJob(p, leased, &p.records[at])
-		if skipTo(j.lease.start); !j.isSuspect {
-			p.link.ready, p.link.readyBytes = append(p.link.ready, j), p.link.readyBytes+j.size
-		} else if w.suspects = append(w.suspects, j); len(w.suspects) == 1 {
-			w.suspectAt = time.Now()
+	for _, records := range p.records {
+		records = records[indexOf(records, leased.Start):indexOf(records, leased.End)]
+		jobs := make([]job, len(records))
+		for i := range jobs {
+			j := &jobs[i]
+			j.init(p, leased, &records[i])
+			if skipTo(j.lease.start); !j.isSuspect {
+				p.link.ready, p.link.readyBytes = append(p.link.ready, j), p.link.readyBytes+j.size
+			} else if w.suspects = append(w.suspects, j); len(w.suspects) == 1 {
+				w.suspectAt = time.Now()
+			}
+			w.idle.Signal()
 		}
-		w.idle.Signal()
 	}
 	if skipTo(leased.End); leased.Spent {
 		p.records, p.damage = nil, nil
@@ -380,9 +402,14 @@ func (w *worker) cancelled(p *workPartition, notice *pb.CancelledMessage) {
 		return j.partition == p && j.lease.ticket == notice.Ticket && j.lease.start == notice.Offset
 	}
 	w.releaseWaiting(isMeant)
-	for j := range w.running {
+	for _, j := range w.running {
 		if isMeant(j) {
-			j.cancel()
+			j.ctx.cancel()
 		}
 	}
+}
+
+// indexOf returns the place of the first record at or after an offset.
+func indexOf(records []Record, offset uint64) int {
+	return sort.Search(len(records), func(i int) bool { return uint64(records[i].Offset) >= offset })
 }

@@ -87,7 +87,11 @@ func openLink[Request, Response any](o *linkOwner, v *view, broker uint32, metho
 		if err != nil {
 			return asError(err)
 		}
-		stream, err := connection.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, method)
+		stream, err := connection.NewStream(
+			ctx,
+			&grpc.StreamDesc{ServerStreams: true, ClientStreams: true},
+			method,
+		)
 		if err != nil {
 			return errorOfCall(err, nil)
 		}

@@ -50,7 +50,10 @@ func TestWrongCredentialsAndOptionsAreRefused(t *testing.T) {
 	s.is(errOf(s.producer.Send(s.ctx, s.record("a"), AtPriority("soon"))), ErrInvalidRequest)
 	s.is(errOf(s.producer.Send(s.ctx, s.record(strings.Repeat("a", 1<<20+1)))), ErrRecordTooLarge)
 	s.consumer(InGroup(s.name))
-	s.is(s.Work(s.ctx, s.name, s.name, func(context.Context, *Message) error { return nil }), ErrInvalidRequest)
+	s.is(
+		s.Work(s.ctx, s.name, s.name, func(context.Context, *Message) error { return nil }),
+		ErrInvalidRequest,
+	)
 	s.ok(s.Close())
 	s.is(errOf(s.producer.Send(s.ctx, s.record("a"))), ErrClientClosed)
 	s.is(errOf(s.ListTopics(s.ctx)), ErrClientClosed)
@@ -62,7 +65,12 @@ func TestPythonReadsEveryCodecAndFindsKeysWhereItWouldPutThem(t *testing.T) {
 		producer := must(s.NewProducer(Compress(codec)))
 		for i, size := range []int{0, 200, 70_000, 900_000} {
 			key := fmt.Appendf(nil, "%d-%d", codec, i)
-			record := Record{Topic: s.name, Key: key, Value: make([]byte, size), Headers: []Header{{"key", key}}}
+			record := Record{
+				Topic:   s.name,
+				Key:     key,
+				Value:   make([]byte, size),
+				Headers: []Header{{"key", key}},
+			}
 			s.ok(errOf(producer.Send(s.ctx, record)))
 		}
 	}
@@ -151,7 +159,18 @@ func TestAConsumerBeginsWhereItIsToldAndPassesDeletedRecords(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	at := time.Now().Add(-time.Hour)
 	for i, value := range numbers(3) {
-		s.ok(errOf(s.producer.Send(s.ctx, Record{Topic: s.name, Value: []byte(value), Timestamp: at.Add(time.Duration(i) * time.Second)})))
+		s.ok(
+			errOf(
+				s.producer.Send(
+					s.ctx,
+					Record{
+						Topic:     s.name,
+						Value:     []byte(value),
+						Timestamp: at.Add(time.Duration(i) * time.Second),
+					},
+				),
+			),
+		)
 	}
 	atEnd, inGroup := s.consumer(FromEnd()), s.consumer(FromEnd(), InGroup(s.name))
 	s.send("new")

@@ -16,8 +16,8 @@ const (
 	answerTimeout  = 5 * time.Second
 )
 
-// member keeps a consumer in its group. Its goroutine holds the consumer's lock except while it waits, and has
-// one request under way at a time.
+// member keeps a consumer in its group. Its goroutine holds the consumer's lock except while it waits, and
+// has one request under way at a time.
 type member struct {
 	*Consumer
 	wake           signal

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -34,8 +35,8 @@ type Message struct {
 func (m *Message) ID() string { return fmt.Sprintf("%s-%d-%d", m.Topic, m.Partition, m.Offset) }
 
 // A Handler does a message's work. With nil the message is done. After an error or a panic it is retried, and
-// in the end becomes a dead letter; see [Reject] and [RetryAfter]. The context ends at the [TimeLimit], when the
-// message is cancelled, and when the [Grace] of a stop is over.
+// in the end becomes a dead letter; see [Reject] and [RetryAfter]. The context ends at the [TimeLimit], when
+// the message is cancelled, and when the [Grace] of a stop is over.
 type Handler func(ctx context.Context, m *Message) error
 
 type verdictError struct {
@@ -97,31 +98,69 @@ type job struct {
 	size      int
 	expiresMs int64 // 0: never
 	isSuspect bool
-	cancel    context.CancelFunc
+	slot      int // its index in the worker's running
+	ctx       lazyContext
 }
 
-func newJob(p *workPartition, leased *pb.LeasedMessages, r *Record) *job {
-	j := &job{
-		Message:   Message{Record: *r, Priority: priorities[p.tier], Attempt: int(leased.Failures) + 1},
-		partition: p, lease: outcome{ticket: leased.Ticket, start: uint64(r.Offset), end: uint64(r.Offset) + 1},
-		size: r.size(), isSuspect: leased.Deaths >= suspectDeaths,
+// lazyContext is a context with a deadline whose timer is set only when somebody asks. That timer would
+// double the cost of a message.
+type lazyContext struct {
+	context.Context
+	deadline    time.Time
+	mu          sync.Mutex
+	real        context.Context
+	end         context.CancelFunc
+	isCancelled bool
+}
+
+func (c *lazyContext) made() context.Context {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.real == nil {
+		if c.real, c.end = context.WithDeadline(c.Context, c.deadline); c.isCancelled {
+			c.end()
+		}
 	}
+	return c.real
+}
+
+func (c *lazyContext) cancel() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.isCancelled = true; c.end != nil {
+		c.end()
+	}
+}
+
+func (c *lazyContext) Deadline() (time.Time, bool) { return c.deadline, true }
+func (c *lazyContext) Done() <-chan struct{}       { return c.made().Done() }
+func (c *lazyContext) Err() error                  { return c.made().Err() }
+func (c *lazyContext) Value(key any) any           { return c.made().Value(key) }
+
+func (j *job) init(p *workPartition, leased *pb.LeasedMessages, r *Record) {
+	j.Record, j.Priority, j.Attempt = *r, priorities[p.tier], int(leased.Failures)+1
+	j.lease = outcome{ticket: leased.Ticket, start: uint64(r.Offset), end: uint64(r.Offset) + 1}
+	j.partition, j.size, j.isSuspect = p, r.size(), leased.Deaths >= suspectDeaths
 	j.Topic, j.Partition, j.IsLast = p.topic, int(p.id.number), leased.GetLast()
 	if p.isRedriven {
 		j.revive()
 	}
 	if p.hasLetters {
-		return j // dead letters do not expire (rule Q10)
+		return // dead letters do not expire (rule Q10)
 	}
 	if leased.TtlMs > 0 {
 		j.expiresMs = r.Timestamp.UnixMilli() + int64(leased.TtlMs)
 	}
 	if text := r.Header("millpond-expires"); text != nil {
-		if ms, err := strconv.ParseUint(string(text), 10, 63); err == nil && (j.expiresMs == 0 || int64(ms) < j.expiresMs) {
+		if ms, err := strconv.ParseUint(
+			string(text),
+			10,
+			63,
+		); err == nil &&
+			(j.expiresMs == 0 || int64(ms) < j.expiresMs) {
 			j.expiresMs = max(1, int64(ms))
 		}
 	}
-	return j
 }
 
 // revive turns a dead letter back into its message (rule Q10).
@@ -134,6 +173,7 @@ func (m *Message) revive() {
 	}
 	m.Topic, m.Partition, m.Offset = strings.TrimSuffix(m.Topic, deadLetters), partition, offset
 	m.Headers = slices.DeleteFunc(slices.Clone(m.Headers), func(h Header) bool {
-		return h.Name == "millpond-expires" || h.Name == "millpond-reply-to" || h.Name == "millpond-request-id"
+		return h.Name == "millpond-expires" || h.Name == "millpond-reply-to" ||
+			h.Name == "millpond-request-id"
 	})
 }

@@ -42,6 +42,7 @@ type Producer struct {
 type outTopic struct {
 	partitions []*outPartition
 	turn       int
+	checked    *view // by which turn was chosen
 }
 
 // A ProducerOption configures a [Producer].
@@ -211,13 +212,16 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 		return Delivery{}, err
 	}
 	fullAt := min(limit, batchBytes) - size
-	partition, err := p.choose(v, topic, r.Key, s.partition, fullAt)
+	partition, err := p.choose(v, topic, r.Key, s.partition)
 	if err != nil {
 		return Delivery{}, err
 	}
 	b := partition.openBatch()
 	if b == nil || b.size > fullAt {
-		b = &outBatch{columns: &columns{}, done: make(chan struct{}), deadline: time.Now().Add(p.deliveryTimeout)}
+		if b != nil {
+			b.seal(p.compression)
+		}
+		b = newBatch(time.Now().Add(p.deliveryTimeout))
 		partition.batches, p.busy[partition] = append(partition.batches, b), true
 		p.wake.raise()
 	}
@@ -226,7 +230,10 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	}
 	b.columns.add(r, r.Timestamp.UnixMilli())
 	b.count, b.size, p.buffered = b.count+1, b.size+size, p.buffered+size
-	b.enqueued = append(b.enqueued, isEnqueued)
+	if b.enqueued = append(b.enqueued, isEnqueued); b.size > fullAt {
+		b.seal(p.compression)
+		p.wake.raise()
+	}
 	return Delivery{b, b.count - 1}, nil
 }
 
@@ -235,10 +242,16 @@ func checkRecord(r *Record, s sending, topic *pb.Topic, limit int) error {
 	allowed, unset := strconv.Atoi(topic.Config["record_bytes_max"])
 	switch {
 	case unset == nil && content > allowed:
-		return errorf(ErrRecordTooLarge, "a record of %d bytes; topic %q allows %d", content, topic.Name, allowed)
+		return errorf(
+			ErrRecordTooLarge,
+			"a record of %d bytes; topic %q allows %d",
+			content,
+			topic.Name,
+			allowed,
+		)
 	case r.size() > limit:
 		return errorf(ErrRecordTooLarge, "a record of %d bytes; %d are allowed", r.size(), limit)
-	case s.priority != "" && !slices.Contains(priorities, s.priority):
+	case s.priority != "" && s.priority.isUnknown():
 		return errorf(ErrInvalidRequest, "the priority must be one of %v, not %q", priorities, s.priority)
 	case s.delay > 0 && (s.partition != nil || !r.Timestamp.IsZero()):
 		return errorf(ErrInvalidRequest, "a delayed record takes neither a partition nor a timestamp")
@@ -266,7 +279,11 @@ func (p *Producer) awaitRoom(ctx context.Context, size int) error {
 		}()
 		for !p.isClosed && (p.line[0] != place || p.buffered+size > p.bufferBytes) {
 			if !p.progress.wait(ctx, &p.mu) {
-				return errorf(ErrBufferFull, "the buffer of %d bytes has no room", p.bufferBytes).because(ctx.Err())
+				return errorf(
+					ErrBufferFull,
+					"the buffer of %d bytes has no room",
+					p.bufferBytes,
+				).because(ctx.Err())
 			}
 		}
 	}
@@ -278,7 +295,7 @@ func (p *Producer) awaitRoom(ctx context.Context, size int) error {
 
 // choose returns a record's partition. Those without a key fill a batch, and go on to the next partition
 // whose leader takes records.
-func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int, fullAt int) (*outPartition, error) {
+func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int) (*outPartition, error) {
 	count, out := len(topic.Partitions), p.topics[string(topic.TopicId)]
 	if out == nil {
 		for id := range p.topics {
@@ -306,7 +323,8 @@ func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int, ful
 		return out.partitions[number], nil
 	}
 	isWell := func(o *outPartition) bool { return v.leader(o.id) != 0 && o.failures == 0 }
-	if b := out.partitions[out.turn].openBatch(); b == nil || b.size > fullAt || !isWell(out.partitions[out.turn]) {
+	if now := out.partitions[out.turn]; now.openBatch() == nil || now.failures > 0 || out.checked != v {
+		out.checked = v
 		for range count {
 			if out.turn = (out.turn + 1) % count; isWell(out.partitions[out.turn]) {
 				break
@@ -359,7 +377,10 @@ func (p *Producer) shutDown() error {
 	for p.buffered > 0 && p.progress.wait(ctx, &p.mu) {
 	}
 	for partition := range p.busy {
-		p.failAll(partition, errorf(ErrClientClosed, "the producer was closed before the record was acknowledged"))
+		p.failAll(
+			partition,
+			errorf(ErrClientClosed, "the producer was closed before the record was acknowledged"),
+		)
 	}
 	p.mu.Unlock()
 	p.end()

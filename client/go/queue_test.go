@@ -18,7 +18,8 @@ func TestFailuresAreRetriedBecomeDeadLettersAndReturnAfterARedrive(t *testing.T)
 	s.send("rejected")
 	seen := make(chan string, 10)
 	stop := s.work(func(_ context.Context, m *Message) error {
-		seen <- fmt.Sprint(strings.TrimPrefix(m.ID(), s.name), " ", m.Priority, " ", m.Attempt, m.IsLast, m.IsRedriven)
+		id := strings.TrimPrefix(m.ID(), s.name)
+		seen <- fmt.Sprint(id, " ", m.Priority, " ", m.Attempt, m.IsLast, m.IsRedriven)
 		switch {
 		case m.IsRedriven:
 			return nil
@@ -37,7 +38,9 @@ func TestFailuresAreRetriedBecomeDeadLettersAndReturnAfterARedrive(t *testing.T)
 		return found
 	}
 	equal(t, take(3), map[string]bool{
-		"-0-0 normal 1 false false": true, ".high-0-0 high 1 false false": true, ".high-0-0 high 2 true false": true,
+		"-0-0 normal 1 false false":    true,
+		".high-0-0 high 1 false false": true,
+		".high-0-0 high 2 true false":  true,
 	})
 	s.python("n = 0", "while n < 2: n += client.admin.redrive(topic, topic)")
 	equal(t, take(2), map[string]bool{"-0-0 normal 1 false true": true, ".high-0-0 high 1 false true": true})
@@ -122,7 +125,14 @@ func TestAnOrderedQueueStaysInOrderThroughFailures(t *testing.T) {
 
 func TestDelayedMessagesComeWithTheirPriorityAndExpiredOnesDoNot(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
-	s.ok(errOf(s.producer.Send(s.ctx, Record{Topic: s.name, Headers: []Header{{"millpond-expires", []byte("1")}}})))
+	s.ok(
+		errOf(
+			s.producer.Send(
+				s.ctx,
+				Record{Topic: s.name, Headers: []Header{{"millpond-expires", []byte("1")}}},
+			),
+		),
+	)
 	s.ok(errOf(s.producer.Send(s.ctx, s.record("tomorrow"), After(24*time.Hour))))
 	ack := must(s.producer.Send(s.ctx, s.record("soon"), After(200*time.Millisecond), AtPriority(Low)))
 	equal(t, ack.ScheduledID != "", true)
@@ -196,6 +206,9 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 
 	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
 	equal(t, must(lost.lookInQueue(s.ctx, lost.call)), "")
-	s.python("with client.producer() as producer: assert producer.cancel('tasks.shop.queue-default', '" + lost.ID + "')")
+	s.python(
+		"with client.producer() as producer:",
+		" assert producer.cancel('tasks.shop.queue-default', '"+lost.ID+"')",
+	)
 	s.is(lost.Result(s.ctx, nil), ErrJobFailed)
 }

@@ -63,6 +63,8 @@ var (
 	weights    = []float64{50, 25, 15, 7, 3}
 )
 
+func (p Priority) isUnknown() bool { return !slices.Contains(priorities, p) }
+
 // topic returns the name of the topic that has the messages of owner with this priority.
 func (p Priority) topic(owner string) string {
 	if p == Normal {

@@ -52,7 +52,9 @@ func (p *Producer) schedule(ctx context.Context, topic *pb.Topic, r *Record, s s
 		Messages: []*pb.MessageToSchedule{message},
 	})
 	if err != nil {
-		*turn = scheduler{producerID: newProducerID()} // the next request must not pass for a retry of this one
+		*turn = scheduler{
+			producerID: newProducerID(),
+		} // the next request must not pass for a retry of this one
 		return Delivery{}, err
 	}
 	turn.sequence = (turn.sequence + 1) & math.MaxInt32

@@ -39,8 +39,8 @@ type outBatch struct {
 	parts []*outBatch // it was split into these
 }
 
-// outPartition has a partition's batches in order. Finished ones stay behind an unfinished one, so that a retry
-// is always among the last five.
+// outPartition has a partition's batches in order. Finished ones stay behind an unfinished one, so that a
+// retry is always among the last five.
 type outPartition struct {
 	id         partitionID
 	topic      string
@@ -117,14 +117,19 @@ func (p *Producer) expire(partition *outPartition, v *view, now time.Time) {
 	}
 }
 
-// closeGap continues in a new epoch after a loss (rule 19). Only what is certainly not written gets a new number.
+// closeGap continues in a new epoch after a loss (rule 19). Only what is certainly not written gets a new
+// number.
 func (p *Producer) closeGap(partition *outPartition) {
 	if !partition.hasGap {
 		return
 	}
 	for _, b := range partition.batches {
 		if b.isNumbered && b.unknown {
-			p.finish(partition, b, errorf(ErrOutOfOrderSequence, "an earlier batch of the partition was given up"))
+			p.finish(
+				partition,
+				b,
+				errorf(ErrOutOfOrderSequence, "an earlier batch of the partition was given up"),
+			)
 		}
 		b.isNumbered = false
 	}
@@ -147,12 +152,12 @@ func (p *Producer) transmit(partition *outPartition, v *view) {
 		return // no attempt without a connection (rule 8)
 	}
 	var follows *int32
-	for i, b := range partition.batches[:min(inFlightMax, len(partition.batches))] {
+	for _, b := range partition.batches[:min(inFlightMax, len(partition.batches))] {
 		if b.isDone {
 			continue
 		}
 		if b.link == nil {
-			isGrowing := b.columns != nil && i == len(partition.batches)-1
+			isGrowing := b.columns != nil
 			if partition.inFlight > 0 && (isGrowing || !partition.isKnown) {
 				return
 			}
@@ -161,8 +166,11 @@ func (p *Producer) transmit(partition *outPartition, v *view) {
 			b.link, b.attempt, b.partition, l.sent[p.attempts] = l, p.attempts, partition, b
 			partition.inFlight++
 			l.add(&pb.ProduceBatch{
-				Id: b.attempt, TopicId: []byte(partition.id.topicID), Partition: partition.id.number, Batch: b.data,
-				Follows: follows,
+				Id:        b.attempt,
+				TopicId:   []byte(partition.id.topicID),
+				Partition: partition.id.number,
+				Batch:     b.data,
+				Follows:   follows,
 			})
 		} else if b.link != l {
 			return
@@ -171,14 +179,25 @@ func (p *Producer) transmit(partition *outPartition, v *view) {
 	}
 }
 
+func newBatch(deadline time.Time) *outBatch {
+	return &outBatch{columns: columnPool.Get().(*columns), done: make(chan struct{}), deadline: deadline}
+}
+
+// seal encodes a batch that is open. It then takes no more records.
+func (b *outBatch) seal(codec Compression) {
+	if b.columns != nil {
+		b.data = b.columns.encode(codec)
+		b.columns.recycle()
+		b.columns = nil
+	}
+}
+
 // number seals a batch and gives it its place in the sequence, unless it has one.
 func (o *outPartition) number(b *outBatch, codec Compression) {
 	if b.isNumbered {
 		return
 	}
-	if b.columns != nil {
-		b.data, b.columns = b.columns.encode(codec), nil
-	} else {
+	if b.seal(codec); b.attempt != 0 {
 		b.data = slices.Clone(b.data) // a stream may still read the bytes of an earlier attempt
 	}
 	b.isNumbered, b.sequence = true, o.sequence
@@ -215,8 +234,14 @@ func (p *Producer) linkTo(v *view, broker uint32) *produceLink {
 			}
 		}
 	}
-	l.link = openLink[pb.ProduceRequest](&p.linkOwner, v, broker, pb.ProduceService_Produce_FullMethodName, receive,
-		func(err *Error) { p.linkEnded(l, err) })
+	l.link = openLink[pb.ProduceRequest](
+		&p.linkOwner,
+		v,
+		broker,
+		pb.ProduceService_Produce_FullMethodName,
+		receive,
+		func(err *Error) { p.linkEnded(l, err) },
+	)
 	p.links[broker] = l
 	return l
 }
@@ -261,9 +286,9 @@ func (p *Producer) answered(b *outBatch, result *pb.ProduceResult) {
 	}
 	err := errorOf(result.Error)
 	b.detach(err.unknown && err.Code != ErrOutOfOrderSequence)
-	isFirst := b == partition.batches[slices.IndexFunc(partition.batches, func(o *outBatch) bool { return !o.isDone })]
+	first := slices.IndexFunc(partition.batches, func(other *outBatch) bool { return !other.isDone })
 	switch {
-	case !isFirst || (err.Code == ErrOutOfOrderSequence && partition.isDraining):
+	case b != partition.batches[first] || (err.Code == ErrOutOfOrderSequence && partition.isDraining):
 		partition.isDraining = true // it is sent again once the earlier ones have their answers
 	case err.Code == ErrOutOfOrderSequence:
 		partition.hasGap = true // the partition has lost earlier batches
@@ -303,14 +328,14 @@ func (p *Producer) split(partition *outPartition, b *outBatch, err *Error) bool 
 		return false
 	}
 	for start, end := 0, 0; start < b.count; start = end {
-		part := &outBatch{columns: &columns{}, done: make(chan struct{}), deadline: b.deadline}
+		part := newBatch(b.deadline)
 		for ; end < b.count && end-start < most && isBad[end] == isBad[start]; end++ {
 			r := &decoded.records[end]
 			part.columns.add(r, r.Timestamp.UnixMilli())
 			part.size += r.size()
 		}
 		part.count, part.enqueued = end-start, b.enqueued[start:end]
-		part.data, part.columns = part.columns.encode(p.compression), nil
+		part.seal(p.compression)
 		if b.parts = append(b.parts, part); isBad[start] {
 			p.finish(partition, part, err)
 		}

@@ -70,10 +70,15 @@ type jobCall struct {
 // Tasks returns the tasks of the app with this name. Their jobs go through the producer.
 func (p *Producer) Tasks(app string) *Tasks { return &Tasks{producer: p, prefix: "tasks." + app + "."} }
 
-// Enqueue stores a job, and returns once it is durable. The task is a full name, an alias, or the part after the
-// last dot, and a worker must have declared it. The arguments are nil, or a map or struct whose JSON has the names
-// of the parameters. [After] and [AtPriority] apply.
-func (t *Tasks) Enqueue(ctx context.Context, task string, arguments any, options ...SendOption) (*Job, error) {
+// Enqueue stores a job, and returns once it is durable. The task is a full name, an alias, or the part after
+// the last dot, and a worker must have declared it. The arguments are nil, or a map or struct whose JSON has
+// the names of the parameters. [After] and [AtPriority] apply.
+func (t *Tasks) Enqueue(
+	ctx context.Context,
+	task string,
+	arguments any,
+	options ...SendOption,
+) (*Job, error) {
 	ctx, cancel := t.producer.client.limited(ctx)
 	defer cancel()
 	info, err := t.find(ctx, task)
@@ -87,7 +92,11 @@ func (t *Tasks) Enqueue(ctx context.Context, task string, arguments any, options
 		return nil, err
 	}
 	s.scheduleID = call.ID
-	record := Record{Topic: t.prefix + "queue-" + call.Lane, Key: []byte(call.ID), Value: must(encodeJSON(call))}
+	record := Record{
+		Topic: t.prefix + "queue-" + call.Lane,
+		Key:   []byte(call.ID),
+		Value: must(encodeJSON(call)),
+	}
 	if call.Fair != "" {
 		record.Headers = []Header{{"millpond-fair", []byte(call.Fair)}}
 	}
@@ -125,7 +134,12 @@ func (t *Tasks) find(ctx context.Context, name string) (taskInfo, error) {
 	t.mu.Unlock()
 	info, found := named(declared, name)
 	if !found {
-		return info, errorf(ErrUnknownTask, "no worker has declared exactly one task %q in %sstate", name, t.prefix)
+		return info, errorf(
+			ErrUnknownTask,
+			"no worker has declared exactly one task %q in %sstate",
+			name,
+			t.prefix,
+		)
 	}
 	return info, nil
 }
@@ -154,7 +168,11 @@ func encodeJSON(value any) ([]byte, error) {
 
 func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
 	if t.Unique != nil {
-		return jobCall{}, errorf(ErrInvalidRequest, "task %s is unique: enqueue it from Python or over HTTP", t.Name)
+		return jobCall{}, errorf(
+			ErrInvalidRequest,
+			"task %s is unique: enqueue it from Python or over HTTP",
+			t.Name,
+		)
 	}
 	encoded, values, err := t.check(arguments)
 	if err != nil {
@@ -189,7 +207,11 @@ func (t taskInfo) check(arguments any) ([]byte, map[string]json.RawMessage, erro
 		encoded = []byte("{}")
 	}
 	if len(encoded) > argumentBytesMax {
-		return nil, nil, fmt.Errorf("they are %d bytes of JSON; %d are allowed", len(encoded), argumentBytesMax)
+		return nil, nil, fmt.Errorf(
+			"they are %d bytes of JSON; %d are allowed",
+			len(encoded),
+			argumentBytesMax,
+		)
 	}
 	var given map[string]json.RawMessage
 	if json.Unmarshal(encoded, &given) != nil {
@@ -231,7 +253,11 @@ func fairKey(template string, values map[string]json.RawMessage) (string, error)
 			object, _ := value.(map[string]any)
 			var has bool
 			if value, has = object[name]; !has {
-				return "", errorf(ErrInvalidArguments, "the arguments lack %q, by which jobs take turns", field[1])
+				return "", errorf(
+					ErrInvalidArguments,
+					"the arguments lack %q, by which jobs take turns",
+					field[1],
+				)
 			}
 		}
 		parts = append(parts, value)

@@ -78,7 +78,10 @@ func TestBatchesHaveTheirRecordsAndCanonicalOnesAreEncodedToTheSameBytes(t *test
 				for _, header := range r.Headers {
 					headers = append(headers, [2]string{header.Name, *hexOf(header.Value)})
 				}
-				got = append(got, vectorRecord{r.Offset, r.Timestamp.UnixMilli(), hexOf(r.Key), hexOf(r.Value), headers})
+				got = append(
+					got,
+					vectorRecord{r.Offset, r.Timestamp.UnixMilli(), hexOf(r.Key), hexOf(r.Value), headers},
+				)
 				again.add(&r, r.Timestamp.UnixMilli())
 			}
 			if equal(t, got, vector.Records); vector.Canonical {

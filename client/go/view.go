@@ -121,7 +121,11 @@ func digest(size int, data []byte) []byte {
 
 // reach returns the connection to a broker, and a context with which no other one serves the call (rules N1
 // and N3).
-func (c *Client) reach(ctx context.Context, v *view, broker uint32) (context.Context, *grpc.ClientConn, error) {
+func (c *Client) reach(
+	ctx context.Context,
+	v *view,
+	broker uint32,
+) (context.Context, *grpc.ClientConn, error) {
 	known := v.brokers[broker]
 	if known == nil {
 		return nil, nil, errorf(ErrNotLeader, "there is no leader now")
@@ -131,7 +135,8 @@ func (c *Client) reach(ctx context.Context, v *view, broker uint32) (context.Con
 	return c.signed(ctx, "millpond-cluster-id", v.clusterID, "millpond-broker-id", id), connection, err
 }
 
-// call makes a call at the broker that route chooses, with retries. An attempt ends when its broker is fenced.
+// call makes a call at the broker that route chooses, with retries. An attempt ends when its broker is
+// fenced.
 func (c *Client) call(ctx context.Context, what string, route func(*view) uint32,
 	attempt func(context.Context, *grpc.ClientConn) error) error {
 	return c.retry(ctx, what, func(ctx context.Context, v *view) error {

@@ -34,15 +34,18 @@ func (c *Client) openWatch(ctx context.Context, address string, known *view) (*w
 	lasting, cancel := context.WithCancel(c.ctx)
 	stop := context.AfterFunc(ctx, cancel)
 	w := &watch{cancel: cancel, view: &view{}}
-	if w.stream, err = pb.NewMetadataServiceClient(connection).Watch(c.signed(lasting), &pb.WatchRequest{}); err != nil {
+	if w.stream, err = pb.NewMetadataServiceClient(connection).
+		Watch(c.signed(lasting), &pb.WatchRequest{}); err != nil {
 		e := errorOfCall(err, nil)
 		if strings.Contains(e.Message, "handshake failed: tls:") {
 			e.Code = ErrInvalidConfig
 		}
 		err = e
-	} else if err = w.receive(); err == nil && known.clusterID != "" && w.view.clusterID != known.clusterID {
+	} else if err = w.receive(); err == nil && known.clusterID != "" &&
+		w.view.clusterID != known.clusterID {
 		err = errorf(ErrClusterUnavailable, "it belongs to another cluster")
-	} else if err == nil && w.view.version < known.version {
+	} else if err == nil &&
+		w.view.version < known.version {
 		err = errorf(ErrClusterUnavailable, "its metadata are outdated")
 	}
 	if !stop() && err == nil {

@@ -33,7 +33,7 @@ type worker struct {
 
 	idle      sync.Cond // handlers wait here
 	progress  broadcast
-	running   map[*job]bool
+	running   []*job
 	suspects  []*job
 	suspectAt time.Time // since when the first suspect waits
 	isAlone   bool      // a suspect runs
@@ -61,8 +61,8 @@ type WorkerOption func(*worker)
 // Concurrency is how many handlers run at once. The default is 1.
 func Concurrency(handlers int) WorkerOption { return func(w *worker) { w.concurrency = handlers } }
 
-// Retries sets the delay before each further attempt. Without delays, the first failure is the last. The default
-// is the queue's setting.
+// Retries sets the delay before each further attempt. Without delays, the first failure is the last. The
+// default is the queue's setting.
 func Retries(delays ...time.Duration) WorkerOption {
 	return func(w *worker) {
 		w.retries = &pb.RetryDelays{}
@@ -86,14 +86,26 @@ func OnlyPriorities(only ...Priority) WorkerOption {
 // Work handles the messages of a topic's queue, together with the group's other workers in any language. Each
 // message is handled at least once. If the queue has an order, a partition gives one message at a time.
 //
-// When the context ends or the client is closed, Work gives back the messages that have not begun, lets running
-// handlers finish, and waits until their outcomes are durable. It then returns nil. After the [Grace], it cancels
-// the handlers' contexts, and those messages return to the queue without a failure.
-func (c *Client) Work(ctx context.Context, topic, group string, handler Handler, options ...WorkerOption) error {
+// When the context ends or the client is closed, Work gives back the messages that have not begun, lets
+// running handlers finish, and waits until their outcomes are durable. It then returns nil. After the
+// [Grace], it cancels the handlers' contexts, and those messages return to the queue without a failure.
+func (c *Client) Work(
+	ctx context.Context,
+	topic, group string,
+	handler Handler,
+	options ...WorkerOption,
+) error {
 	w := &worker{
-		topic: topic, group: group, handler: handler, concurrency: 1, grace: 25 * time.Second, timeLimit: time.Hour,
-		tiers: priorities, id: rand.Text(), running: map[*job]bool{}, partitions: map[partitionID]*workPartition{},
-		redriven: map[string]bool{},
+		topic:       topic,
+		group:       group,
+		handler:     handler,
+		concurrency: 1,
+		grace:       25 * time.Second,
+		timeLimit:   time.Hour,
+		tiers:       priorities,
+		id:          rand.Text(),
+		partitions:  map[partitionID]*workPartition{},
+		redriven:    map[string]bool{},
 	}
 	for _, option := range options {
 		option(w)
@@ -139,10 +151,15 @@ func (w *worker) check() error {
 	case w.handler == nil:
 		return errorf(ErrInvalidConfig, "a worker needs a handler")
 	case w.concurrency < 1 || w.concurrency > concurrencyMax:
-		return errorf(ErrInvalidConfig, "Concurrency must be from 1 to %d, not %d", concurrencyMax, w.concurrency)
+		return errorf(
+			ErrInvalidConfig,
+			"Concurrency must be from 1 to %d, not %d",
+			concurrencyMax,
+			w.concurrency,
+		)
 	case w.timeLimit <= 0 || w.grace < 0:
 		return errorf(ErrInvalidConfig, "TimeLimit must be greater than 0, and Grace at least 0")
-	case len(w.tiers) == 0 || slices.ContainsFunc(w.tiers, func(p Priority) bool { return !slices.Contains(priorities, p) }):
+	case len(w.tiers) == 0 || slices.ContainsFunc(w.tiers, Priority.isUnknown):
 		return errorf(ErrInvalidConfig, "the priorities must be some of %v, not %v", priorities, w.tiers)
 	}
 	return checkName(ErrInvalidGroupName, w.group)
@@ -204,35 +221,45 @@ func (w *worker) handle(handling context.Context) {
 
 // run calls the handler without the lock.
 func (w *worker) run(handling context.Context, j *job) {
-	ctx, cancel := context.WithTimeout(handling, w.timeLimit)
-	j.cancel, w.running[j] = cancel, true
+	j.ctx.Context, j.ctx.deadline = handling, time.Now().Add(w.timeLimit)
+	j.slot, w.running = len(w.running), append(w.running, j)
 	w.mu.Unlock()
 	err := errGoexit
 	defer func() {
 		if cause := recover(); cause != nil {
 			err = fmt.Errorf("panic: %v\n%s", cause, debug.Stack())
 		}
-		cancel()
+		j.ctx.cancel()
 		result := j.lease.after(err)
 		if result.verdict == pb.Verdict_VERDICT_NACK && handling.Err() != nil {
 			result = j.lease.with(pb.Verdict_VERDICT_RELEASE)
 		} else if err != nil {
-			w.client.log.Warn("millpond: a handler has failed", "id", j.ID(), "attempt", j.Attempt, "error", err)
+			w.client.log.Warn(
+				"millpond: a handler has failed",
+				"id",
+				j.ID(),
+				"attempt",
+				j.Attempt,
+				"error",
+				err,
+			)
 		}
 		if err == errGoexit { // this goroutine ends, so another takes its place
 			go w.handle(handling)
 		}
 		w.mu.Lock()
-		delete(w.running, j)
+		last := w.running[len(w.running)-1]
+		w.running[j.slot], last.slot = last, j.slot
+		w.running = slices.Delete(w.running, len(w.running)-1, len(w.running))
 		w.settle(j, result)
 	}()
-	err = w.handler(ctx, &j.Message)
+	err = w.handler(&j.ctx, &j.Message)
 }
 
 var errGoexit = errors.New("the handler has called runtime.Goexit")
 
 func (w *worker) settle(j *job, result outcome) {
-	j.partition.outcomes = append(j.partition.outcomes, result)
+	j.partition.outcomes = appendOutcome(j.partition.outcomes, result)
 	if j.isSuspect {
 		w.isAlone = false
 		w.idle.Broadcast()
@@ -240,8 +267,8 @@ func (w *worker) settle(j *job, result outcome) {
 	w.wake.raise()
 }
 
-// take returns the message that begins next, or nil. Priorities take turns by their weights, and a message with
-// which workers have died runs alone (rule Q6).
+// take returns the message that begins next, or nil. Priorities take turns by their weights, and a message
+// with which workers have died runs alone (rule Q6).
 func (w *worker) take() *job {
 	if w.isAlone || !w.holdUntil.IsZero() {
 		return nil

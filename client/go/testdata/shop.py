@@ -1,3 +1,4 @@
+# ruff: noqa: INP001 - a module on its own
 """The app whose tasks the Go tests enqueue."""
 
 from millpond.tasks import App

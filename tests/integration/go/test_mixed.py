@@ -91,12 +91,12 @@ async def check(client, account):
         producer, number = value.split("-")
         numbers[producer, partition].append(int(number))
     assert all(each == sorted(each) for each in numbers.values()), "each producer's order is kept"
-    print(f"\n{KILLS} kills, {len(log)} records, none lost, doubled or out of order in the log")  # noqa: T201 - the report
+    print(f"\n{KILLS} kills, {len(log)} records, none lost, doubled or out of order in the log")
     for what in ("read", "handled"):
         assert account.total(what).keys() == account.acked.keys()
         by_go, again = len(account.seen[what, "go"]), account.total(what).total() - len(log)
         in_go = account.seen[what, "go"].total() - by_go
-        print(f"all were {what}: {by_go} by Go; {again} came again, {in_go} of them from Go to Go")  # noqa: T201 - the report
+        print(f"all were {what}: {by_go} by Go; {again} came again, {in_go} of them from Go to Go")
 
 
 async def test_every_record_is_accounted_for(tmp_path):
