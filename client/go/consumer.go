@@ -75,7 +75,7 @@ type ConsumerOption func(*Consumer)
 // InGroup shares the partitions with the group's other members, in any language, and continues from its
 // committed offsets. Finished records are committed every second, before a partition moves, and at Close.
 func InGroup(name string) ConsumerOption {
-	return func(c *Consumer) { c.group, c.member = name, &member{} }
+	return func(c *Consumer) { c.group, c.member = name, &member{ends: map[partitionID]position{}} }
 }
 
 // ManualCommit leaves all commits to [Consumer.Commit].
@@ -124,10 +124,14 @@ func (c *Client) NewConsumer(
 	k.client = c
 	for _, name := range topics {
 		topic, err := c.topic(ctx, name)
-		for n := 0; err == nil && k.member == nil && n < len(topic.Partitions); n++ {
+		for n := 0; err == nil && (k.member == nil || k.start.atEnd) && n < len(topic.Partitions); n++ {
 			var at position
-			at, err = k.beginning(ctx, idOf(topic, n))
-			k.cursors[idOf(topic, n)] = &cursor{id: idOf(topic, n), position: at, isReady: true}
+			id := idOf(topic, n)
+			if at, err = k.beginning(ctx, id); k.member == nil {
+				k.cursors[id] = &cursor{id: id, position: at, isReady: true}
+			} else {
+				k.member.ends[id] = at
+			}
 		}
 		if err != nil {
 			return nil, err

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"maps"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -26,11 +27,14 @@ type member struct {
 	epoch          int64
 	aliveUntil     time.Time
 	beatAt         time.Time
+	ends           map[partitionID]position // for FromEnd: those from before the join, since partitions may come later
 	markedAt       time.Time
 
 	link      *link[pb.MemberRequest, pb.MemberResponse]
 	linkError *Error
-	hasAsked  bool // the last stream was opened
+	hasAsked  bool                 // the last stream was opened
+	beats     map[uint64]time.Time // unanswered heartbeats, by request
+	askedID   uint64
 	requestID uint64
 	answer    *pb.MemberResponse
 
@@ -93,21 +97,21 @@ func (m *member) run() {
 	defer m.progress.notify()
 	defer func() { m.hasLeft = true }()
 	for failures := 0; m.ctx.Err() == nil; failures++ {
-		beatAt := m.beatAt
+		aliveUntil := m.aliveUntil
 		err := m.attend()
 		switch {
 		case err == nil:
 			return
 		case err.Code == ErrUnknownMember:
-			m.startOver()
+			m.startOver(err)
 		case !err.Retriable() && !isBehind(err) && err.Code != ErrInternal:
 			m.refusal = err
 			m.fail(err)
 			return
 		case !m.isReturning && m.hasAsked:
-			m.startOver() // the join may have counted, and an id in use cannot join (rule G2)
+			m.startOver(err) // the join may have counted, and an id in use cannot join (rule G2)
 		}
-		if m.lastError = err.withOutcome(false); m.beatAt != beatAt {
+		if m.lastError = err.withOutcome(false); m.aliveUntil.After(aliveUntil) {
 			failures = 0
 		}
 		m.trouble.note(err)
@@ -115,9 +119,10 @@ func (m *member) run() {
 	}
 }
 
-func (m *member) startOver() {
+func (m *member) startOver(why error) {
 	if m.isReturning {
-		m.client.log.Warn("millpond: the group has dropped this member, which joins again", "group", m.group)
+		m.client.log.Warn("millpond: the group has dropped this member, which joins again", "group", m.group,
+			"error", why)
 	}
 	for _, c := range m.cursors {
 		m.drop(c)
@@ -136,13 +141,13 @@ func (m *member) attend() *Error {
 	}
 	ended := func(err *Error) {
 		if m.link == l {
-			m.linkError = err
+			m.linkError = cmp.Or(m.linkError, err)
 			m.wake.raise()
 		}
 	}
 	l = openLink[pb.MemberRequest](&m.linkOwner, v, v.coordinator("__groups", v.shard(m.group)),
 		pb.GroupService_Join_FullMethodName, receive, ended)
-	m.link, m.linkError = l, nil
+	m.link, m.linkError, m.beats, m.beatAt = l, nil, map[uint64]time.Time{}, time.Time{}
 	defer func() {
 		m.link, m.hasAsked = nil, l.isOpen
 		l.cancel()
@@ -151,15 +156,15 @@ func (m *member) attend() *Error {
 		Group: m.group, MemberId: m.id, Topics: m.topics, IsReturning: m.isReturning,
 		PreviousMemberId: m.previousID, SessionMs: proto.Uint32(uint32(m.session.Milliseconds())),
 	}}})
-	for isFirst := true; err == nil && !m.isLeaving; isFirst = false {
-		err = m.heartbeat(isFirst)
+	for err == nil && !m.isLeaving {
+		m.heartbeat()
 		for _, duty := range []func() *Error{m.place, m.commit, m.confirm, m.checkLink} {
 			if err == nil {
 				err = duty()
 			}
 		}
 		if err == nil {
-			m.rest(2 * tick)
+			m.rest(tick)
 		}
 	}
 	if err == nil {
@@ -176,6 +181,9 @@ func (m *member) checkLink() *Error {
 	if m.linkError != nil {
 		return m.linkError
 	}
+	if time.Since(m.link.heardAt) > answerTimeout {
+		return errorf(ErrClusterUnavailable, "the coordinator of group %q is silent", m.group)
+	}
 	if topic := v.topics["__groups"]; topic != nil {
 		if leader := v.leader(idOf(topic, v.shard(m.group))); leader != 0 && leader != m.link.broker {
 			return errorf(ErrNotLeader, "the group has another coordinator")
@@ -186,13 +194,13 @@ func (m *member) checkLink() *Error {
 
 func (m *member) ask(request *pb.MemberRequest) (*pb.MemberResponse, *Error) {
 	m.requestID++
-	request.RequestId, m.answer = m.requestID, nil
+	request.RequestId, m.askedID, m.answer = m.requestID, m.requestID, nil
 	m.link.send(request)
 	for began := time.Now(); m.answer == nil; m.rest(tick) {
 		if err := m.checkLink(); err != nil {
 			return nil, err
 		}
-		if time.Since(began) > answerTimeout || m.ctx.Err() != nil {
+		if m.heartbeat(); time.Since(began) > linkSilence || m.ctx.Err() != nil {
 			return nil, errorf(ErrClusterUnavailable, "the coordinator of group %q does not answer", m.group)
 		}
 	}
@@ -204,7 +212,9 @@ func (m *member) ask(request *pb.MemberRequest) (*pb.MemberResponse, *Error) {
 }
 
 func (m *member) receive(response *pb.MemberResponse) {
-	if response.RequestId == m.requestID {
+	if _, isBeat := m.beats[response.RequestId]; isBeat {
+		m.renew(response)
+	} else if response.RequestId == m.askedID {
 		m.answer = response
 	}
 	if whole := response.GetAssignment(); whole != nil {
@@ -256,18 +266,26 @@ func (m *member) change(change *pb.AssignmentChange) {
 	}
 }
 
-// heartbeat renews the session, counting from when it was sent (rule G3).
-func (m *member) heartbeat(isDue bool) *Error {
-	sentAt := time.Now()
-	if !isDue && sentAt.Sub(m.beatAt) < min(m.session/5, pingInterval) {
-		return nil
+// heartbeat sends one if it is due. It does not wait behind other requests, which may wait for replicas.
+func (m *member) heartbeat() {
+	if now := time.Now(); now.Sub(m.beatAt) >= min(m.session/10, time.Second) {
+		m.requestID++
+		m.beatAt, m.beats[m.requestID] = now, now
+		m.link.send(&pb.MemberRequest{
+			RequestId: m.requestID, Request: &pb.MemberRequest_Heartbeat{Heartbeat: &pb.MemberHeartbeat{}},
+		})
 	}
-	_, err := m.ask(&pb.MemberRequest{Request: &pb.MemberRequest_Heartbeat{Heartbeat: &pb.MemberHeartbeat{}}})
-	if err == nil {
-		m.beatAt, m.aliveUntil, m.lastError = sentAt, sentAt.Add(m.session), nil
-		m.progress.notify()
+}
+
+// renew extends the session, counting from when the heartbeat was sent (rule G3).
+func (m *member) renew(response *pb.MemberResponse) {
+	if response.Error != nil {
+		m.linkError = cmp.Or(m.linkError, errorOf(response.Error))
+		return
 	}
-	return err
+	m.aliveUntil = m.beats[response.RequestId].Add(m.session)
+	maps.DeleteFunc(m.beats, func(id uint64, _ time.Time) bool { return id <= response.RequestId })
+	m.progress.notify()
 }
 
 // place finds the positions of new partitions. What cannot be had now is left to the next round.
@@ -298,9 +316,13 @@ func (m *member) place() *Error {
 			c.marked, c.committed, c.isPlaced, c.isReady = c.position, c.position, true, true
 			continue
 		}
-		m.mu.Unlock()
-		at, err := m.beginning(ctx, c.id)
-		m.mu.Lock()
+		at, isKnown := m.ends[c.id]
+		var err error
+		if !isKnown {
+			m.mu.Unlock()
+			at, err = m.beginning(ctx, c.id)
+			m.mu.Lock()
+		}
 		if err == nil {
 			c.position, c.marked, c.committed, c.isPlaced = at, at, position{-1, -1}, true
 		} else if e := asError(err); isDenial(e) {

@@ -1323,6 +1323,145 @@ func (x *DrainBrokerResponse) GetVersion() int64 {
 	return 0
 }
 
+type BalanceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	On    *bool                  `protobuf:"varint,1,opt,name=on,proto3,oneof" json:"on,omitempty"`
+	// How long a broker must be away before its replicas are made anew elsewhere.
+	ReplaceAfterMs *uint64 `protobuf:"varint,2,opt,name=replace_after_ms,json=replaceAfterMs,proto3,oneof" json:"replace_after_ms,omitempty"`
+	// Bytes a second for all moves together.
+	Throttle      *uint64 `protobuf:"varint,3,opt,name=throttle,proto3,oneof" json:"throttle,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BalanceRequest) Reset() {
+	*x = BalanceRequest{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BalanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BalanceRequest) ProtoMessage() {}
+
+func (x *BalanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BalanceRequest.ProtoReflect.Descriptor instead.
+func (*BalanceRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *BalanceRequest) GetOn() bool {
+	if x != nil && x.On != nil {
+		return *x.On
+	}
+	return false
+}
+
+func (x *BalanceRequest) GetReplaceAfterMs() uint64 {
+	if x != nil && x.ReplaceAfterMs != nil {
+		return *x.ReplaceAfterMs
+	}
+	return 0
+}
+
+func (x *BalanceRequest) GetThrottle() uint64 {
+	if x != nil && x.Throttle != nil {
+		return *x.Throttle
+	}
+	return 0
+}
+
+type BalanceResponse struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	On             bool                   `protobuf:"varint,1,opt,name=on,proto3" json:"on,omitempty"`
+	ReplaceAfterMs uint64                 `protobuf:"varint,2,opt,name=replace_after_ms,json=replaceAfterMs,proto3" json:"replace_after_ms,omitempty"`
+	Throttle       uint64                 `protobuf:"varint,3,opt,name=throttle,proto3" json:"throttle,omitempty"`
+	// What the controller does or waits for. Empty until it has said so.
+	Status        string `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
+	Version       int64  `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BalanceResponse) Reset() {
+	*x = BalanceResponse{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BalanceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BalanceResponse) ProtoMessage() {}
+
+func (x *BalanceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BalanceResponse.ProtoReflect.Descriptor instead.
+func (*BalanceResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *BalanceResponse) GetOn() bool {
+	if x != nil {
+		return x.On
+	}
+	return false
+}
+
+func (x *BalanceResponse) GetReplaceAfterMs() uint64 {
+	if x != nil {
+		return x.ReplaceAfterMs
+	}
+	return 0
+}
+
+func (x *BalanceResponse) GetThrottle() uint64 {
+	if x != nil {
+		return x.Throttle
+	}
+	return 0
+}
+
+func (x *BalanceResponse) GetStatus() string {
+	if x != nil {
+		return x.Status
+	}
+	return ""
+}
+
+func (x *BalanceResponse) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 type SetLeavingRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BrokerIds     []uint32               `protobuf:"varint,1,rep,packed,name=broker_ids,json=brokerIds,proto3" json:"broker_ids,omitempty"`
@@ -1332,7 +1471,7 @@ type SetLeavingRequest struct {
 
 func (x *SetLeavingRequest) Reset() {
 	*x = SetLeavingRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[23]
+	mi := &file_millpond_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1344,7 +1483,7 @@ func (x *SetLeavingRequest) String() string {
 func (*SetLeavingRequest) ProtoMessage() {}
 
 func (x *SetLeavingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[23]
+	mi := &file_millpond_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1357,7 +1496,7 @@ func (x *SetLeavingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeavingRequest.ProtoReflect.Descriptor instead.
 func (*SetLeavingRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetLeavingRequest) GetBrokerIds() []uint32 {
@@ -1377,7 +1516,7 @@ type ForgetBrokerRequest struct {
 
 func (x *ForgetBrokerRequest) Reset() {
 	*x = ForgetBrokerRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[24]
+	mi := &file_millpond_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1389,7 +1528,7 @@ func (x *ForgetBrokerRequest) String() string {
 func (*ForgetBrokerRequest) ProtoMessage() {}
 
 func (x *ForgetBrokerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[24]
+	mi := &file_millpond_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,7 +1541,7 @@ func (x *ForgetBrokerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetBrokerRequest.ProtoReflect.Descriptor instead.
 func (*ForgetBrokerRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ForgetBrokerRequest) GetBrokerId() uint32 {
@@ -1428,7 +1567,7 @@ type BrokersResponse struct {
 
 func (x *BrokersResponse) Reset() {
 	*x = BrokersResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[25]
+	mi := &file_millpond_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1579,7 @@ func (x *BrokersResponse) String() string {
 func (*BrokersResponse) ProtoMessage() {}
 
 func (x *BrokersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[25]
+	mi := &file_millpond_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1592,7 @@ func (x *BrokersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrokersResponse.ProtoReflect.Descriptor instead.
 func (*BrokersResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *BrokersResponse) GetVersion() int64 {
@@ -1472,7 +1611,7 @@ type AddVoterRequest struct {
 
 func (x *AddVoterRequest) Reset() {
 	*x = AddVoterRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[26]
+	mi := &file_millpond_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1484,7 +1623,7 @@ func (x *AddVoterRequest) String() string {
 func (*AddVoterRequest) ProtoMessage() {}
 
 func (x *AddVoterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[26]
+	mi := &file_millpond_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1497,7 +1636,7 @@ func (x *AddVoterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddVoterRequest.ProtoReflect.Descriptor instead.
 func (*AddVoterRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *AddVoterRequest) GetBrokerId() uint32 {
@@ -1516,7 +1655,7 @@ type RemoveVoterRequest struct {
 
 func (x *RemoveVoterRequest) Reset() {
 	*x = RemoveVoterRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[27]
+	mi := &file_millpond_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1528,7 +1667,7 @@ func (x *RemoveVoterRequest) String() string {
 func (*RemoveVoterRequest) ProtoMessage() {}
 
 func (x *RemoveVoterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[27]
+	mi := &file_millpond_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1541,7 +1680,7 @@ func (x *RemoveVoterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveVoterRequest.ProtoReflect.Descriptor instead.
 func (*RemoveVoterRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RemoveVoterRequest) GetBrokerId() uint32 {
@@ -1562,7 +1701,7 @@ type VotersResponse struct {
 
 func (x *VotersResponse) Reset() {
 	*x = VotersResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[28]
+	mi := &file_millpond_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1574,7 +1713,7 @@ func (x *VotersResponse) String() string {
 func (*VotersResponse) ProtoMessage() {}
 
 func (x *VotersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[28]
+	mi := &file_millpond_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1587,7 +1726,7 @@ func (x *VotersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VotersResponse.ProtoReflect.Descriptor instead.
 func (*VotersResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *VotersResponse) GetVoters() []uint32 {
@@ -1612,7 +1751,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[29]
+	mi := &file_millpond_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1763,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[29]
+	mi := &file_millpond_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1776,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 type ListQueuesResponse struct {
@@ -1651,7 +1790,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[30]
+	mi := &file_millpond_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1663,7 +1802,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[30]
+	mi := &file_millpond_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1676,7 +1815,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*Queue {
@@ -1712,7 +1851,7 @@ type Queue struct {
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[31]
+	mi := &file_millpond_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1863,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[31]
+	mi := &file_millpond_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1876,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Queue) GetTopic() string {
@@ -1773,7 +1912,7 @@ type QueueDefaults struct {
 
 func (x *QueueDefaults) Reset() {
 	*x = QueueDefaults{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[32]
+	mi := &file_millpond_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1785,7 +1924,7 @@ func (x *QueueDefaults) String() string {
 func (*QueueDefaults) ProtoMessage() {}
 
 func (x *QueueDefaults) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[32]
+	mi := &file_millpond_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1798,7 +1937,7 @@ func (x *QueueDefaults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueDefaults.ProtoReflect.Descriptor instead.
 func (*QueueDefaults) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *QueueDefaults) GetPattern() string {
@@ -1832,7 +1971,7 @@ type AlterQueueRequest struct {
 
 func (x *AlterQueueRequest) Reset() {
 	*x = AlterQueueRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[33]
+	mi := &file_millpond_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1844,7 +1983,7 @@ func (x *AlterQueueRequest) String() string {
 func (*AlterQueueRequest) ProtoMessage() {}
 
 func (x *AlterQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[33]
+	mi := &file_millpond_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1857,7 +1996,7 @@ func (x *AlterQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterQueueRequest.ProtoReflect.Descriptor instead.
 func (*AlterQueueRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AlterQueueRequest) GetTopic() string {
@@ -1912,7 +2051,7 @@ type QueueResponse struct {
 
 func (x *QueueResponse) Reset() {
 	*x = QueueResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[34]
+	mi := &file_millpond_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1924,7 +2063,7 @@ func (x *QueueResponse) String() string {
 func (*QueueResponse) ProtoMessage() {}
 
 func (x *QueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[34]
+	mi := &file_millpond_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1937,7 +2076,7 @@ func (x *QueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueResponse.ProtoReflect.Descriptor instead.
 func (*QueueResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *QueueResponse) GetQueue() *Queue {
@@ -1964,7 +2103,7 @@ type DeleteQueueRequest struct {
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[35]
+	mi := &file_millpond_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2115,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[35]
+	mi := &file_millpond_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2128,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DeleteQueueRequest) GetTopic() string {
@@ -2016,7 +2155,7 @@ type SetQueueDefaultsRequest struct {
 
 func (x *SetQueueDefaultsRequest) Reset() {
 	*x = SetQueueDefaultsRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[36]
+	mi := &file_millpond_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +2167,7 @@ func (x *SetQueueDefaultsRequest) String() string {
 func (*SetQueueDefaultsRequest) ProtoMessage() {}
 
 func (x *SetQueueDefaultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[36]
+	mi := &file_millpond_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +2180,7 @@ func (x *SetQueueDefaultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQueueDefaultsRequest.ProtoReflect.Descriptor instead.
 func (*SetQueueDefaultsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SetQueueDefaultsRequest) GetDefaults() *QueueDefaults {
@@ -2060,7 +2199,7 @@ type QueuesChanged struct {
 
 func (x *QueuesChanged) Reset() {
 	*x = QueuesChanged{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[37]
+	mi := &file_millpond_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2072,7 +2211,7 @@ func (x *QueuesChanged) String() string {
 func (*QueuesChanged) ProtoMessage() {}
 
 func (x *QueuesChanged) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[37]
+	mi := &file_millpond_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2085,7 +2224,7 @@ func (x *QueuesChanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueuesChanged.ProtoReflect.Descriptor instead.
 func (*QueuesChanged) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *QueuesChanged) GetVersion() int64 {
@@ -2217,7 +2356,20 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x13DrainBrokerResponse\x12/\n" +
 	"\x05moved\x18\x01 \x03(\v2\x19.millpond.v1.LedPartitionR\x05moved\x127\n" +
 	"\tremaining\x18\x02 \x03(\v2\x19.millpond.v1.LedPartitionR\tremaining\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x03R\aversion\"2\n" +
+	"\aversion\x18\x03 \x01(\x03R\aversion\"\x9e\x01\n" +
+	"\x0eBalanceRequest\x12\x13\n" +
+	"\x02on\x18\x01 \x01(\bH\x00R\x02on\x88\x01\x01\x12-\n" +
+	"\x10replace_after_ms\x18\x02 \x01(\x04H\x01R\x0ereplaceAfterMs\x88\x01\x01\x12\x1f\n" +
+	"\bthrottle\x18\x03 \x01(\x04H\x02R\bthrottle\x88\x01\x01B\x05\n" +
+	"\x03_onB\x13\n" +
+	"\x11_replace_after_msB\v\n" +
+	"\t_throttle\"\x99\x01\n" +
+	"\x0fBalanceResponse\x12\x0e\n" +
+	"\x02on\x18\x01 \x01(\bR\x02on\x12(\n" +
+	"\x10replace_after_ms\x18\x02 \x01(\x04R\x0ereplaceAfterMs\x12\x1a\n" +
+	"\bthrottle\x18\x03 \x01(\x04R\bthrottle\x12\x16\n" +
+	"\x06status\x18\x04 \x01(\tR\x06status\x12\x18\n" +
+	"\aversion\x18\x05 \x01(\x03R\aversion\"2\n" +
 	"\x11SetLeavingRequest\x12\x1d\n" +
 	"\n" +
 	"broker_ids\x18\x01 \x03(\rR\tbrokerIds\"U\n" +
@@ -2271,7 +2423,7 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x17SetQueueDefaultsRequest\x126\n" +
 	"\bdefaults\x18\x01 \x01(\v2\x1a.millpond.v1.QueueDefaultsR\bdefaults\")\n" +
 	"\rQueuesChanged\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x03R\aversion2\xbf\v\n" +
+	"\aversion\x18\x01 \x01(\x03R\aversion2\x85\f\n" +
 	"\fAdminService\x12J\n" +
 	"\vCreateTopic\x12\x1f.millpond.v1.CreateTopicRequest\x1a\x1a.millpond.v1.TopicResponse\x12P\n" +
 	"\vDeleteTopic\x12\x1f.millpond.v1.DeleteTopicRequest\x1a .millpond.v1.DeleteTopicResponse\x12H\n" +
@@ -2285,7 +2437,8 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\fElectLeaders\x12 .millpond.v1.ElectLeadersRequest\x1a!.millpond.v1.ElectLeadersResponse\x12P\n" +
 	"\vDrainBroker\x12\x1f.millpond.v1.DrainBrokerRequest\x1a .millpond.v1.DrainBrokerResponse\x12J\n" +
 	"\n" +
-	"SetLeaving\x12\x1e.millpond.v1.SetLeavingRequest\x1a\x1c.millpond.v1.BrokersResponse\x12N\n" +
+	"SetLeaving\x12\x1e.millpond.v1.SetLeavingRequest\x1a\x1c.millpond.v1.BrokersResponse\x12D\n" +
+	"\aBalance\x12\x1b.millpond.v1.BalanceRequest\x1a\x1c.millpond.v1.BalanceResponse\x12N\n" +
 	"\fForgetBroker\x12 .millpond.v1.ForgetBrokerRequest\x1a\x1c.millpond.v1.BrokersResponse\x12E\n" +
 	"\bAddVoter\x12\x1c.millpond.v1.AddVoterRequest\x1a\x1b.millpond.v1.VotersResponse\x12K\n" +
 	"\vRemoveVoter\x12\x1f.millpond.v1.RemoveVoterRequest\x1a\x1b.millpond.v1.VotersResponse\x12M\n" +
@@ -2308,7 +2461,7 @@ func file_millpond_v1_admin_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_admin_proto_rawDescData
 }
 
-var file_millpond_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_millpond_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_millpond_v1_admin_proto_goTypes = []any{
 	(*CreateTopicRequest)(nil),        // 0: millpond.v1.CreateTopicRequest
 	(*TopicResponse)(nil),             // 1: millpond.v1.TopicResponse
@@ -2333,52 +2486,54 @@ var file_millpond_v1_admin_proto_goTypes = []any{
 	(*LedPartition)(nil),              // 20: millpond.v1.LedPartition
 	(*DrainBrokerRequest)(nil),        // 21: millpond.v1.DrainBrokerRequest
 	(*DrainBrokerResponse)(nil),       // 22: millpond.v1.DrainBrokerResponse
-	(*SetLeavingRequest)(nil),         // 23: millpond.v1.SetLeavingRequest
-	(*ForgetBrokerRequest)(nil),       // 24: millpond.v1.ForgetBrokerRequest
-	(*BrokersResponse)(nil),           // 25: millpond.v1.BrokersResponse
-	(*AddVoterRequest)(nil),           // 26: millpond.v1.AddVoterRequest
-	(*RemoveVoterRequest)(nil),        // 27: millpond.v1.RemoveVoterRequest
-	(*VotersResponse)(nil),            // 28: millpond.v1.VotersResponse
-	(*ListQueuesRequest)(nil),         // 29: millpond.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),        // 30: millpond.v1.ListQueuesResponse
-	(*Queue)(nil),                     // 31: millpond.v1.Queue
-	(*QueueDefaults)(nil),             // 32: millpond.v1.QueueDefaults
-	(*AlterQueueRequest)(nil),         // 33: millpond.v1.AlterQueueRequest
-	(*QueueResponse)(nil),             // 34: millpond.v1.QueueResponse
-	(*DeleteQueueRequest)(nil),        // 35: millpond.v1.DeleteQueueRequest
-	(*SetQueueDefaultsRequest)(nil),   // 36: millpond.v1.SetQueueDefaultsRequest
-	(*QueuesChanged)(nil),             // 37: millpond.v1.QueuesChanged
-	nil,                               // 38: millpond.v1.CreateTopicRequest.ConfigEntry
-	nil,                               // 39: millpond.v1.AlterTopicRequest.SetEntry
-	nil,                               // 40: millpond.v1.TrimTopicResponse.LogStartsEntry
-	nil,                               // 41: millpond.v1.GiveUpDamagedResponse.LostEntry
-	nil,                               // 42: millpond.v1.CompactTopicRequest.StableEndsEntry
-	nil,                               // 43: millpond.v1.Queue.SettingsEntry
-	nil,                               // 44: millpond.v1.QueueDefaults.SettingsEntry
-	nil,                               // 45: millpond.v1.AlterQueueRequest.SetEntry
-	(*Topic)(nil),                     // 46: millpond.v1.Topic
+	(*BalanceRequest)(nil),            // 23: millpond.v1.BalanceRequest
+	(*BalanceResponse)(nil),           // 24: millpond.v1.BalanceResponse
+	(*SetLeavingRequest)(nil),         // 25: millpond.v1.SetLeavingRequest
+	(*ForgetBrokerRequest)(nil),       // 26: millpond.v1.ForgetBrokerRequest
+	(*BrokersResponse)(nil),           // 27: millpond.v1.BrokersResponse
+	(*AddVoterRequest)(nil),           // 28: millpond.v1.AddVoterRequest
+	(*RemoveVoterRequest)(nil),        // 29: millpond.v1.RemoveVoterRequest
+	(*VotersResponse)(nil),            // 30: millpond.v1.VotersResponse
+	(*ListQueuesRequest)(nil),         // 31: millpond.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),        // 32: millpond.v1.ListQueuesResponse
+	(*Queue)(nil),                     // 33: millpond.v1.Queue
+	(*QueueDefaults)(nil),             // 34: millpond.v1.QueueDefaults
+	(*AlterQueueRequest)(nil),         // 35: millpond.v1.AlterQueueRequest
+	(*QueueResponse)(nil),             // 36: millpond.v1.QueueResponse
+	(*DeleteQueueRequest)(nil),        // 37: millpond.v1.DeleteQueueRequest
+	(*SetQueueDefaultsRequest)(nil),   // 38: millpond.v1.SetQueueDefaultsRequest
+	(*QueuesChanged)(nil),             // 39: millpond.v1.QueuesChanged
+	nil,                               // 40: millpond.v1.CreateTopicRequest.ConfigEntry
+	nil,                               // 41: millpond.v1.AlterTopicRequest.SetEntry
+	nil,                               // 42: millpond.v1.TrimTopicResponse.LogStartsEntry
+	nil,                               // 43: millpond.v1.GiveUpDamagedResponse.LostEntry
+	nil,                               // 44: millpond.v1.CompactTopicRequest.StableEndsEntry
+	nil,                               // 45: millpond.v1.Queue.SettingsEntry
+	nil,                               // 46: millpond.v1.QueueDefaults.SettingsEntry
+	nil,                               // 47: millpond.v1.AlterQueueRequest.SetEntry
+	(*Topic)(nil),                     // 48: millpond.v1.Topic
 }
 var file_millpond_v1_admin_proto_depIdxs = []int32{
-	38, // 0: millpond.v1.CreateTopicRequest.config:type_name -> millpond.v1.CreateTopicRequest.ConfigEntry
-	46, // 1: millpond.v1.TopicResponse.topic:type_name -> millpond.v1.Topic
-	39, // 2: millpond.v1.AlterTopicRequest.set:type_name -> millpond.v1.AlterTopicRequest.SetEntry
+	40, // 0: millpond.v1.CreateTopicRequest.config:type_name -> millpond.v1.CreateTopicRequest.ConfigEntry
+	48, // 1: millpond.v1.TopicResponse.topic:type_name -> millpond.v1.Topic
+	41, // 2: millpond.v1.AlterTopicRequest.set:type_name -> millpond.v1.AlterTopicRequest.SetEntry
 	7,  // 3: millpond.v1.ListTopicSettingsResponse.settings:type_name -> millpond.v1.TopicSetting
 	9,  // 4: millpond.v1.TrimTopicRequest.partitions:type_name -> millpond.v1.TrimPartition
-	40, // 5: millpond.v1.TrimTopicResponse.log_starts:type_name -> millpond.v1.TrimTopicResponse.LogStartsEntry
-	41, // 6: millpond.v1.GiveUpDamagedResponse.lost:type_name -> millpond.v1.GiveUpDamagedResponse.LostEntry
-	42, // 7: millpond.v1.CompactTopicRequest.stable_ends:type_name -> millpond.v1.CompactTopicRequest.StableEndsEntry
+	42, // 5: millpond.v1.TrimTopicResponse.log_starts:type_name -> millpond.v1.TrimTopicResponse.LogStartsEntry
+	43, // 6: millpond.v1.GiveUpDamagedResponse.lost:type_name -> millpond.v1.GiveUpDamagedResponse.LostEntry
+	44, // 7: millpond.v1.CompactTopicRequest.stable_ends:type_name -> millpond.v1.CompactTopicRequest.StableEndsEntry
 	15, // 8: millpond.v1.CompactTopicResponse.partitions:type_name -> millpond.v1.CompactedPartition
 	17, // 9: millpond.v1.ReassignPartitionsRequest.partitions:type_name -> millpond.v1.PartitionReplicas
 	20, // 10: millpond.v1.ElectLeadersResponse.elected:type_name -> millpond.v1.LedPartition
 	20, // 11: millpond.v1.DrainBrokerResponse.moved:type_name -> millpond.v1.LedPartition
 	20, // 12: millpond.v1.DrainBrokerResponse.remaining:type_name -> millpond.v1.LedPartition
-	31, // 13: millpond.v1.ListQueuesResponse.queues:type_name -> millpond.v1.Queue
-	32, // 14: millpond.v1.ListQueuesResponse.defaults:type_name -> millpond.v1.QueueDefaults
-	43, // 15: millpond.v1.Queue.settings:type_name -> millpond.v1.Queue.SettingsEntry
-	44, // 16: millpond.v1.QueueDefaults.settings:type_name -> millpond.v1.QueueDefaults.SettingsEntry
-	45, // 17: millpond.v1.AlterQueueRequest.set:type_name -> millpond.v1.AlterQueueRequest.SetEntry
-	31, // 18: millpond.v1.QueueResponse.queue:type_name -> millpond.v1.Queue
-	32, // 19: millpond.v1.SetQueueDefaultsRequest.defaults:type_name -> millpond.v1.QueueDefaults
+	33, // 13: millpond.v1.ListQueuesResponse.queues:type_name -> millpond.v1.Queue
+	34, // 14: millpond.v1.ListQueuesResponse.defaults:type_name -> millpond.v1.QueueDefaults
+	45, // 15: millpond.v1.Queue.settings:type_name -> millpond.v1.Queue.SettingsEntry
+	46, // 16: millpond.v1.QueueDefaults.settings:type_name -> millpond.v1.QueueDefaults.SettingsEntry
+	47, // 17: millpond.v1.AlterQueueRequest.set:type_name -> millpond.v1.AlterQueueRequest.SetEntry
+	33, // 18: millpond.v1.QueueResponse.queue:type_name -> millpond.v1.Queue
+	34, // 19: millpond.v1.SetQueueDefaultsRequest.defaults:type_name -> millpond.v1.QueueDefaults
 	0,  // 20: millpond.v1.AdminService.CreateTopic:input_type -> millpond.v1.CreateTopicRequest
 	2,  // 21: millpond.v1.AdminService.DeleteTopic:input_type -> millpond.v1.DeleteTopicRequest
 	4,  // 22: millpond.v1.AdminService.AlterTopic:input_type -> millpond.v1.AlterTopicRequest
@@ -2389,34 +2544,36 @@ var file_millpond_v1_admin_proto_depIdxs = []int32{
 	16, // 27: millpond.v1.AdminService.ReassignPartitions:input_type -> millpond.v1.ReassignPartitionsRequest
 	18, // 28: millpond.v1.AdminService.ElectLeaders:input_type -> millpond.v1.ElectLeadersRequest
 	21, // 29: millpond.v1.AdminService.DrainBroker:input_type -> millpond.v1.DrainBrokerRequest
-	23, // 30: millpond.v1.AdminService.SetLeaving:input_type -> millpond.v1.SetLeavingRequest
-	24, // 31: millpond.v1.AdminService.ForgetBroker:input_type -> millpond.v1.ForgetBrokerRequest
-	26, // 32: millpond.v1.AdminService.AddVoter:input_type -> millpond.v1.AddVoterRequest
-	27, // 33: millpond.v1.AdminService.RemoveVoter:input_type -> millpond.v1.RemoveVoterRequest
-	29, // 34: millpond.v1.AdminService.ListQueues:input_type -> millpond.v1.ListQueuesRequest
-	33, // 35: millpond.v1.AdminService.AlterQueue:input_type -> millpond.v1.AlterQueueRequest
-	35, // 36: millpond.v1.AdminService.DeleteQueue:input_type -> millpond.v1.DeleteQueueRequest
-	36, // 37: millpond.v1.AdminService.SetQueueDefaults:input_type -> millpond.v1.SetQueueDefaultsRequest
-	1,  // 38: millpond.v1.AdminService.CreateTopic:output_type -> millpond.v1.TopicResponse
-	3,  // 39: millpond.v1.AdminService.DeleteTopic:output_type -> millpond.v1.DeleteTopicResponse
-	1,  // 40: millpond.v1.AdminService.AlterTopic:output_type -> millpond.v1.TopicResponse
-	6,  // 41: millpond.v1.AdminService.ListTopicSettings:output_type -> millpond.v1.ListTopicSettingsResponse
-	10, // 42: millpond.v1.AdminService.TrimTopic:output_type -> millpond.v1.TrimTopicResponse
-	12, // 43: millpond.v1.AdminService.GiveUpDamaged:output_type -> millpond.v1.GiveUpDamagedResponse
-	14, // 44: millpond.v1.AdminService.CompactTopic:output_type -> millpond.v1.CompactTopicResponse
-	1,  // 45: millpond.v1.AdminService.ReassignPartitions:output_type -> millpond.v1.TopicResponse
-	19, // 46: millpond.v1.AdminService.ElectLeaders:output_type -> millpond.v1.ElectLeadersResponse
-	22, // 47: millpond.v1.AdminService.DrainBroker:output_type -> millpond.v1.DrainBrokerResponse
-	25, // 48: millpond.v1.AdminService.SetLeaving:output_type -> millpond.v1.BrokersResponse
-	25, // 49: millpond.v1.AdminService.ForgetBroker:output_type -> millpond.v1.BrokersResponse
-	28, // 50: millpond.v1.AdminService.AddVoter:output_type -> millpond.v1.VotersResponse
-	28, // 51: millpond.v1.AdminService.RemoveVoter:output_type -> millpond.v1.VotersResponse
-	30, // 52: millpond.v1.AdminService.ListQueues:output_type -> millpond.v1.ListQueuesResponse
-	34, // 53: millpond.v1.AdminService.AlterQueue:output_type -> millpond.v1.QueueResponse
-	37, // 54: millpond.v1.AdminService.DeleteQueue:output_type -> millpond.v1.QueuesChanged
-	37, // 55: millpond.v1.AdminService.SetQueueDefaults:output_type -> millpond.v1.QueuesChanged
-	38, // [38:56] is the sub-list for method output_type
-	20, // [20:38] is the sub-list for method input_type
+	25, // 30: millpond.v1.AdminService.SetLeaving:input_type -> millpond.v1.SetLeavingRequest
+	23, // 31: millpond.v1.AdminService.Balance:input_type -> millpond.v1.BalanceRequest
+	26, // 32: millpond.v1.AdminService.ForgetBroker:input_type -> millpond.v1.ForgetBrokerRequest
+	28, // 33: millpond.v1.AdminService.AddVoter:input_type -> millpond.v1.AddVoterRequest
+	29, // 34: millpond.v1.AdminService.RemoveVoter:input_type -> millpond.v1.RemoveVoterRequest
+	31, // 35: millpond.v1.AdminService.ListQueues:input_type -> millpond.v1.ListQueuesRequest
+	35, // 36: millpond.v1.AdminService.AlterQueue:input_type -> millpond.v1.AlterQueueRequest
+	37, // 37: millpond.v1.AdminService.DeleteQueue:input_type -> millpond.v1.DeleteQueueRequest
+	38, // 38: millpond.v1.AdminService.SetQueueDefaults:input_type -> millpond.v1.SetQueueDefaultsRequest
+	1,  // 39: millpond.v1.AdminService.CreateTopic:output_type -> millpond.v1.TopicResponse
+	3,  // 40: millpond.v1.AdminService.DeleteTopic:output_type -> millpond.v1.DeleteTopicResponse
+	1,  // 41: millpond.v1.AdminService.AlterTopic:output_type -> millpond.v1.TopicResponse
+	6,  // 42: millpond.v1.AdminService.ListTopicSettings:output_type -> millpond.v1.ListTopicSettingsResponse
+	10, // 43: millpond.v1.AdminService.TrimTopic:output_type -> millpond.v1.TrimTopicResponse
+	12, // 44: millpond.v1.AdminService.GiveUpDamaged:output_type -> millpond.v1.GiveUpDamagedResponse
+	14, // 45: millpond.v1.AdminService.CompactTopic:output_type -> millpond.v1.CompactTopicResponse
+	1,  // 46: millpond.v1.AdminService.ReassignPartitions:output_type -> millpond.v1.TopicResponse
+	19, // 47: millpond.v1.AdminService.ElectLeaders:output_type -> millpond.v1.ElectLeadersResponse
+	22, // 48: millpond.v1.AdminService.DrainBroker:output_type -> millpond.v1.DrainBrokerResponse
+	27, // 49: millpond.v1.AdminService.SetLeaving:output_type -> millpond.v1.BrokersResponse
+	24, // 50: millpond.v1.AdminService.Balance:output_type -> millpond.v1.BalanceResponse
+	27, // 51: millpond.v1.AdminService.ForgetBroker:output_type -> millpond.v1.BrokersResponse
+	30, // 52: millpond.v1.AdminService.AddVoter:output_type -> millpond.v1.VotersResponse
+	30, // 53: millpond.v1.AdminService.RemoveVoter:output_type -> millpond.v1.VotersResponse
+	32, // 54: millpond.v1.AdminService.ListQueues:output_type -> millpond.v1.ListQueuesResponse
+	36, // 55: millpond.v1.AdminService.AlterQueue:output_type -> millpond.v1.QueueResponse
+	39, // 56: millpond.v1.AdminService.DeleteQueue:output_type -> millpond.v1.QueuesChanged
+	39, // 57: millpond.v1.AdminService.SetQueueDefaults:output_type -> millpond.v1.QueuesChanged
+	39, // [39:58] is the sub-list for method output_type
+	20, // [20:39] is the sub-list for method input_type
 	20, // [20:20] is the sub-list for extension type_name
 	20, // [20:20] is the sub-list for extension extendee
 	0,  // [0:20] is the sub-list for field type_name
@@ -2430,13 +2587,14 @@ func file_millpond_v1_admin_proto_init() {
 	file_millpond_v1_metadata_proto_init()
 	file_millpond_v1_admin_proto_msgTypes[0].OneofWrappers = []any{}
 	file_millpond_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
+	file_millpond_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_admin_proto_rawDesc), len(file_millpond_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

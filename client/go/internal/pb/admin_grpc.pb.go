@@ -32,6 +32,7 @@ const (
 	AdminService_ElectLeaders_FullMethodName       = "/millpond.v1.AdminService/ElectLeaders"
 	AdminService_DrainBroker_FullMethodName        = "/millpond.v1.AdminService/DrainBroker"
 	AdminService_SetLeaving_FullMethodName         = "/millpond.v1.AdminService/SetLeaving"
+	AdminService_Balance_FullMethodName            = "/millpond.v1.AdminService/Balance"
 	AdminService_ForgetBroker_FullMethodName       = "/millpond.v1.AdminService/ForgetBroker"
 	AdminService_AddVoter_FullMethodName           = "/millpond.v1.AdminService/AddVoter"
 	AdminService_RemoveVoter_FullMethodName        = "/millpond.v1.AdminService/RemoveVoter"
@@ -71,6 +72,8 @@ type AdminServiceClient interface {
 	DrainBroker(ctx context.Context, in *DrainBrokerRequest, opts ...grpc.CallOption) (*DrainBrokerResponse, error)
 	// Names the brokers that get no replicas of new partitions. All others get them again.
 	SetLeaving(ctx context.Context, in *SetLeavingRequest, opts ...grpc.CallOption) (*BrokersResponse, error)
+	// Changes the settings of automatic balancing, and returns them. An empty request changes nothing.
+	Balance(ctx context.Context, in *BalanceRequest, opts ...grpc.CallOption) (*BalanceResponse, error)
 	// Removes a stopped broker that has neither replicas nor a vote. With `lose_records`, gives up the data
 	// directory of any stopped broker, so that an empty one can take its id.
 	ForgetBroker(ctx context.Context, in *ForgetBrokerRequest, opts ...grpc.CallOption) (*BrokersResponse, error)
@@ -206,6 +209,16 @@ func (c *adminServiceClient) SetLeaving(ctx context.Context, in *SetLeavingReque
 	return out, nil
 }
 
+func (c *adminServiceClient) Balance(ctx context.Context, in *BalanceRequest, opts ...grpc.CallOption) (*BalanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BalanceResponse)
+	err := c.cc.Invoke(ctx, AdminService_Balance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ForgetBroker(ctx context.Context, in *ForgetBrokerRequest, opts ...grpc.CallOption) (*BrokersResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(BrokersResponse)
@@ -306,6 +319,8 @@ type AdminServiceServer interface {
 	DrainBroker(context.Context, *DrainBrokerRequest) (*DrainBrokerResponse, error)
 	// Names the brokers that get no replicas of new partitions. All others get them again.
 	SetLeaving(context.Context, *SetLeavingRequest) (*BrokersResponse, error)
+	// Changes the settings of automatic balancing, and returns them. An empty request changes nothing.
+	Balance(context.Context, *BalanceRequest) (*BalanceResponse, error)
 	// Removes a stopped broker that has neither replicas nor a vote. With `lose_records`, gives up the data
 	// directory of any stopped broker, so that an empty one can take its id.
 	ForgetBroker(context.Context, *ForgetBrokerRequest) (*BrokersResponse, error)
@@ -363,6 +378,9 @@ func (UnimplementedAdminServiceServer) DrainBroker(context.Context, *DrainBroker
 }
 func (UnimplementedAdminServiceServer) SetLeaving(context.Context, *SetLeavingRequest) (*BrokersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetLeaving not implemented")
+}
+func (UnimplementedAdminServiceServer) Balance(context.Context, *BalanceRequest) (*BalanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Balance not implemented")
 }
 func (UnimplementedAdminServiceServer) ForgetBroker(context.Context, *ForgetBrokerRequest) (*BrokersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ForgetBroker not implemented")
@@ -604,6 +622,24 @@ func _AdminService_SetLeaving_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_Balance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).Balance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_Balance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).Balance(ctx, req.(*BalanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ForgetBroker_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ForgetBrokerRequest)
 	if err := dec(in); err != nil {
@@ -780,6 +816,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetLeaving",
 			Handler:    _AdminService_SetLeaving_Handler,
+		},
+		{
+			MethodName: "Balance",
+			Handler:    _AdminService_Balance_Handler,
 		},
 		{
 			MethodName: "ForgetBroker",

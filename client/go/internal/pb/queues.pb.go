@@ -341,7 +341,9 @@ type Worker struct {
 	// feature level 11.
 	Fair string `protobuf:"bytes,9,opt,name=fair,proto3" json:"fair,omitempty"`
 	// The weight of this stream's priority, by which priorities share a rate. 0: the default.
-	Weight        float64 `protobuf:"fixed64,10,opt,name=weight,proto3" json:"weight,omitempty"`
+	Weight float64 `protobuf:"fixed64,10,opt,name=weight,proto3" json:"weight,omitempty"`
+	// The same for the workers of one process, if they are one worker to its users: its host and process id.
+	Process       string `protobuf:"bytes,11,opt,name=process,proto3" json:"process,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -444,6 +446,13 @@ func (x *Worker) GetWeight() float64 {
 		return x.Weight
 	}
 	return 0
+}
+
+func (x *Worker) GetProcess() string {
+	if x != nil {
+		return x.Process
+	}
+	return ""
 }
 
 type RetryDelays struct {
@@ -1582,6 +1591,7 @@ type ConnectedWorker struct {
 	Retries       *RetryDelays `protobuf:"bytes,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
 	Rate          float64      `protobuf:"fixed64,8,opt,name=rate,proto3" json:"rate,omitempty"`
 	Fair          string       `protobuf:"bytes,9,opt,name=fair,proto3" json:"fair,omitempty"`
+	Process       string       `protobuf:"bytes,10,opt,name=process,proto3" json:"process,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1675,6 +1685,13 @@ func (x *ConnectedWorker) GetRate() float64 {
 func (x *ConnectedWorker) GetFair() string {
 	if x != nil {
 		return x.Fair
+	}
+	return ""
+}
+
+func (x *ConnectedWorker) GetProcess() string {
+	if x != nil {
+		return x.Process
 	}
 	return ""
 }
@@ -1979,7 +1996,9 @@ type FindWorkResponse struct {
 	// The topic has a topic of dead letters, which the caller may not have heard of yet.
 	HasLetters bool `protobuf:"varint,5,opt,name=has_letters,json=hasLetters,proto3" json:"has_letters,omitempty"`
 	// The message was cancelled, and its holder has not let go of it yet.
-	Cancelled     bool `protobuf:"varint,6,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	Cancelled bool `protobuf:"varint,6,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	// The message waits for a slot of its limit, or for a token of its key's rate.
+	Parked        bool `protobuf:"varint,7,opt,name=parked,proto3" json:"parked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2052,6 +2071,13 @@ func (x *FindWorkResponse) GetHasLetters() bool {
 func (x *FindWorkResponse) GetCancelled() bool {
 	if x != nil {
 		return x.Cancelled
+	}
+	return false
+}
+
+func (x *FindWorkResponse) GetParked() bool {
+	if x != nil {
+		return x.Parked
 	}
 	return false
 }
@@ -2911,7 +2937,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\aawaited\x18\b \x01(\bH\x00R\aawaited\x88\x01\x01\x12!\n" +
 	"\fcredit_bytes\x18\t \x01(\x04R\vcreditBytesB\n" +
 	"\n" +
-	"\b_awaited\"\xd4\x02\n" +
+	"\b_awaited\"\xee\x02\n" +
 	"\x06Worker\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tworker_id\x18\x02 \x01(\tR\bworkerId\x12 \n" +
@@ -2923,7 +2949,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\fkeyless_free\x18\b \x01(\bR\vkeylessFree\x12\x12\n" +
 	"\x04fair\x18\t \x01(\tR\x04fair\x12\x16\n" +
 	"\x06weight\x18\n" +
-	" \x01(\x01R\x06weightB\n" +
+	" \x01(\x01R\x06weight\x12\x18\n" +
+	"\aprocess\x18\v \x01(\tR\aprocessB\n" +
 	"\n" +
 	"\b_retries\"*\n" +
 	"\vRetryDelays\x12\x1b\n" +
@@ -3033,7 +3060,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x0e_oldest_offsetB\b\n" +
 	"\x06_begunB\f\n" +
 	"\n" +
-	"_dead_here\"\xb6\x02\n" +
+	"_dead_here\"\xd0\x02\n" +
 	"\x0fConnectedWorker\x12\x1b\n" +
 	"\tworker_id\x18\x01 \x01(\tR\bworkerId\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12 \n" +
@@ -3043,7 +3070,9 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05order\x18\x06 \x01(\x0e2\x12.millpond.v1.OrderR\x05order\x127\n" +
 	"\aretries\x18\a \x01(\v2\x18.millpond.v1.RetryDelaysH\x00R\aretries\x88\x01\x01\x12\x12\n" +
 	"\x04rate\x18\b \x01(\x01R\x04rate\x12\x12\n" +
-	"\x04fair\x18\t \x01(\tR\x04fairB\n" +
+	"\x04fair\x18\t \x01(\tR\x04fair\x12\x18\n" +
+	"\aprocess\x18\n" +
+	" \x01(\tR\aprocessB\n" +
 	"\n" +
 	"\b_retries\"\xe1\x01\n" +
 	"\x0fListWorkRequest\x12\x14\n" +
@@ -3068,7 +3097,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x10\n" +
-	"\x03key\x18\x04 \x01(\fR\x03key\"\xe2\x01\n" +
+	"\x03key\x18\x04 \x01(\fR\x03key\"\xfa\x01\n" +
 	"\x10FindWorkResponse\x12,\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x16.millpond.v1.WorkStateR\x05state\x121\n" +
 	"\amessage\x18\x02 \x01(\v2\x17.millpond.v1.ListedWorkR\amessage\x12\x18\n" +
@@ -3076,7 +3105,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05begun\x18\x04 \x01(\bR\x05begun\x12\x1f\n" +
 	"\vhas_letters\x18\x05 \x01(\bR\n" +
 	"hasLetters\x12\x1c\n" +
-	"\tcancelled\x18\x06 \x01(\bR\tcancelled\"\xc1\x01\n" +
+	"\tcancelled\x18\x06 \x01(\bR\tcancelled\x12\x16\n" +
+	"\x06parked\x18\a \x01(\bR\x06parked\"\xc1\x01\n" +
 	"\x11CancelWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
