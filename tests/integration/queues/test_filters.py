@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from millpond.errors import InvalidConfig, PartialDelivery, QueueFull, UnknownGroup
+from millpond.errors import InvalidConfig, OperationTimeout, PartialDelivery, QueueFull, UnknownGroup
 
 WAIT_SECONDS = 60
 
@@ -137,3 +137,17 @@ async def test_a_batch_that_is_too_large_to_judge_fills_no_queue_that_it_is_not_
     assert len(await admin.peek(topic, group)) == 4
     with pytest.raises(PartialDelivery):
         await send(client, topic, [b"ping"] * 2000 + [b"order"])
+
+
+async def test_a_change_is_not_confirmed_while_a_broker_may_lead_with_the_old_filter(
+    client, millpond_topic, monkeypatch
+):
+    async def stays_behind(*_):
+        return False
+
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    with monkeypatch.context() as patch:
+        patch.setattr("millpond._transport.admin.metadata._wait_for_broker_version", stays_behind)
+        with pytest.raises(OperationTimeout):
+            await client.admin.alter_queue(millpond_topic, "orders", filter="key = a", timeout=1)
+    assert (await client.admin.alter_queue(millpond_topic, "orders", filter="key = a")).settings.filter

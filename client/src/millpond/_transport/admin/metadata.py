@@ -15,7 +15,7 @@ from millpond._core.retry import Deadline
 from millpond._transport.connection import DESCRIBE_SECONDS, Connection
 from millpond._transport.watch import METADATA, NOTHING
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
-from millpond.wire.errors import ClusterUnavailable, MillpondError
+from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 
 BEHIND_SECONDS: Final = 3.0
 """How long to wait for a broker that is behind, but in contact with the controller. This is the session
@@ -113,11 +113,36 @@ async def wait_for_all_brokers(connection: Connection, version: int, deadline: D
             )
 
 
-async def _wait_for_broker_version(connection: Connection, broker: int, version: int) -> None:
+async def wait_for_all_leaders(connection: Connection, version: int, deadline: Deadline) -> None:
+    """Wait until every broker has this version, or is fenced and leads nothing. Raises OperationTimeout."""
+    await connection.newer_than(version - 1, deadline)
+    confirmed: set[int] = set()
+    while left := [
+        broker.id
+        for broker in connection.view.brokers.values()
+        if broker.state in ("running", "stopping") and broker.id not in confirmed
+    ]:
+        if (left_s := connection.left_s(deadline)) <= 0:
+            what = f"the change is stored, but confirming it at broker {left[0]}"
+            raise OperationTimeout(what=what, timeout=deadline.timeout)
+
+        async def confirm(broker: int) -> None:
+            if await _wait_for_broker_version(connection, broker, version):
+                confirmed.add(broker)
+            else:
+                await asyncio.sleep(POLL_SECONDS)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(EVERYWHERE_SECONDS, left_s)):
+                await asyncio.gather(*map(confirm, left))
+
+
+async def _wait_for_broker_version(connection: Connection, broker: int, version: int) -> bool:
     with suppress(MillpondError):
         link = connection.link(broker)
         while True:
             answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
             if answer.version >= version:
-                return
+                return True
             await asyncio.sleep(POLL_SECONDS)
+    return False

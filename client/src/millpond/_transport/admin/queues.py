@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from millpond._core.retry import Deadline
-from millpond._transport.admin.metadata import wait_for_all_brokers
+from millpond._transport.admin.metadata import wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.connection import Connection
 from millpond.v1 import admin_pb2
@@ -59,7 +59,7 @@ async def alter_queue(
     response = await connection.call_any(ADMIN, "AlterQueue", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
     if "filter" in (*request.set, *request.unset):  # the old one would drop what is sent next
-        await wait_for_all_brokers(connection, response.version, deadline)
+        await wait_for_all_leaders(connection, response.version, deadline)
     return _to_queue_texts(response.queue)
 
 
