@@ -19,8 +19,9 @@ FINISHING: Final = "off, and finishing the moves that have begun"
 
 def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> tuple[MetadataImage, Applied]:
     """Change the settings that the command has. The controller's status ends with any such change."""
-    given: dict[str, Any] = {name: value for name, value in asdict(command).items() if value is not None}
-    changed = replace(image.balancing, **{"status": ""} | given)
+    given: dict[str, Any] = {"status": ""}
+    given |= {name: value for name, value in asdict(command).items() if value is not None}
+    changed = replace(image.balancing, **given)
     if changed.replace_after_ms < REPLACE_AFTER_MS_MIN:
         raise InvalidConfig(key="replace_after", reason=f"must be at least {REPLACE_AFTER_MS_MIN // 1000} s")
     if changed.rate < RATE_MIN:
