@@ -99,12 +99,12 @@ class _Attempt:
             ttl_ms = _START_MS if limit is None else round(limit * 1000) + 1000
             await jobs.port.put([Put(_STARTED + job.id, encode(self._start), None, ttl_ms)])
             known = await jobs.read(job.id) if job.attempt > 1 else known
-        return replace(known.status or Status(job.call), phase="open")
+        return replace(known.status or Status(job.message), phase="open")
 
     def begin(self, status: Status) -> TaskResult[Any]:
         self._result = result_of(self._task, status, self._start)
         context = [TaskContext(task_result=self._result)] if self._task.takes_context else []
-        args, kwargs = as_given(self._task, self._job.call)
+        args, kwargs = as_given(self._task, self._job.message)
         self.function: Callable[[], Any] = partial(self._task.func, *context, *args, **kwargs)
         return self._result
 

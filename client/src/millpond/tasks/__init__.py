@@ -17,9 +17,10 @@ from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.filters import JobFilter, failure_kind
 from millpond._core.tasks.schedules import ScheduleInfo
-from millpond._core.tasks.status import STATES, JobError, JobEvent, JobInfo, Progress, State
+from millpond._core.tasks.status import STATES, JobError, JobEvent, JobInfo, Progress, State, StepInfo
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._schedules import Schedules
+from millpond.tasks._steps import SignalTimeout
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
@@ -52,8 +53,10 @@ __all__ = [
     "ScannedJob",
     "ScheduleInfo",
     "Schedules",
+    "SignalTimeout",
     "Snooze",
     "State",
+    "StepInfo",
     "Task",
     "TaskAdmin",
     "TaskInfo",

@@ -27,6 +27,7 @@ from millpond._core.tasks.schedules import (
 )
 from millpond._core.tasks.status import JobInfo, State
 from millpond._core.tasks.waiting import wait
+from millpond.tasks._step_values import converter_of
 from millpond.tasks.backends.names import app_in, check_app_name
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
@@ -106,9 +107,13 @@ class JobCalls:
         """Cancel a job, as `Job.cancel` does."""
         return (await self._jobs.cancel(id)).state
 
-    async def retry(self, id: str) -> State:  # noqa: A002 - as above
+    async def retry(self, id: str, *, from_step: str | None = None) -> State:  # noqa: A002 - as above
         """Run a job again, as `Job.retry` does."""
-        return (await self._jobs.retry(id)).state
+        return (await self._jobs.retry_from(id, step=from_step)).state
+
+    async def signal(self, id: str, name: str, value: Any = None) -> bool:  # noqa: A002 - as above
+        """Send a signal, as `Job.signal` does."""
+        return await self._jobs.signal(id, name=name, value=converter_of(type(value)).encode(value))
 
     async def change_matching(
         self, action: Literal["retry", "cancel"], wanted: JobFilter, *, dry_run: bool = False

@@ -5,19 +5,17 @@ from __future__ import annotations
 import asyncio
 import atexit
 import sys
-import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
-from types import TracebackType
 from typing import Any, Final
 
 from msgspec import Raw
 
 from millpond._core.tasks.attempts import Ending
 from millpond._core.tasks.call import VALUE_BYTES_MAX, decode_call
-from millpond._core.worker.messages import reason_of, safe_text
 from millpond._runner.job import (
     call_with_hooks,
     end_forked_child,
@@ -27,15 +25,14 @@ from millpond._runner.job import (
     surrounded,
 )
 from millpond._runtime import process
+from millpond.tasks._raised import Snooze, described
+from millpond.tasks._stepper import Suspended
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
-from millpond.tasks.context import Current, Fail, Snooze, running
+from millpond.tasks.context import Current, Fail, running
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRecord, RecordTooLarge
-
-MESSAGE_CHARACTERS_MAX: Final = 2000
-TRACEBACK_CHARACTERS_MAX: Final = 10_000
 
 _CANCELLED: Final = Ending("cancelled")
 
@@ -51,12 +48,13 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
             return _CANCELLED
         running.set(job)
         args, kwargs = task.signature.decode(
-            arguments, is_strict=job.call.is_strict and task.settings.is_strict
+            arguments, is_strict=job.message.is_strict and task.settings.is_strict
         )
 
         def call(_job: object) -> Any:
-            result = task.function(*args, **kwargs)
-            return loop.run(finished(result)) if result is not None and needs_awaiting(result) else result
+            with _Passing(job):
+                result = task.function(*args, **kwargs)
+                return loop.run(finished(result)) if result is not None and needs_awaiting(result) else result
 
         started_ms = task.app.session.now_ms()
         if not (trackers or task.app.arounds):
@@ -72,7 +70,7 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
         job.is_running = False
     if process.forks != forks:
         end_forked_child(None)
-    return ending._replace(started_ms=started_ms, progress=job.last_progress)
+    return _after_steps(job, ending._replace(started_ms=started_ms, progress=job.last_progress))
 
 
 def _arounds(app: App) -> list[Callable[..., Any]]:
@@ -91,13 +89,16 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Endin
             return _CANCELLED
         running.set(job)
         args, kwargs = task.signature.decode(
-            arguments, is_strict=job.call.is_strict and task.settings.is_strict
+            arguments, is_strict=job.message.is_strict and task.settings.is_strict
         )
         started_ms = task.app.session.now_ms()
         hooks = [partial(manager_of, hook) for hook in _arounds(task.app)]
-        call: Any = lambda _job: task.function(*args, **kwargs)  # noqa: E731 - one expression
-        call = surrounded(call, hooks) if hooks else call
-        ending = _done(task, await call(job))
+
+        async def call(_job: object) -> Any:
+            async with _Passing(job):
+                return await task.function(*args, **kwargs)
+
+        ending = _done(task, await (surrounded(call, hooks) if hooks else call)(job))  # type: ignore[arg-type] # only passed on
     except GeneratorExit:
         raise
     except BaseException as error:  # the job's failure; whoever has cancelled it no longer waits
@@ -108,7 +109,56 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Endin
         job.is_running = False
     if process.forks != forks:
         end_forked_child(None)
-    return ending._replace(started_ms=started_ms, progress=job.last_progress)
+    return _after_steps(job, ending._replace(started_ms=started_ms, progress=job.last_progress))
+
+
+class _Passing:
+    """Surrounds a task's function, inside the hooks. It stores what the steps have left, and hides a
+    suspension.
+    """
+
+    def __init__(self, job: Current) -> None:
+        self._job = job
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        if (steps := self._job.stepper) is None or (error is not None and is_from_signal(error)):
+            return False
+        steps.is_over = True
+        if steps.has_unstored:
+            with suppress(Suspended):
+                steps.call(steps.rules.finish)
+        return steps.hides_ending()
+
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        if (steps := self._job.stepper) is None:
+            return False
+        steps.is_over = True
+        if isinstance(error, asyncio.CancelledError | GeneratorExit) or (error and is_from_signal(error)):
+            return False
+        await steps.until_idle(0)
+        if steps.has_unstored:
+            with suppress(Suspended):
+                await steps.acall(steps.rules.finish)
+        return steps.hides_ending()
+
+
+def _after_steps(job: Current, ending: Ending) -> Ending:
+    """A pass that its steps have stopped ends as they say, whatever its body did then."""
+    if (steps := job.stepper) is None:
+        return ending
+    if (stop := steps.stop) is None:
+        is_decided = ending.raised is not None and any(ending.raised[0] is it for it in steps.decided)
+        return ending._replace(kind="fail" if is_decided else ending.kind, has_steps=True)
+    if stop.error is None:
+        return Ending("snooze", seconds=stop.seconds, pause=stop.pause, has_steps=True)
+    started_ms = None if stop.kind == "unfit" else ending.started_ms
+    return ending_of(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)
 
 
 def _done(task: Task[Any, Any], result: object) -> Ending:
@@ -137,27 +187,7 @@ def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> E
 
 def ending_of(kind: Any, error: BaseException) -> Ending:
     """Describe an exception within the limits of a status."""
-    name = type(error).__name__
-    message = reason_of(error).removeprefix(f"{name}: ")[:MESSAGE_CHARACTERS_MAX]
-    try:
-        lines = traceback.format_exception(type(error), error, _from_users_code(error.__traceback__))
-        trace = safe_text("".join(lines)).rstrip()
-    except BaseException:  # formatting runs the program's code
-        trace = name
-    if len(trace) > TRACEBACK_CHARACTERS_MAX:
-        half = TRACEBACK_CHARACTERS_MAX // 2
-        trace = f"{trace[:half]}\n…\n{trace[-half:]}"
-    return Ending(
-        kind, error=(name, message, trace), module=type(error).__module__, raised=(error, copy_context())
-    )
-
-
-def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
-    """Skip the frames in which the worker calls the task. If there are no others, they stay."""
-    first = trace
-    while first is not None and str(first.tb_frame.f_globals.get("__name__")).startswith("millpond."):
-        first = first.tb_next
-    return first or trace
+    return Ending(kind, error=described(error), module=type(error).__module__, raised=(error, copy_context()))
 
 
 def time_limit_ending(task: Task[Any, Any], remark: str = "") -> Ending:
@@ -201,8 +231,8 @@ def start_process(app_name: str, task_name: str, _imported: object) -> None:
     atexit.register(enter_lifespans(*_pool).close)
 
 
-def run_in_process(given: tuple[bytes, int, bool]) -> Ending:
-    """Run an attempt, given its message, its number and whether it is the last."""
+def run_in_process(given: tuple[bytes, int, bool, int]) -> Ending:
+    """Run an attempt, given its message, its number, whether it is the last, and its delivery."""
     from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
 
     assert _pool is not None, "the process has started"

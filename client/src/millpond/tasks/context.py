@@ -8,17 +8,21 @@ from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from millpond._core.durations import Duration, is_number
+from millpond._core.durations import is_number
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.members import member_ids
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
-from millpond._core.worker.messages import delay_of, safe_text
+from millpond._core.worker.messages import safe_text
+from millpond.tasks._raised import Snooze
+from millpond.tasks._steps import Steps
 from millpond.tasks.job import Batch, Job
 from millpond.wire.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
+
+__all__ = ["Current", "Fail", "Snooze", "current", "running"]
 
 NOTE_CHARACTERS_MAX: Final = 1000
 
@@ -29,23 +33,12 @@ class Fail(Exception):
     """Raised by a task to fail its job at once, without retries."""
 
 
-class Snooze(Exception):
-    """Raised by a task to run again after `delay`. It does not count as an attempt."""
-
-    def __init__(self, delay: Duration) -> None:
-        super().__init__(delay)
-        self.seconds = delay_of(delay)
-
-
-class Current:
+class Current(Steps):
     """The job that is running, as `current()` returns it."""
 
     __slots__ = (
-        "_app",
-        "_call",
         "_lease",
         "_report",
-        "attempt",
         "is_last_attempt",
         "is_running",
         "is_stopped",
@@ -59,16 +52,14 @@ class Current:
         call: Call,
         attempt: int,
         is_last_attempt: bool,
+        delivery: int = 0,
         *,
         lease: Lease | None,
         report: Callable[[Current, Progress], None],
     ) -> None:
-        self._app = app
-        self._call = call
+        super().__init__(app, call, attempt, delivery)
         self._lease = lease
         self._report = report
-        self.attempt = attempt
-        """The number of this attempt, from 1."""
         self.is_last_attempt = is_last_attempt
         """Whether the job fails for good if this attempt fails."""
         self.is_running = self.is_stopped = False
@@ -81,7 +72,7 @@ class Current:
         return self._call.id
 
     @property
-    def call(self) -> Call:  # for adapters
+    def message(self) -> Call:  # for adapters
         return self._call
 
     @property
@@ -92,12 +83,16 @@ class Current:
     @property
     def due(self) -> datetime:
         """The time for which the job was planned; without a plan, when it was enqueued."""
-        return time_of(self._call.due_ms or self._call.enqueued_ms)
+        return time_of(self._call.first_due_ms or self._call.enqueued_ms)
 
     @property
     def cancelled(self) -> bool:
         """Whether to stop: the job was cancelled, it is past its time limit, or its worker has ended."""
         return self.is_stopped or (self._lease is not None and self._lease.is_cancelled)
+
+    def _advanced(self) -> None:
+        task = self._app.find_task(self.task)
+        self.is_last_attempt = task is not None and not task.settings.waits
 
     def progress(self, done: float, *, of: float | None = None, note: str = "") -> None:
         """Report how far the job is, for `job.info().progress`. It does not wait, and can be called often."""

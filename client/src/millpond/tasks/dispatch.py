@@ -242,7 +242,7 @@ class Dispatch:
         job.limit_at = self._loop.time() + (limit_s or math.inf)
         figures = self._metrics.tasks[task.name]
         figures.running += 1
-        if job.attempt == 1 and not message.may_have_run:  # as it has after a snooze
+        if job.attempt == 1 and not (message.may_have_run or call.is_resumed):  # as it has after a snooze
             figures.waits.add((started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
         ending: Ending | None
         self._begun[job] = started_ms, limit_s
@@ -252,7 +252,7 @@ class Dispatch:
                 if self._pool is None:
                     reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
                     return body.ending_of("unfit", InvalidConfig(key="run_in", reason=reason))
-                given = encode(call), job.attempt, job.is_last_attempt
+                given = encode(call), job.attempt, job.is_last_attempt, job.delivery
                 return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
             if not task.is_async:
                 return await self._threads.call((task, job, call), time_limit=limit_s)
@@ -284,7 +284,8 @@ class Dispatch:
             raise _StillRunning
         if ending is None:  # the job goes back
             raise asyncio.CancelledError
-        return ending._replace(started_ms=started_ms, progress=job.last_progress)
+        has_steps = ending.has_steps or job.stepper is not None
+        return ending._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
 
     def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call]) -> Ending:
         task, job, call = given

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
@@ -10,14 +11,14 @@ from millpond._core.tasks.call import Call
 from millpond._core.tasks.claims import UNKNOWN
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.port import Lease
-from millpond._core.tasks.status import Progress
+from millpond._core.tasks.status import Progress, Status
 from millpond.tasks._working.abandoned import waits_for_retry
 from millpond.tasks.app import App
 from millpond.tasks.body import ending_of
 from millpond.tasks.context import Current
 from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
-from millpond.wire.errors import InvalidArguments, UnknownTask
+from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
 
 RunBody = Callable[[Task[Any, Any], Current, Call], Awaitable[Ending]]
 
@@ -46,6 +47,7 @@ async def attempt(
     if purpose_of(call):
         await attempts.handle_other(call, lease, call.due_ms or 0)
         return None
+    may_have_run = lease.may_have_run
     task, slot, ending = app.find_task(call.task), None, None
     try:
         if task is None:
@@ -65,13 +67,24 @@ async def attempt(
         waits = task.settings.waits
         if known.status is not None and waits_for_retry(known.status, lease, waits, now_ms()):
             return None
-        wait_s = wait_after(waits, lease.attempt)
-        number = lease.attempt + (0 if known.status is None else known.status.earlier_attempts)
-        job = Current(app, call, number, wait_s is None, lease=lease, report=report)
-        ending = lost_ending(waits, lease.attempt) or await run(task, job, call)
+        status, count = known.status or Status(call), lease.attempt
+        number = count + status.earlier_attempts
+        if count > 1 and (status.has_steps or lost_ending(waits, count)):
+            count = await attempts.count_of(call, lease.attempt, number)
+        delivery = lease.attempt if lease.attempt > 1 or may_have_run else 0
+        is_last = wait_after(waits, count) is None
+        job = Current(app, call, number, is_last, delivery, lease=lease, report=report)
+        ending = lost_ending(waits, count) or await run(task, job, call)
+        if count > 1 and ending.kind == "error" and (ending.has_steps or ending.cause != "error"):
+            with suppress(MillpondError):  # the failure is stored all the same
+                count = await attempts.count_of(call, lease.attempt, number)
+        wait_s = wait_after(waits, count)
     assert ending is not None, "the job has run, or could not"
     if lease.is_cancelled:
         ending = ending._replace(kind="cancelled")
+    elif ending.pause is not None:
+        await attempts.suspend(call, lease, known, ending.pause)
+        return None
     elif ending.kind == "snooze":
         lease.release(ending.seconds)
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec import json
@@ -16,6 +17,7 @@ from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
+from millpond.tasks._step_values import converter_of
 from millpond.tasks.session import Work
 from millpond.wire.errors import OperationTimeout
 
@@ -68,9 +70,10 @@ class Job(Generic[R]):
         return self._result_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
-        until_ms = self._app.session.until_ms(timeout)
+        planned_ms = self._app.session.until_ms(timeout)
 
         async def waiting(jobs: Jobs) -> View:
+            until_ms = planned_ms if timeout is not None else await self._app.session.skip_sleeps([self.id])
             if self._edits and not self.is_new:
                 if (job := await job_of_edit(jobs, self._edits, self.id, until_ms)) is None:
                     raise OperationTimeout(
@@ -113,16 +116,31 @@ class Job(Generic[R]):
     async def acancel(self) -> State:
         return (await self._app.session.acall(self._doing(Jobs.cancel))).state
 
-    def retry(self) -> State:
+    def retry(self, *, from_step: str | None = None) -> State:
         """Run a failed, cancelled or expired job again, with its id and all its retries. Returns its state.
 
-        An unfinished job is left alone. Raises InvalidRequest if the job is done, or if another unfinished
-        job has its unique key.
+        Its steps keep their outcomes, except `from_step` and all later ones. Without that, an unfinished job
+        is left alone. Raises InvalidRequest if the job is done, or if another unfinished job has its unique
+        key.
         """
-        return self._app.session.call(self._doing(Jobs.retry)).state
+        return self._app.session.call(self._doing(partial(Jobs.retry_from, step=from_step))).state
 
-    async def aretry(self) -> State:
-        return (await self._app.session.acall(self._doing(Jobs.retry))).state
+    async def aretry(self, *, from_step: str | None = None) -> State:
+        return (await self._app.session.acall(self._doing(partial(Jobs.retry_from, step=from_step)))).state
+
+    def signal(self, name: str, value: Any = None) -> bool:
+        """Give a value to the job's `wait` of this name, now or when it gets there. It is on disk when this
+        returns. The first signal of a name counts; the result is False if that one had another value.
+
+        Raises InvalidRequest if the wait has timed out, or the job has ended without this signal.
+        """
+        return self._app.session.call(self._signalling(name, value), repeats=True)
+
+    async def asignal(self, name: str, value: Any = None) -> bool:
+        return await self._app.session.acall(self._signalling(name, value), repeats=True)
+
+    def _signalling(self, name: str, value: Any) -> Work[bool]:
+        return self._doing(partial(Jobs.signal, name=name, value=converter_of(type(value)).encode(value)))
 
 
 def job_of(app: App, call: Call, job: Enqueued) -> Job[Any]:
@@ -210,7 +228,13 @@ class Batch(Generic[R]):
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
-        return lambda jobs: wait_for_all(jobs, ids, self._lane, until_ms, since_ms=self._since_ms, **options)
+
+        async def waiting(jobs: Jobs) -> list[Status]:
+            since_ms = jobs.port.now_ms() if self._since_ms is None else self._since_ms
+            end_ms = until_ms if timeout is not None else await self._app.session.skip_sleeps(ids)
+            return await wait_for_all(jobs, ids, self._lane, end_ms, since_ms=since_ms, **options)
+
+        return waiting
 
     def _results_of(self, statuses: list[Status], timeout: Duration | None) -> list[Any]:
         return [

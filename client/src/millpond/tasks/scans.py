@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.port import Found, Port
@@ -196,7 +197,9 @@ class JobScans:
 
     async def _described(self, views: Sequence[View | None], state: State | None) -> list[ScannedJob | None]:
         wanted = {
-            at: view for at, view in enumerate(views) if view is not None and state in (None, view.state)
+            at: view
+            for at, view in enumerate(views)
+            if view is not None and state in (None, view.state) and purpose_of(view.status.call) != "wake"
         }
         jobs: list[ScannedJob | None] = [None] * len(views)
         for at, info in zip(wanted, await self._jobs.described(list(wanted.values())), strict=True):

@@ -89,6 +89,10 @@ class Session:
             raise ValueError(f"timeout must be at least 0, not {timeout}")
         return found
 
+    async def skip_sleeps(self, _jobs: Sequence[str]) -> int | None:
+        """Return when a wait without a timeout ends. In tests, first skip the sleeps of these jobs."""
+        return None
+
     def until_ms(self, timeout: Duration | None) -> int | None:
         """Return when a wait that begins now ends."""
         found = self.seconds_of(timeout)

@@ -104,7 +104,7 @@ class Signature:
         converter = self._converters[name]
         try:
             if name in self._untyped:
-                _check_plain(value)
+                check_plain(value)
             data = converter.encode(value)
             # Bytes are a string in JSON, so the converter takes either for the other.
             is_doubtful = isinstance(value, _BINARY) or (
@@ -148,13 +148,13 @@ class Signature:
         return bound.args, bound.kwargs
 
 
-def _check_plain(value: Any) -> None:
+def check_plain(value: Any) -> None:
     """Raise TypeError for a value that would come back from JSON as something else."""
     if isinstance(value, dict) and all(type(key) is str for key in value):
         value = list(value.values())
     if isinstance(value, list | tuple):
         for each in value:
-            _check_plain(each)
+            check_plain(each)
     elif not (
         value is None or type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))
     ):

@@ -92,8 +92,8 @@ class EnqueuedCall:
 class TasksInMemory:
     """Within its `with` block, all apps keep their jobs in memory, and no worker runs them.
 
-    `job.result()` runs jobs and moves the clock as far as it has to. `run_in`, `rate` and the time limit of a
-    plain function have no effect.
+    `job.result()` runs jobs and moves the clock as far as it has to, also past the sleeps of steps. `run_in`,
+    `rate` and the time limit of a plain function have no effect.
     """
 
     def __init__(self) -> None:
@@ -236,6 +236,37 @@ class _MemorySession(Session):
     def seconds_of(self, timeout: Duration | None) -> float:
         seconds = super().seconds_of(timeout)
         return WAIT_SECONDS if seconds is None else seconds
+
+    async def skip_sleeps(self, jobs: Sequence[str]) -> int | None:
+        patience_ms = round(1000 * WAIT_SECONDS)
+        until_ms = self.now_ms() + patience_ms
+        for job in jobs:
+            while True:
+                await self.port.work(partial(self._has_ended, job))
+                status, next_ms = known_of(self.port.stored(JOB + job)).status, self.port.next_timer_ms()
+                if next_ms is None or (status.is_final if status else not self._has_message(job)):
+                    break
+                if status is not None and self._is_asleep(status):
+                    until_ms = next_ms + patience_ms
+                elif next_ms > until_ms:
+                    break
+                self.port.clock.now_ms = max(self.now_ms(), next_ms)
+        return until_ms
+
+    def _has_message(self, job: str) -> bool:
+        return any(key == job and it.place != "settled" for (_, key), it in self.port.messages.items())
+
+    def _has_ended(self, job: str) -> bool:
+        status = known_of(self.port.stored(JOB + job)).status
+        return status is not None and status.is_final
+
+    def _is_asleep(self, status: Status) -> bool:
+        """Whether a job, or a child if it waits for some, waits for a time."""
+        pause = status.call.pause if status.is_suspended else None
+        if pause is not None and pause.kind == "jobs":
+            calls = (call_in(it.found) for it in self.port.messages.values() if it.place == "scheduled")
+            return any(call.member and call.pause and call.pause.until_ms for call in calls if call)
+        return pause is not None and pause.until_ms is not None
 
     async def declare(self) -> None:
         await declare_alone(self.port, [task.info for task in self.app.tasks.values()])

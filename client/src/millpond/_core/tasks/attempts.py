@@ -14,12 +14,13 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, Call, TaskInfo
+from millpond._core.tasks.call import NULL, Call, Pause, TaskInfo
 from millpond._core.tasks.claims import UNKNOWN, Known, known_of
 from millpond._core.tasks.edits import decode_edit
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Journal
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.schedules import run_schedule
 from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled, has_expired, put_of
@@ -50,6 +51,9 @@ class Ending(NamedTuple):
     cause: Literal["error", "time_limit", "crash"] = "error"
     raised: tuple[BaseException, Any] | None = None
     """The exception and the job's context variables, if it was raised in this process."""
+    has_steps: bool = False
+    pause: Pause | None = None
+    """With `snooze`: the step in which the job waits."""
 
 
 class Ended(NamedTuple):
@@ -142,7 +146,7 @@ class Attempts:
                 await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
             elif has_expired(call, now_ms) and not lease.is_redriven:
                 await jobs.write(status.ended("expired", now_ms), known.version)
-            elif call.is_replaceable:
+            elif call.is_replaceable or call.is_resumed:
                 holder = lease.is_redriven, lease.attempt, self._port.new_id()
                 known = await jobs.write(
                     begun := replace(status, has_begun=True, holder=holder), known.version
@@ -152,6 +156,15 @@ class Attempts:
             else:
                 return known
         raise too_many_conflicts()
+
+    async def count_of(self, call: Call, delivery: int, attempt: int) -> int:
+        """Return which try an attempt is, if the count starts again at each new result of a step."""
+        advanced_at = (await Journal(call).read(self._port)).advanced_at
+        return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
+
+    async def suspend(self, call: Call, lease: Lease, known: Known, pause: Pause) -> None:
+        """Let a job wait in a step, and settle its message."""
+        await self._jobs.suspend(call, lease, known, pause)
 
     async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:
         """Handle and settle a tick that was due at this time, an errand, a watch or a reminder."""
@@ -174,6 +187,8 @@ class Attempts:
                 is_done = await self._jobs.enqueue_edit(decode_edit(call.arguments))
             case "schedule":
                 is_done = await run_schedule(self._jobs, call, due_ms, self._find)
+            case "wake":
+                is_done = await self._jobs.handle_wake(call)
             case _:  # it is for a later millpond
                 is_done = False
         if not is_done:
@@ -201,7 +216,7 @@ class Attempts:
                 others[index] = known_of(stored)
             elif statuses[index].phase != "done":
                 others[index] = Known(statuses[index], stored.version)
-            elif attempts[index].call.key or attempts[index].call.member is not None:
+            elif attempts[index].call.key or attempts[index].call.member or statuses[index].has_steps:
                 done.append(index)
             else:  # nothing follows from it, so no trouble of the others holds it up
                 attempts[index].lease.ack()
@@ -246,6 +261,7 @@ class Attempts:
             started_ms=ending.started_ms or status.started_ms,
             finished_ms=now_ms,
             worker=self._worker,
+            has_steps=status.has_steps or ending.has_steps,
             unfit_since_ms=(unfit_since_ms or now_ms) if kind == "unfit" else None,
         )
         if kind == "done":
@@ -270,7 +286,7 @@ class Attempts:
         if status.call.token != call.token:
             lease.ack()
         elif status.phase in ("failing", "failed"):
-            await self._jobs.secure_count(call)
+            await self._jobs.secure_end(call)
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
                 async with self._failing(status, ended):

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import Struct, json
 from msgspec.structs import replace
@@ -20,12 +20,14 @@ from millpond._core.tasks.call import Call, Member, encode, is_id
 from millpond._core.tasks.claims import TOGETHER, known_of
 from millpond._core.tasks.enqueueing import Enqueued, found_key
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
-from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.members import COUNTED_MS
 from millpond._core.tasks.port import ABSENT, ROUNDS_MAX, Port, Stored, too_many_conflicts, update
 from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, Status
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, OperationTimeout, UnknownJob
+
+if TYPE_CHECKING:  # it cancels the batches of cancelled jobs
+    from millpond._core.tasks.jobs import Jobs
 
 SILENT_MS: Final = 60_000
 """A caller that has sent no part of its batch for this long counts as dead."""

@@ -59,6 +59,20 @@ class Member(Struct, frozen=True, omit_defaults=True):
     """Whether the member counts as finished however it ends, and not only when it is done."""
 
 
+class Pause(Struct, frozen=True):
+    """The step in which a suspended job waits."""
+
+    kind: str
+    name: str
+    until_ms: int | None
+    """When its sleep ends, or its wait times out."""
+    wake_ms: int
+    """When the next pass begins at the latest."""
+    seen: int
+    """How many slots of the journal the pass `writer` knew when it decided to wait."""
+    writer: str
+
+
 class Call(Struct, frozen=True, omit_defaults=True):
     """A message in a queue of tasks. Times are in ms since 1970."""
 
@@ -99,6 +113,11 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
     is_fixed: bool = False
     """Whether it has a token only because it may be sent twice, as a job of a batch may."""
+    is_resumed: bool = False
+    """Whether an earlier message of the job has begun its steps."""
+    planned_ms: int | None = None
+    """If so, the `due_ms` of the first one."""
+    pause: Pause | None = None
 
     @property
     def message_key(self) -> str:
@@ -113,6 +132,11 @@ class Call(Struct, frozen=True, omit_defaults=True):
     def last_due_ms(self) -> int:
         """When the last of the job's messages so far is due."""
         return max(self.due_ms or 0, self.former_due_ms)
+
+    @property
+    def first_due_ms(self) -> int | None:
+        """When the job was planned to begin."""
+        return self.planned_ms if self.is_resumed else self.due_ms
 
     @property
     def queue(self) -> str:

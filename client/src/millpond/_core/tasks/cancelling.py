@@ -35,7 +35,7 @@ class Cancelling(Looking):
                 await note_edit(self.port, call, Latest(latest.order, job))
             if view.status.is_final:
                 return view
-            await self.secure_count(call)
+            await self.secure_end(call)
             known = await self.change(call, await self.read(job), partial(_cancelling, now_ms=now_ms))
             if known.status is not None and known.status.call.token == call.token:
                 if not known.status.is_final:
@@ -57,7 +57,9 @@ class Cancelling(Looking):
             status = known or Status(call)
             if status.phase == "open" and status.call.token == call.token and (known or call.claim is None):
                 wishes.append((_cancelling(status, now_ms), version))
-        await self.port.together([self.secure_count(it.call) for it, _ in wishes if it.call.member])
+        await self.port.together(
+            [self.secure_end(it.call) for it, _ in wishes if it.call.member or it.call.is_resumed]
+        )
         wishes = await self._write_many(wishes)
         withdrawn, now_ms = await withdraw([it.call.message_key for it, _ in wishes]), self.port.now_ms()
         ends = [
@@ -128,7 +130,7 @@ class Cancelling(Looking):
                 raise InvalidRequest(reason=f"an unfinished job has the unique key of job {call.id}")
             if status.phase == "failed" and await self.port.redrive(call.lane, call.message_key):
                 return
-            again = replace(call, due_ms=None, expires_ms=None, former_due_ms=call.last_due_ms)
+            again = replace(call, due_ms=None, pause=None, expires_ms=None, former_due_ms=call.last_due_ms)
             if await self._start(again, claim):
                 return
             if (await self.read(call.id)).version != version:  # somebody else has retried it

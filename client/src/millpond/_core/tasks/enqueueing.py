@@ -223,7 +223,7 @@ def _covers(known: Call, call: Call) -> bool:
 def _is_replaceable(status: Status) -> bool:
     """Whether a job still waits."""
     is_waiting = status.phase == "open" and not status.has_begun and status.cancel_ms is None
-    return is_waiting and status.call.is_replaceable
+    return is_waiting and status.call.is_replaceable and not status.has_steps
 
 
 def _has_to_wait(call: Call, other: Status | None) -> bool:

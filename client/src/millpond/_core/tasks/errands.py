@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from msgspec import Raw
+from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.journal import Entry, run_of
 
 _PREFIX: Final = "millpond:"
 
 
-def errand_of(purpose: Literal["edit", "schedule"], token: str, job: Call, content: object) -> Call:
+def errand_of(purpose: Literal["edit", "schedule", "wake"], token: str, job: Call, content: object) -> Call:
     """Return an errand that waits where this job would, but under no rate."""
     task, arguments = f"{_PREFIX}{purpose}:{token}", Raw(encode(content))
     return Call(
@@ -33,6 +35,25 @@ def errand_of(purpose: Literal["edit", "schedule"], token: str, job: Call, conte
     )
 
 
+class Wake(Struct, frozen=True):
+    """Asks to store `entry` in a job's journal and to wake the job, or else to follow up on its end."""
+
+    job: str
+    lane: str
+    run: str
+    entry: Entry | None
+    generation: int
+
+
+def wake_of(job: Call, token: str, due_ms: int, entry: Entry | None = None, generation: int = 0) -> Call:
+    """Return the errand for a `Wake`."""
+    content = Wake(job.id, job.lane, run_of(job), entry, generation)
+    return errand_of("wake", token, replace(job, enqueued_ms=due_ms, due_ms=due_ms), content)
+
+
 def purpose_of(call: Call) -> str:
     """Return what an errand is for. It is empty for other messages."""
-    return call.task.split(":")[1] if not call.keep_ms and call.task.startswith(_PREFIX) else ""
+    is_errand = (
+        not call.keep_ms and call.task.startswith(_PREFIX) and call.kind != "reminder"
+    )  # a guard of one
+    return call.task.split(":")[1] if is_errand else ""

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.port import Found, History, Place, Port
@@ -56,6 +57,8 @@ class Filter(NamedTuple):
     before: Position | None
 
     def takes(self, call: Call) -> bool:
+        if purpose_of(call) == "wake":
+            return False
         if self.tasks and call.task not in self.tasks and call.task.rpartition(".")[2] not in self.tasks:
             return False
         return self.queue in (None, call.queue) and (self.before is None or _position(call) < self.before)

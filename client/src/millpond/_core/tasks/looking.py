@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import Call, Claim, decode_call, is_id
 from millpond._core.tasks.claims import Claims
+from millpond._core.tasks.journal import Journal
 from millpond._core.tasks.members import member_ids
 from millpond._core.tasks.port import ROUNDS_MAX, Found, too_many_conflicts
 from millpond._core.tasks.reasons import own_reason, queue_reason
@@ -23,6 +24,7 @@ from millpond._core.tasks.status import (
     info_of,
     time_of,
 )
+from millpond._core.tasks.step_infos import steps_of
 from millpond.wire.errors import Forbidden, MillpondError, UnknownJob
 
 _decode_progress: Final = json.Decoder(Progress).decode
@@ -63,6 +65,8 @@ class Looking(Claims):
         """Describe one job, and say why it waits if it does."""
         view = await self.look(job, lane)
         (info,), call = await self.described([view]), view.status.call
+        if view.status.has_steps or (info.attempts and info.state != "done"):
+            info = dataclasses.replace(info, steps=steps_of(await Journal(call).read(self.port)))
         if info.is_final or info.state == "running":
             return info
         if (reason := own_reason(view, info, self.port.now_ms())) is None:

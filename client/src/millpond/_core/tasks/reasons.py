@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.call import queue_of
+from millpond._core.tasks.call import Pause, queue_of
 from millpond._core.tasks.port import Outlook
 from millpond._core.tasks.status import UNFIT_MS, JobInfo, View, WaitsFor
 from millpond._core.wording import counted, duration
@@ -33,6 +33,8 @@ def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:
         return Reason("batch", f"It waits for the jobs of its batch to finish{so_far}.")
     if found is None or found.place == "scheduled":
         left_ms = (status.call.due_ms or now_ms) - now_ms
+        if left_ms > 0 and status.call.pause is not None:
+            return _step_reason(status.call.pause, now_ms)
         if left_ms > 0:
             return Reason("time", f"It is not due for another {_span(left_ms)}.")
         if found is not None and (found.reason or left_ms < -LATE_MS):
@@ -47,6 +49,15 @@ def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:
             "retry", f"Attempt {info.attempts} has failed, and the next is not due for another {left}."
         )
     return Reason("time", f"It was put off for another {left}, by a snooze or for lack of a free process.")
+
+
+def _step_reason(pause: Pause, now_ms: int) -> Reason:
+    left = None if pause.until_ms is None else _span(max(0, pause.until_ms - now_ms))
+    if pause.kind == "sleep":
+        return Reason("time", f"It sleeps for another {left}, in its step '{pause.name}'.")
+    if pause.kind == "jobs":
+        return Reason("jobs", f"It waits for the jobs that its step '{pause.name}' has called.")
+    return Reason("signal", f"It waits for the signal '{pause.name}'{f', for up to {left}' if left else ''}.")
 
 
 def queue_reason(view: View, outlook: Outlook, now_ms: int) -> Reason:

@@ -25,7 +25,7 @@ Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancell
 attempt has failed, and its message is to become a dead letter.
 """
 WaitsFor: TypeAlias = Literal[
-    "time", "retry", "batch", "queue", "resume", "worker", "release", "limit", "turn"
+    "time", "retry", "batch", "queue", "resume", "worker", "release", "limit", "turn", "signal", "jobs"
 ]
 STATES: Final[tuple[State, ...]] = get_args(State)
 FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
@@ -95,10 +95,18 @@ class Status(Struct, frozen=True, omit_defaults=True):
     """The latest delivery that has begun: whether it was redriven, its attempt, and an id. Only that one may
     end the job, and so free its key or id for another.
     """
+    has_steps: bool = False
+    """Whether the job is known to have a journal."""
 
     @property
     def is_final(self) -> bool:
         return self.phase in FINAL
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the job waits in a step, and no worker has taken the message that ends the wait."""
+        is_open = self.phase == "open" and self.cancel_ms is None
+        return is_open and self.call.pause is not None and self.holder is None
 
     def is_forgotten(self, now_ms: int) -> bool:
         """Whether `keep` has passed. A failed job stays as long as its dead letter, and so does one whose
@@ -130,14 +138,17 @@ def put_of(status: Status, version: int, now_ms: int) -> Put:
         value = encode(status := replace(status, errors=status.errors[1:]))
     if len(value) > STATUS_BYTES_MAX:
         value = encode(replace(status, call=replace(call, arguments=NULL)))
-    ttl_ms = None
+    return Put(JOB + call.id, value, version, kept_ms(status, now_ms))
+
+
+def kept_ms(status: Status, now_ms: int) -> int | None:
+    """Return for how long a status is stored from now on. None: the job is unfinished."""
+    call = status.call
     if status.phase == "done":
         is_member = call.member is not None or status.is_adopted  # its continuation may run much later
         least_ms = max(call.keep_ms, DONE_MS_MIN) + max(0, call.former_due_ms - now_ms)
-        ttl_ms = max(least_ms, FAILED_MS if is_member else 0)
-    elif status.is_final:
-        ttl_ms = max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms))
-    return Put(JOB + call.id, value, version, ttl_ms)
+        return max(least_ms, FAILED_MS if is_member else 0)
+    return max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms)) if status.is_final else None
 
 
 def opened(call: Call, before: Status | None) -> Status:
@@ -145,7 +156,9 @@ def opened(call: Call, before: Status | None) -> Status:
     if before is None or call.claim is None or not call.claim.is_retry:
         return Status(call)
     attempts, errors = before.attempts, before.errors
-    return Status(call, "open", attempts, attempts, errors, is_adopted=before.is_adopted)
+    return Status(
+        call, "open", attempts, attempts, errors, is_adopted=before.is_adopted, has_steps=before.has_steps
+    )
 
 
 def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
@@ -169,6 +182,7 @@ def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None
 
 def cancelled(status: Status, now_ms: int, *, may_have_run: bool) -> Status:
     """Return the status of a cancelled job. It has 0 attempts only if it certainly never ran."""
+    may_have_run = may_have_run or status.call.is_resumed
     return replace(status, attempts=max(status.attempts, int(may_have_run))).ended("cancelled", now_ms)
 
 
@@ -220,6 +234,24 @@ class JobEvent:
 
 
 @dataclass(frozen=True, kw_only=True)
+class StepInfo:
+    """A step of a job. `kind` is step, sleep, signal or jobs. `state` is waiting, done, failed or timed_out,
+    or received for a signal that the job has not asked for yet. `until` is the end of a sleep, or a timeout.
+    `result` is a JSON value, and `batch` the id under which `app.batch` finds the step's jobs.
+    """
+
+    name: str
+    kind: str
+    state: str
+    started_at: datetime
+    finished_at: datetime | None
+    until: datetime | None
+    result: Any
+    error: str | None
+    batch: str | None
+
+
+@dataclass(frozen=True, kw_only=True)
 class JobInfo(AsDict):
     """A job at one moment. `arguments` (by name) and `result` are JSON values. `attempts` includes the one
     that runs, and `errors` has those of the last ten. `due_at` is when the job, or its retry, is planned.
@@ -227,7 +259,7 @@ class JobInfo(AsDict):
     `batch` is the id of the job that continues this job's batch.
 
     `why` says in a sentence why the job waits, and `waits_for` in a word. Only `info` sets them, since
-    that takes calls of its own.
+    that takes calls of its own. So it does with `steps`; one whose function runs is not among them yet.
     """
 
     id: str
@@ -248,6 +280,7 @@ class JobInfo(AsDict):
     batch: str | None
     waits_for: WaitsFor | None = field(default=None, compare=False)
     why: str = field(default="", compare=False)
+    steps: tuple[StepInfo, ...] = field(default=(), compare=False)
 
     @property
     def is_final(self) -> bool:
@@ -271,6 +304,12 @@ class JobInfo(AsDict):
         if self.due_at is not None and (self.finished_at is None or self.due_at <= self.finished_at):
             is_retry = bool(self.errors) and self.due_at > self.errors[-1].at
             events.insert(1, JobEvent(self.due_at, "next attempt due" if is_retry else "due"))
+        for step in self.steps:
+            what = f"{'signal' if step.kind == 'signal' else 'step'} '{step.name}'"
+            if step.kind != "step" and step.finished_at != step.started_at:
+                events.append(JobEvent(step.started_at, f"began to wait for {what}"))
+            if step.finished_at is not None:
+                events.append(JobEvent(step.finished_at, f"{what} {step.state.replace('_', ' ')}"))
         if self.finished_at is not None:
             events.append(
                 JobEvent(self.finished_at, "failed for good" if self.state == "failed" else self.state)
@@ -285,7 +324,9 @@ class JobInfo(AsDict):
 def info_of(view: View) -> JobInfo:
     """Describe a job, with the progress that its last attempt ended with."""
     (status, found), state = view, view.state
-    call, attempts, worker, due_ms = status.call, status.attempts, status.worker, status.call.due_ms
+    call, attempts, worker, due_ms = status.call, status.attempts, status.worker, status.call.first_due_ms
+    if call.pause is not None and state == "scheduled":
+        due_ms = call.pause.until_ms
     if found is not None and not status.is_final:
         attempts = max(attempts, status.earlier_attempts + found.failures + (state == "running"))
         worker = found.worker if state == "running" else worker

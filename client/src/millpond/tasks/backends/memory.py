@@ -110,8 +110,8 @@ class MemoryPort:
     def __init__(
         self, clock: Clock, work: Callable[[Callable[[], bool]], Coroutine[Any, Any, object]]
     ) -> None:
-        self._clock = clock
-        self._work = work
+        self.clock = clock
+        self.work = work
         self.messages: dict[tuple[str, str], MemoryMessage] = {}
         self._ready: list[tuple[int, int, tuple[str, str]]] = []
         self._timers: list[tuple[int, int, tuple[str, str]]] = []
@@ -120,7 +120,7 @@ class MemoryPort:
         self._numbers = count(1)
 
     def now_ms(self) -> int:
-        return self._clock.now_ms
+        return self.clock.now_ms
 
     def new_id(self) -> str:
         return session.new_id()
@@ -147,6 +147,11 @@ class MemoryPort:
             message = self.messages.get(heappop(self._timers)[2])
             if message is not None and message.place in ("scheduled", "waiting"):
                 self.move(message, "ready")
+
+    def next_timer_ms(self) -> int | None:
+        """Return when the next message may become due."""
+        self._release_due()
+        return self._timers[0][0] if self._timers else None
 
     def take(self) -> MemoryMessage | None:
         """Lease the most urgent message that is due."""
@@ -244,34 +249,34 @@ class MemoryPort:
 
     # --- keys -------------------------------------------------------------------------------------------
 
-    def _stored(self, key: str) -> Stored:
+    def stored(self, key: str) -> Stored:
         stored, expires_ms = self._keys.get(key, (ABSENT, None))
         return stored if expires_ms is None or self.now_ms() < expires_ms else ABSENT
 
     async def get(self, keys: list[str]) -> list[Stored]:
-        return [self._stored(key) for key in keys]
+        return [self.stored(key) for key in keys]
 
     async def put(self, writes: list[Put]) -> list[Stored]:
         for key, value, if_version, ttl_ms in writes:
-            if if_version in (None, self._stored(key).version):
+            if if_version in (None, self.stored(key).version):
                 self._keys[key] = Stored(value, next(self._numbers)), ttl_ms and self.now_ms() + ttl_ms
-        return [self._stored(write.key) for write in writes]
+        return [self.stored(write.key) for write in writes]
 
     async def put_both(self, first: Put, second: Put) -> list[Stored]:
-        is_written = first.if_version in (None, self._stored(first.key).version)
+        is_written = first.if_version in (None, self.stored(first.key).version)
         await self.put([first, second] if is_written else [])
-        return [self._stored(first.key), self._stored(second.key)]
+        return [self.stored(first.key), self.stored(second.key)]
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Run jobs, and let time pass, until the key changes."""
         until_ms = self.now_ms() + round(seconds * 1000)
         while True:
-            await self._work(lambda: self._stored(key).version != version)
-            if self._stored(key).version != version:
-                return self._stored(key)
+            await self.work(lambda: self.stored(key).version != version)
+            if self.stored(key).version != version:
+                return self.stored(key)
             if self.now_ms() >= until_ms:
                 return None
-            self._clock.now_ms = min(until_ms, self._timers[0][0] if self._timers else until_ms)
+            self.clock.now_ms = min(until_ms, self._timers[0][0] if self._timers else until_ms)
 
     async def history(self, _cursor: list[int] | None) -> History:
-        return History([(key, self._stored(key)) for key in self._keys], None)
+        return History([(key, self.stored(key)) for key in self._keys], None)

@@ -1,0 +1,222 @@
+"""One pass of a body through its steps: which have outcomes, what is stored, and what it waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from millpond._core.tasks.batches import enqueue_batch, jobs_in, plan, read_record
+from millpond._core.tasks.call import ID_CHARACTERS_MAX, Call, Pause, encode, is_id
+from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.errands import wake_of
+from millpond._core.tasks.ids import id_of_named_batch
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import (
+    JOURNAL_BYTES_MAX,
+    KEPT_MS,
+    STEPS_MAX,
+    Entry,
+    Journal,
+    Kind,
+    Raised,
+    digest_of,
+)
+from millpond._core.tasks.port import Port
+from millpond._core.tasks.status import JOB, Status
+from millpond.wire.errors import InvalidArguments, InvalidRequest
+
+LOOK_MS: Final = 10 * 86_400_000
+"""The longest pause. Each pass keeps the journal from expiring."""
+CHILDREN_MS: Final = 3_600_000
+"""How often a job looks at its children in any case: somebody may have cancelled what would wake it."""
+RETRIED_MS: Final = 10_000
+"""How often it looks at children that had all ended, if one was retried before the job saw that."""
+
+
+class Pass:
+    """The steps of one pass. Its coroutines must not run side by side, and can be repeated after an error.
+    They raise Overtaken, and InvalidRequest at a bound.
+    """
+
+    def __init__(self, call: Call, attempt: int, writer: str, *, has_rival: bool) -> None:
+        """`has_rival`: an earlier delivery may still be running."""
+        self.journal = Journal(call)
+        self.is_loaded = False
+        self.needs_fence = has_rival
+        self.failures: dict[str, Entry] = {}
+        """The failures in this pass that no later outcome has followed."""
+        self.pending: list[Entry] = []
+        """What the next write stores."""
+        self.waits: dict[str, Pause] = {}
+        self._call = call
+        self._attempt = attempt
+        self._writer = writer
+        self._names: set[str] = set()
+        self._new = 0
+        self._stored_names = 0
+
+    async def load(self, jobs: Jobs) -> None:
+        if not self.is_loaded:
+            await self.journal.read(jobs.port)
+            await self.journal.keep(jobs.port, KEPT_MS, if_less_than_ms=KEPT_MS // 2)
+            self.is_loaded, self._stored_names = True, len(self.journal.steps)
+
+    async def fence(self, jobs: Jobs) -> None:
+        """Call this before a step's function runs."""
+        if self.needs_fence:
+            await self.journal.fence(jobs.port, self._writer)
+            self.needs_fence = False
+
+    def begin(self, name: str, kind: Kind) -> Entry | None:
+        """Return what is stored about a step. Raises InvalidArguments if that is of another kind."""
+        if not is_id(name):
+            reason = f"a step's name is 1 to {ID_CHARACTERS_MAX} printable characters, not {name!r:.300}"
+            raise InvalidRequest(reason=reason)
+        if name in self._names:
+            reason = f"the step {name!r} comes twice; in a loop, add the item's id to its name"
+            raise InvalidRequest(reason=reason)
+        self._names.add(name)
+        known = self.journal.steps.get(name)
+        self._new += known is None
+        if self._stored_names + self._new > STEPS_MAX:
+            raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on in a new job")
+        if known is None or known.state == "tried":
+            return None
+        if known.kind != kind:
+            reason = f"its step {name!r} was stored as {known.kind!r}, and is now {kind!r}"
+            raise InvalidArguments(task=self._call.task, reason=reason)
+        return known
+
+    def step_id(self, name: str) -> str:
+        return digest_of(self.journal.run, self.journal.generation, name)
+
+    def bind(self, names: Sequence[str]) -> None:
+        """Store these failures with the next outcome: the body has gone on from them."""
+        self.pending += [it for name in names if (it := self.failures.pop(name, None)) is not None]
+
+    async def flush(self, jobs: Jobs) -> None:
+        """Store what is pending. Steps that ended side by side so share a write."""
+        entries = self.pending[:]
+        if self.journal.size_bytes + sum(len(it.value) for it in entries) > JOURNAL_BYTES_MAX:
+            reason = f"the steps of a job can store {JOURNAL_BYTES_MAX >> 20} MiB in all; store references"
+            raise InvalidRequest(reason=reason)
+        await self.journal.append(jobs.port, entries, self._writer, self._attempt)
+        del self.pending[: len(entries)]
+
+    async def finish(self, jobs: Jobs) -> None:
+        """Store the rest when the body has ended. Its last failures are only for people to see."""
+        while self.failures:
+            self.pending.append(replace(self.failures.popitem()[1], state="tried"))
+        await self.flush(jobs)
+
+    def pause(self) -> Pause:
+        """Return what the job waits for. Of several waits, it names the first."""
+        waits = list(self.waits.values())
+        return replace(waits[0], wake_ms=min(it.wake_ms for it in waits), seen=min(it.seen for it in waits))
+
+    def new_message(self, name: str, now_ms: int) -> Pause:
+        """Return a pause that is over at once."""
+        return Pause("sleep", name, now_ms, now_ms, len(self.journal.slots), self._writer)
+
+    # --- waits: each returns its outcome, or None ---------------------------------------------------------
+
+    async def sleep(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
+        entry = await self._begin_wait(jobs, Entry(name, "waiting", 0, "sleep", until_ms=until_ms))
+        if (now_ms := jobs.port.now_ms()) < (entry.until_ms or 0):
+            self._wait(entry, now_ms + LOOK_MS)
+            return None
+        return self._end_wait(entry, now_ms)
+
+    async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
+        journal, entry = self.journal, Entry(name, "waiting", 0, "signal", until_ms=until_ms)
+        if name not in journal.signals:
+            await journal.read(jobs.port, may_not_lose=self._writer)
+        if name not in journal.signals:
+            entry = await self._begin_wait(jobs, entry)
+        now_ms = jobs.port.now_ms()
+        if name not in journal.signals and entry.until_ms is not None and now_ms >= entry.until_ms:
+            self.pending.append(replace(entry, state="timed_out", at_ms=now_ms))
+            await self.flush(jobs)
+        if name in journal.signals:
+            known = journal.steps.get(name)
+            return self._end_wait(known if known and known.state == "waiting" else entry, now_ms)
+        if journal.steps[name].is_outcome:
+            return journal.steps[name]
+        self._wait(entry, now_ms + LOOK_MS)
+        return None
+
+    async def call(self, jobs: Jobs, name: str, calls: Sequence[Call]) -> Entry | None:
+        """Enqueue children once, as a batch whose continuation wakes this job, and store how they end."""
+        port, journal = jobs.port, self.journal
+        wanted = Entry(name, "waiting", 0, "jobs", batch=f"step-{self.step_id(name)}", index=len(calls))
+        entry = await self._begin_wait(jobs, wanted)
+        record = await read_record(port, id_of_named_batch(entry.batch)) if entry.index else None
+        if entry.index and (record is None or not (record.is_sent or record.is_cancelled)):
+            if len(calls) != entry.index:
+                raise InvalidRequest(reason=f"the step {name!r} had {entry.index} jobs, and now {len(calls)}")
+            now_ms, ended = port.now_ms(), Entry(entry.batch, "ended", entry.at_ms)
+            then = wake_of(self._call, entry.batch, now_ms, ended)
+            then = replace(then, kind="job", token="", due_ms=None)
+            planned = plan(calls, then, name=entry.batch, collects=True, token=port.new_id(), now_ms=now_ms)
+            record, _ = await enqueue_batch(Jobs(port, is_worker=True), planned)
+        elif record is not None:
+            left = [at for at in range(record.size) if at not in journal.children.get(name, ())]
+            self.pending += await _ends_of(
+                port, name, dict(zip(left, await jobs_in(port, record, left), strict=True))
+            )
+        has_ended = entry.batch in journal.ended  # before the write, which may learn of that too late
+        seen = len(journal.slots)
+        await self.flush(jobs)
+        children = journal.children.get(name, {})
+        if len(children) < entry.index:
+            self._wait(entry, port.now_ms() + (RETRIED_MS if has_ended else CHILDREN_MS))
+            self.waits[name] = replace(self.waits[name], seen=seen)
+            return None
+        failed = next((children[at].error for at in range(entry.index) if children[at].error), None)
+        return self._end_wait(entry, port.now_ms(), failed)
+
+    async def _begin_wait(self, jobs: Jobs, entry: Entry) -> Entry:
+        """Store the start of a wait, unless an earlier pass has. Returns the one that counts."""
+        if self.journal.takes(entry):
+            now_ms = jobs.port.now_ms()
+            self.pending.append(replace(entry, at_ms=now_ms, started_ms=now_ms))
+            await self.flush(jobs)
+        return self.journal.steps[entry.name]
+
+    def _end_wait(self, entry: Entry, now_ms: int, error: Raised | None = None) -> Entry:
+        """It follows from what is stored, so it can ride with the next write."""
+        entry = replace(entry, at_ms=now_ms, started_ms=entry.started_ms or now_ms, error=error)
+        self.pending.append(entry := replace(entry, state="done" if error is None else "failed"))
+        return entry
+
+    def _wait(self, entry: Entry, latest_ms: int) -> None:
+        wake_ms, seen = min(latest_ms, entry.until_ms or latest_ms), len(self.journal.slots)
+        self.waits[entry.name] = Pause(entry.kind, entry.name, entry.until_ms, wake_ms, seen, self._writer)
+
+
+async def _ends_of(port: Port, name: str, ids: dict[int, str]) -> list[Entry]:
+    """Return an entry for each of these children that has ended."""
+    found, indexes = list[Entry](), list(ids)
+    for start in range(0, len(indexes), TOGETHER):
+        part = indexes[start : start + TOGETHER]
+        for index, stored in zip(part, await port.get([JOB + ids[at] for at in part]), strict=True):
+            status = known_of(stored).status
+            if status is None or status.is_final:
+                found.append(_end_of(name, index, ids[index], status, port.now_ms()))
+    return found
+
+
+def _end_of(name: str, index: int, job: str, status: Status | None, now_ms: int) -> Entry:
+    """A child without a status was cancelled before it was sent."""
+    task, state = ("", "cancelled") if status is None else (status.call.task, status.phase)
+    entry = Entry(name, "child", now_ms, "jobs", index=index, task=task)
+    if status is not None and state == "done":
+        return replace(entry, value=status.result)
+    last = status.errors[-1] if status is not None and state == "failed" and status.errors else None
+    error = Raised(last.type, last.message, last.traceback) if last else Raised("", "")
+    return replace(
+        entry, error=replace(error, attributes=Raw(encode({"id": job, "task": task, "state": state})))
+    )

@@ -1,0 +1,160 @@
+"""Connects the calls of a body to its `Pass`, from any thread or event loop, and ends the pass."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, NoReturn, TypeVar
+
+from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Entry, Kind, Overtaken
+from millpond._core.tasks.passes import Pass
+from millpond.tasks.session import Session, Work, new_id
+from millpond.wire.errors import InvalidArguments, InvalidRequest, MillpondError
+
+if TYPE_CHECKING:
+    import asyncio
+
+T = TypeVar("T")
+
+OUTAGE_MS: Final = 300_000
+"""How long a pass tries to store a step. Then it ends, and the step runs again."""
+AGAIN_SECONDS: Final = 1.0
+IDLE_TURNS: Final = 20
+"""A branch that has to wait ends the pass when no step has run for this many turns of the event loop."""
+
+
+class Suspended(BaseException):
+    """Ends a pass of a job. It is no failure, and catching it changes nothing."""
+
+
+class Stop(NamedTuple):
+    """Why a pass has ended early. `snooze` comes again after `seconds`, or when its `pause` is over."""
+
+    kind: Literal["snooze", "fail", "error", "unfit"]
+    error: BaseException | None = None
+    pause: Pause | None = None
+    seconds: float = 0.0
+
+
+class Stepper:
+    """The state of one pass in the process of its body."""
+
+    def __init__(
+        self, session: Session, call: Call, attempt: int, delivery: int, is_cancelled: Callable[[], bool]
+    ) -> None:
+        self.rules = Pass(call, attempt, new_id(), has_rival=delivery > 0)
+        self.stop: Stop | None = None
+        self.is_over = False
+        """Whether the body has ended. Branches that it has left behind begin no step."""
+        self.decided: list[BaseException] = []
+        """The exceptions that later passes would raise again."""
+        self._session = session
+        self._is_cancelled = is_cancelled
+        self._lock: asyncio.Lock | None = None
+        self._active = self._begun = 0
+        self._idle: asyncio.Event | None = None
+
+    def end(self, stop: Stop) -> NoReturn:
+        """End the pass. The first reason counts, unless that is only a pause."""
+        if self.stop is None or self.stop.pause is not None:
+            self.stop = stop
+        raise Suspended
+
+    def check(self) -> None:
+        """Raise Suspended if no further step may begin."""
+        if self.stop is not None or self.is_over:
+            raise Suspended
+        if self._is_cancelled():
+            self.end(Stop("snooze"))
+
+    def begin(self, name: str, kind: Kind) -> Entry | None:
+        self.check()
+        try:
+            return self.rules.begin(name, kind)
+        except InvalidArguments as error:
+            self.end(Stop("unfit", error))
+        except InvalidRequest as error:
+            self.end(Stop("fail", error))
+
+    def suspend(self) -> NoReturn:
+        self.check()
+        self.end(Stop("snooze", pause=self.rules.pause()))
+
+    @property
+    def has_unstored(self) -> bool:
+        """Whether the end of the pass needs a write."""
+        is_writing = self.stop is None or self.stop.pause is not None
+        return is_writing and bool(self.rules.pending or self.rules.failures)
+
+    def hides_ending(self) -> bool:
+        """Whether the pass is only suspended. If its steps have failed the job, raise that for the hooks."""
+        if self.stop is not None and self.stop.error is not None and self.stop.kind != "unfit":
+            raise self.stop.error from None
+        return self.stop is not None
+
+    # --- the backend ------------------------------------------------------------------------------------
+
+    def call(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+        """Run a rule. No error of the backend reaches the body, which would take it for its step's."""
+        try:
+            return self._session.call(self._patiently(work))
+        except (Overtaken, MillpondError) as error:
+            self.end(_stop_for(error))
+
+    async def acall(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+        try:
+            return await self._session.acall(self._patiently(work))
+        except (Overtaken, MillpondError) as error:
+            self.end(_stop_for(error))
+
+    def _patiently(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
+        async def patiently(jobs: Jobs) -> T:
+            import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
+
+            self._lock = self._lock or asyncio.Lock()
+            until_ms = jobs.port.now_ms() + OUTAGE_MS
+            while True:
+                try:
+                    async with self._lock:
+                        if self.stop is not None and self.stop.seconds:  # another branch has given up
+                            raise Overtaken
+                        return await work(jobs)
+                except MillpondError as error:
+                    if not error.retriable or self._is_cancelled() or jobs.port.now_ms() >= until_ms:
+                        raise
+                await asyncio.sleep(AGAIN_SECONDS)
+
+        return patiently
+
+    # --- branches of a coroutine ------------------------------------------------------------------------
+
+    def __enter__(self) -> None:
+        """Count a call as under way."""
+        self._active, self._begun = self._active + 1, self._begun + 1
+
+    def __exit__(self, *_: object) -> None:
+        self._active -= 1
+        if not self._active and self._idle is not None:
+            self._idle.set()
+            self._idle = None
+
+    async def until_idle(self, turns: int = IDLE_TURNS) -> None:
+        """Wait until the other branches have finished their steps, and have begun no more."""
+        import asyncio  # noqa: PLC0415 - as above
+
+        while True:
+            while self._active:
+                self._idle = self._idle or asyncio.Event()
+                await self._idle.wait()
+            begun = self._begun
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            if self._begun == begun:
+                return
+
+
+def _stop_for(error: Exception) -> Stop:
+    if isinstance(error, MillpondError) and not error.retriable:
+        return Stop("fail" if isinstance(error, InvalidRequest) else "error", error)
+    return Stop("snooze", seconds=0.001 if isinstance(error, Overtaken) else AGAIN_SECONDS)

@@ -1,0 +1,264 @@
+"""The rules of steps, with the fixture's clock."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+
+import pytest
+
+from millpond._core.tasks import waking
+from millpond.errors import InvalidRequest
+from millpond.tasks import App, JobFailed, SignalTimeout, current
+
+
+class Declined(Exception):
+    def __init__(self, code, *, card):
+        super().__init__(f"declined with {code}")
+        self.card = card
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("shop")
+
+
+def stored_slots(app):
+    port = app.session.port
+    return [key for key in port._keys if key.startswith("step:") and port.stored(key).value]
+
+
+def test_the_clock_skips_sleeps_and_timeouts_and_the_steps_go_with_the_job(app, millpond_tasks):
+    ran, began = [], millpond_tasks.now
+
+    @app.task
+    def child() -> None:
+        current().sleep("nap", timedelta(days=1))
+
+    @app.task(keep=7200)
+    def remind() -> str:
+        current().step("first", ran.append, current().due)
+        current().sleep("years", timedelta(days=1000))
+        current().call("child", child.later())
+        with suppress(SignalTimeout):
+            return current().wait("answer", str, timeout=timedelta(days=3))
+        assert ran == [current().due]
+        return "no answer"
+
+    assert remind.using(delay=5, ttl=60).enqueue().result() == "no answer"
+    assert (millpond_tasks.now - began).days == 1004
+    assert stored_slots(app)
+    millpond_tasks.advance(days=31)
+    assert not stored_slots(app)
+
+
+def test_a_failure_that_was_compensated_is_raised_again_in_later_passes(app):
+    ran, seen = [], []
+
+    def charge() -> None:
+        ran.append("charge")
+        raise Declined(51, card="visa")
+
+    @app.task
+    def order() -> None:
+        try:
+            current().step("charge", charge)
+        except Declined as error:
+            seen.append((str(error), error.card))
+            current().step("apologize", ran.append, "apologize")
+        current().sleep("nap", 60)
+
+    job = order.enqueue()
+    job.result()
+    assert (ran, seen) == (["charge", "apologize"], [("declined with 51", "visa")] * 2)
+    assert job.info().steps[0].error == "Declined: declined with 51"
+
+
+@pytest.mark.parametrize("steps", [3, 250])
+def test_the_count_of_attempts_starts_again_after_each_new_step(app, steps):
+    tries = []
+
+    def flaky(number: int) -> None:
+        tries.append(number)
+        if tries.count(number) == 1 or number == steps - 1:
+            raise OSError("try again")
+
+    @app.task(retries=[0.1])
+    def long() -> None:
+        for number in range(steps):
+            current().step(f"item {number}", flaky, number)
+
+    job = long.enqueue()
+    with pytest.raises(JobFailed, match="try again"):
+        job.result()
+    assert tries == [number for number in range(steps) for _ in range(2)]
+    assert [step.state for step in job.info().steps[-2:]] == ["done", "failed"]
+    tries.clear()
+    job.retry(from_step=f"item {steps - 2}")
+    with pytest.raises(JobFailed):
+        job.result()
+    assert set(tries) == {steps - 2, steps - 1}
+
+
+def test_a_sibling_that_ends_later_does_not_make_a_failure_final(app):
+    tries = []
+
+    async def flaky() -> None:
+        tries.append("flaky")
+        assert len(tries) > 2
+
+    async def slow() -> None:
+        tries.append("slow")
+        await asyncio.sleep(0.01)
+
+    @app.task(retries=[1])
+    async def both() -> None:
+        await asyncio.gather(current().astep("flaky", flaky), current().astep("slow", slow))
+
+    both.enqueue().result()
+    assert tries == ["flaky", "slow", "flaky"]
+
+
+def test_a_release_can_add_remove_and_reorder_steps_and_a_misfit_waits_for_another(app, millpond_tasks):
+    names, ran, kinds = ["a", "b", "c"], [], [int]
+
+    @app.task
+    def order() -> None:
+        for name in names:
+            current().step(name, ran.append, name)
+        current().wait("go", kinds[0])
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    names[:] = ["c", "new", "a"]
+    job.signal("go", "text")
+    millpond_tasks.drain()
+    assert (job.info().state, job.info().errors[-1].type) == ("retrying", "InvalidArguments")
+    kinds[0] = str
+    job.result()
+    assert ran == ["a", "b", "c", "new"]
+
+
+def test_a_suspension_is_no_failure_and_cannot_be_swallowed(app, millpond_tasks):
+    events = []
+
+    @app.around
+    @contextmanager
+    def hook(_job):
+        yield
+        events.append("no error")
+
+    app.on_failure(events.append)
+
+    @app.task
+    def greedy() -> int:
+        with suppress(BaseException):
+            current().sleep("nap", 60)
+        with suppress(BaseException):
+            current().step("after", events.append, "step")
+        return 7
+
+    job = greedy.enqueue()
+    millpond_tasks.drain()
+    assert (job.info().state, job.info().attempts, events) == ("scheduled", 0, ["no error"])
+    assert job.info().why == "It sleeps for another 60 seconds, in its step 'nap'."
+    assert (job.result(), events) == (7, ["no error", "step", "no error"])
+
+
+async def coroutine() -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("body", "reason"),
+    [
+        (lambda job: [job.step("same", int) for _ in range(2)], "add the item's id"),
+        (lambda job: job.step("outer", lambda: job.sleep("inner", 1)), "do not nest"),
+        (lambda job: job.step("", int), "printable characters"),
+        (lambda job: job.step("odd", lambda: {1: object()}), "the result of step 'odd'"),
+        (lambda job: job.step("large", lambda: "x" * 900_000), "the result of step 'large'"),
+        (lambda job: job.step("async", coroutine), "use `await astep`"),
+        (lambda job: job.call("child", "mail"), "takes `task.later"),
+        (lambda job: [job.step(str(at), int) for at in range(10_001)], "at most 10000 steps"),
+        (lambda job: [job.step(str(at), str, "x" * 800_000) for at in range(100)], "64 MiB in all"),
+    ],
+)
+def test_a_mistake_or_a_bound_fails_the_job_at_once_however_it_is_caught(app, body, reason):
+    @app.task
+    def wrong() -> None:
+        with suppress(Exception):
+            body(current())
+
+    job = wrong.enqueue()
+    with pytest.raises(JobFailed, match=reason):
+        job.result()
+    assert job.info().attempts == 1
+
+
+def test_signals_have_a_bound_and_only_an_ended_job_goes_back(app, monkeypatch):
+    monkeypatch.setattr(waking, "STEPS_MAX", 2)
+    job = app.task(coroutine).enqueue()
+    assert all(job.signal(name) for name in "aba")
+    with pytest.raises(InvalidRequest, match="as many signals"):
+        job.signal("c")
+    with pytest.raises(InvalidRequest, match="is queued"):
+        job.retry(from_step="a")
+    job.cancel()
+    with pytest.raises(InvalidRequest, match="has no step"):
+        job.retry(from_step="z")
+
+
+def test_an_id_that_is_used_again_has_no_steps(app, millpond_tasks):
+    ids = []
+
+    @app.task(keep=1)
+    def once() -> None:
+        current().step("note", lambda: ids.append(current().step_id))
+
+    for _ in range(2):
+        once.using(id="same").enqueue().result()
+        millpond_tasks.advance(2)
+    assert len(set(ids)) == 2
+
+
+def test_a_childs_failure_is_an_outcome_and_its_result_outlasts_its_keep(app, millpond_tasks):
+    failing = [True]
+
+    @app.task(retries=0, keep=1)
+    def child(days: int) -> int:
+        assert days or not failing
+        current().sleep("nap", timedelta(days=days))
+        return days
+
+    @app.task(keep=timedelta(days=7))
+    def parent() -> list[int]:
+        with suppress(JobFailed):
+            return [current().call("first", child.later(0))]
+        return current().call_many("both", [child.later(1), child.later(70)])
+
+    job = parent.enqueue()
+    millpond_tasks.drain()
+    failing.clear()
+    (first,) = app.batch(job.info().steps[0].batch)
+    first.retry()
+    for _ in range(72):
+        millpond_tasks.drain()
+        millpond_tasks.advance(days=1)
+    assert job.result() == [1, 70]
+
+
+def test_a_step_is_one_write_and_a_task_without_steps_has_none(app, monkeypatch):
+    @app.task
+    def work(steps: int) -> None:
+        for at in range(steps):
+            current().step(str(at), int)
+
+    port, puts = app.session.port, []
+    real = port.put
+    monkeypatch.setattr(port, "put", lambda writes: (puts.append(writes), real(writes))[1])
+    counts = []
+    for steps in (0, 10, 11):
+        puts.clear()
+        work.enqueue(steps).result()
+        counts.append(len(puts))
+    assert counts == [1, 12, 13]
