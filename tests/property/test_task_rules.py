@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks.mutants import MUTANTS
+from tests.sim.tasks import steps
+from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS
 from tests.sim.tasks.run import run
 
 pytestmark = pytest.mark.simulated
@@ -26,3 +27,13 @@ def test_a_planted_bug_breaks_its_invariant(name):
         found = next((it for it in map(run, range(600)) if it.broken[:1] == (MUTANTS[name].invariant,)), None)
     assert found is not None
     assert not run(found.seed).broken
+
+
+def test_jobs_with_steps_end_and_lose_no_signal():
+    assert [(seed, broken) for seed in range(200) if (broken := steps.report_of(seed).broken)] == []
+
+
+@pytest.mark.parametrize("name", STEP_MUTANTS)
+def test_a_planted_bug_in_steps_breaks_its_invariant(name):
+    with STEP_MUTANTS[name].planted():
+        assert any(steps.report_of(seed).broken[:1] == (STEP_MUTANTS[name].invariant,) for seed in range(600))

@@ -10,8 +10,10 @@ from typing import NamedTuple
 from millpond._core.tasks import attempts, schedules, ticks
 from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
-from tests.sim.tasks import judge
+from tests.sim.tasks import judge, steps
 
 
 class Mutant(NamedTuple):
@@ -53,4 +55,17 @@ MUTANTS = {
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
     "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
     "an outdated edit runs": Mutant(judge.EDITS, Jobs.enqueue_edit, ".outdates(order)", " is None"),
+}
+STEP_MUTANTS = {
+    "a job is suspended without a last look": Mutant(
+        steps.ENDS, Jobs.suspend, "for slot, _ in slots", "for slot, _ in ()"
+    ),
+    "a job that runs is not told of a signal": Mutant(
+        steps.ENDS, Jobs.wake, "(await self.write(status, version)).status == status", "True"
+    ),
+    "a job that runs is woken": Mutant(steps.OVERLAP, Jobs.wake, "status.is_suspended", "status.call.pause"),
+    "a successor takes no slot": Mutant(steps.ONCE, Pass.fence, "if self.needs_fence", "if False"),
+    "a signal overrides its timeout": Mutant(
+        steps.SIGNALS, Journal.takes, ' and (known is None or known.state != "timed_out")', ""
+    ),
 }
