@@ -202,3 +202,31 @@ def test_a_job_says_why_it_waits_and_a_worker_of_two_queues_is_one(console, clus
             expect(tab(page, "Workers")).to_have_text("Workers 1")
             expect(rows(page)).to_contain_text(["images, mail"])
             expect(rows(page)).to_have_count(1)
+
+
+def test_a_job_with_steps_gets_a_signal_and_is_retried_from_a_step(console, cluster):
+    name, charged = f"shop-{uuid.uuid4().hex[:6]}", []
+    app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
+
+    @app.task(retries=0)
+    def fulfil() -> int:
+        current().step(MARKUP, charged.append, 1)
+        amount = current().wait("approved", int, timeout=3600)
+        return current().step("ship", lambda: 12 // amount)
+
+    with closing(app), working(app):
+        job = fulfil.enqueue()
+        for value, state in (("0", "failed"), ("4", "done")):
+            block_until(lambda: job.info().waits_for == "signal")
+            page = console.open(f"/tasks/{name}/{job.id}")
+            expect(page.locator("main")).to_contain_text("It waits for the signal 'approved', for up to")
+            expect(elements_from_markup(page)).to_have_count(0)
+            console.check("job-with-steps")
+            button(rows(page, "approved"), "Send signal").click()
+            dialog(page).get_by_label("Value").fill(value)
+            button(dialog(page), "Send").click()
+            until(state, job)
+            if state == "failed":
+                button(rows(page, "approved"), "Retry from here").click()
+                button(dialog(page), "Retry from it").click()
+        assert (job.result(), charged) == (3, [1])

@@ -47,6 +47,7 @@ BODIES = {
     "/v1/access/rules": RULE,
     "/v1/apps/{app}/bulk": {"action": "cancel", "state": "queued"},
     "/v1/apps/{app}/jobs": {"task": "mail"},
+    "/v1/apps/{app}/jobs/{job}/signals": {"name": "approved"},
     "/v1/groups/{group}/members/{member}/commit": {"done": "x"},
     "/v1/groups/{group}/offsets": {"topic": "orders", "to": "end"},
     "/v1/queues": {"topic": "orders", "group": "new"},

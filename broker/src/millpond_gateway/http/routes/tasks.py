@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from millpond.errors import InvalidRequest, MillpondError
-from millpond.tasks import JobInfo, State, TaskAdmin, failure_kind, list_apps
+from millpond.tasks import JobInfo, State, StepInfo, TaskAdmin, failure_kind, list_apps
 from millpond_gateway.http.errors import encode
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
@@ -120,6 +120,20 @@ class JobEvent(msgspec.Struct, kw_only=True):
     what: str
 
 
+class JobStep(msgspec.Struct, kw_only=True):
+    """A step of a job: a function's, a sleep, a wait for a signal, or a call of other jobs."""
+
+    name: str
+    kind: Annotated[str, msgspec.Meta(description="step, sleep, signal or jobs.")]
+    state: Annotated[str, msgspec.Meta(description="waiting, done, failed, timed_out or received.")]
+    started_at: int | None
+    finished_at: int | None
+    until: int | None
+    result: Any
+    error: str | None
+    batch: str | None
+
+
 class Job(msgspec.Struct, kw_only=True):
     """A job. Times are milliseconds since 1970. `result` counts only if the state is `done`."""
 
@@ -144,6 +158,7 @@ class Job(msgspec.Struct, kw_only=True):
     why: Annotated[str, msgspec.Meta(description="Why it waits, as a sentence. Empty in lists.")]
     waits_for: Annotated[str | None, msgspec.Meta(description="The same as a word, such as `worker`.")]
     timeline: list[JobEvent]
+    steps: Annotated[list[JobStep], msgspec.Meta(description="Empty in lists.")]
 
 
 class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -188,6 +203,25 @@ class ChangedJob(msgspec.Struct, kw_only=True):
 
     id: str
     state: State
+
+
+class RetryJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The step whose outcome is dropped, with all later ones. By default all are kept."""
+
+    from_step: str | None = None
+
+
+class NewSignal(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A signal, for the job's `wait` of this name."""
+
+    name: str
+    value: Any = None
+
+
+class SentSignal(msgspec.Struct, kw_only=True):
+    """`counts` is false if an earlier signal of this name had another value."""
+
+    counts: bool
 
 
 class AppPath(msgspec.Struct):
@@ -295,11 +329,23 @@ async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:
 
 async def retry_job(gateway: Gateway, call: Call) -> ChangedJob:
     """Run a job again that has failed, was cancelled or has expired."""
-    return ChangedJob(id=call.path.job, state=await (await tasks_of(gateway, call)).retry(call.path.job))
+    state = await (await tasks_of(gateway, call)).retry(call.path.job, from_step=call.query.from_step)
+    return ChangedJob(id=call.path.job, state=state)
+
+
+async def signal_job(gateway: Gateway, call: Call) -> SentSignal:
+    """Send a signal to a job with steps. It is kept until the job asks for it, and can be repeated."""
+    tasks = await tasks_of(gateway, call)
+    return SentSignal(counts=await tasks.signal(call.path.job, call.body.name, call.body.value))
 
 
 def _milliseconds(at: datetime | None) -> int | None:
     return None if at is None else round(1000 * at.timestamp())
+
+
+def _step_of(step: StepInfo) -> JobStep:
+    times = {name: _milliseconds(getattr(step, name)) for name in ("started_at", "finished_at", "until")}
+    return msgspec.convert(vars(step) | times, JobStep)
 
 
 def job_of(info: JobInfo) -> Job:
@@ -338,6 +384,7 @@ def job_of(info: JobInfo) -> Job:
         why=info.why,
         waits_for=info.waits_for,
         timeline=[JobEvent(at=_milliseconds(each.at), what=each.what) for each in info.timeline],
+        steps=[_step_of(each) for each in info.steps],
     )
 
 
@@ -370,5 +417,20 @@ OPERATIONS = (
     ),
     Operation(method="GET", path=_JOB, run=show_job, query=ShowJob, answer=Job, path_types=JobPath),
     Operation(method="POST", path=f"{_JOB}/cancel", run=cancel_job, answer=ChangedJob, path_types=JobPath),
-    Operation(method="POST", path=f"{_JOB}/retry", run=retry_job, answer=ChangedJob, path_types=JobPath),
+    Operation(
+        method="POST",
+        path=f"{_JOB}/retry",
+        run=retry_job,
+        query=RetryJob,
+        answer=ChangedJob,
+        path_types=JobPath,
+    ),
+    Operation(
+        method="POST",
+        path=f"{_JOB}/signals",
+        run=signal_job,
+        body=NewSignal,
+        answer=SentSignal,
+        path_types=JobPath,
+    ),
 )

@@ -25,7 +25,7 @@ from millpond.cli.values import seconds_of, worker_options
 
 if TYPE_CHECKING:
     from millpond.client import Client
-    from millpond.tasks import App, JobInfo, Progress
+    from millpond.tasks import App, JobInfo, Progress, StepInfo
     from millpond.tasks.admin import JobCalls
 
 T = TypeVar("T")
@@ -236,10 +236,20 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
     print()
     for event in info.timeline:
         print(f"{_time_text(event.at)}  {printable(event.what)}")
+    if info.steps:
+        print()
+        print_table("STEP KIND STATE OUTCOME".split(), [_step_row(step) for step in info.steps])
     for error in info.errors:
         print(f"\nattempt {error.attempt} failed at {_time_text(error.at)}:")
         for line in (error.traceback or f"{error.type}: {error.message}").splitlines():
             print(f"  {printable(line)}")
+
+
+def _step_row(step: StepInfo) -> tuple[str, ...]:
+    outcome = step.error or ("" if step.result is None else json.dumps(step.result, ensure_ascii=False))
+    if step.state == "waiting" and step.until is not None:
+        outcome = f"until {_time_text(step.until)}"
+    return step.name, step.kind, step.state, outcome[:ERROR_CHARACTERS_MAX]
 
 
 def _progress_text(progress: Progress) -> str:
@@ -266,7 +276,7 @@ def _change(
     common: CommonOptions, action: Literal["retry", "cancel"], words: tuple[str, ...], options: dict[str, Any]
 ) -> str | None:
     """Change one job and return its state, or else all that the filters choose."""
-    dry_run = options.pop("dry_run")
+    dry_run, step = options.pop("dry_run"), options.pop("from_step", None)
     filters = {name: value for name, value in options.items() if value is not None}
     for name in (name for name, value in filters.items() if not value.strip()):
         raise click.UsageError(f"--{name} is empty")  # as from an unset variable; it would match all jobs
@@ -274,10 +284,14 @@ def _change(
         raise click.UsageError(
             "give either the id of a job, or filters such as --task; --dry-run needs those"
         )
+    if filters and step is not None:
+        raise click.UsageError("--from-step is for one job; give its id, and no filters")
     if not filters:
         app, job = words[0] if len(words) == 2 else None, words[-1]
         state = _with_jobs(
-            common, app, lambda tasks: (tasks.retry if action == "retry" else tasks.cancel)(job)
+            common,
+            app,
+            lambda tasks: tasks.retry(job, from_step=step) if action == "retry" else tasks.cancel(job),
         )
         _print_state(common, job, state)
         return state
@@ -311,6 +325,7 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
 
 
 @command.command("retry")
+@click.option("--from-step", metavar="NAME", help="Drop the outcomes of this step and of all later ones.")
 @_job_or_filters
 @common
 def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
@@ -324,6 +339,29 @@ def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None
     """
     if _change(common, "retry", words, options) == "failed" and not common.as_objects:
         say("it was retried, and has failed again")
+
+
+@command.command("signal")
+@_job
+@click.option("--name", required=True, help="The name of the job's `wait`.")
+@click.option("--value", default="null", metavar="JSON", help="What that returns.")
+@common
+def send_signal(common: CommonOptions, job: tuple[str | None, str], name: str, value: str) -> None:
+    """Send a signal to a job with steps. The status is 1 if an earlier signal with another value counts.
+
+    Examples:
+      millpond tasks signal shop order-17 --name approved --value '"sales"'
+    """
+    try:
+        given = json.loads(value)
+    except ValueError as error:
+        raise click.UsageError(f"--value is not JSON; put a text in double quotes: {error}") from None
+    if not _with_jobs(common, job[0], lambda tasks: tasks.signal(job[1], name, given)):
+        raise click.ClickException(f"the job already has a signal {name!r}, with another value")
+    if common.as_objects:
+        common.print_object({"id": job[1], "signal": name})
+    else:
+        print(f"{printable(job[1])} has the signal {printable(name)}")
 
 
 @command.command("purge-failed")

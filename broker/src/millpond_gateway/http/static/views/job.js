@@ -3,7 +3,10 @@ import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, 
 import { Bulk } from "./bulk.js";
 import { capitalized, JobActions, progressOf, useMayChange } from "./jobs.js";
 import { State } from "./states.js";
+import { Steps } from "./steps.js";
 import { Trace } from "./trace.js";
+
+const EVENTS_MAX = 400; // a job can have thousands of steps
 
 const summaryOf = (error) => `${error.type}: ${error.message}`;
 const exactly = (at) => at && html`<${Time} at=${at} exact />`;
@@ -52,7 +55,7 @@ function Why({ app, job }) {
 function Timeline({ job }) {
   const now = Math.max(Date.now(), job.started_at ?? job.enqueued_at); // the browser's clock may be behind
   const present = job.finished_at ? [] : [{ at: now, what: job.state === "running" ? "still running" : "still waiting" }];
-  const events = [...job.timeline, ...present].sort((one, other) => one.at - other.at);
+  const events = [...job.timeline.slice(-EVENTS_MAX), ...present].sort((one, other) => one.at - other.at);
   const gap = (index) => index > 0 && events[index].at > events[index - 1].at && `after ${duration((events[index].at - events[index - 1].at) / 1000)}`;
   return html`<ol class="timeline" aria-label="Time line">${events.map(({ at, what }, index) => html`
     <li class=${at > now && !job.finished_at ? "planned" : null}>${exactly(at)} <span>${capitalized(what)} <span class="quiet">${gap(index)}</span></span></li>`)}
@@ -76,6 +79,7 @@ function Details({ app, job }) {
       actions=${job.state === "failed" && html`<a href=${alike}>Show all like it</a>`}>
       ${job.errors.toReversed().map((error, at) => html`<${Attempt} key=${`${error.attempt} ${error.at}`} error=${error} isOpen=${at === 0 && job.state !== "done"} />`)}
     <//>`}
+    ${job.steps.length > 0 && html`<${Steps} app=${app} job=${job} />`}
     <div class="columns">
       <${Card} title="Time line"><${Timeline} job=${job} /><//>
       <${Card} title="Arguments"><${Value} value=${job.arguments} label="Arguments" /><//>
