@@ -39,6 +39,7 @@ nav:
       - use/producing.md
       - use/consuming.md
       - use/tasks.md
+      - use/steps.md
       - use/watching-tasks.md
       - use/work-queues.md
       - use/scheduling.md

@@ -130,6 +130,7 @@ PAGES: Final = (
             Part("tasks.context.Current", "current()"),
             Part("tasks.context.Fail"),
             Part("tasks.context.Snooze", made="Snooze"),
+            Part("tasks._steps.SignalTimeout"),
             Part("tasks._failure.FailedAttempt"),
             Part("tasks.worker.Worker", "worker", title="Worker of an app"),
             Part("tasks.admin.TaskAdmin", "tasks", made="TaskAdmin"),
