@@ -225,3 +225,23 @@ func TestPartitionsMoveBetweenMembersWithoutARepeat(t *testing.T) {
 		}
 	}
 }
+
+// standStill halts a member, as a pause of its process does, until another one has its partition.
+func (s *scene) standStill(member *Consumer, meanwhile func(other *Consumer)) {
+	member.mu.Lock()
+	defer member.mu.Unlock()
+	other := s.consumer(InGroup(s.name), ManualCommit())
+	s.read(other, 1)
+	meanwhile(other)
+	s.ok(other.Close())
+}
+
+func TestADroppedMemberContinuesBehindWhatItHadFinished(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(6)...)
+	member := s.consumer(InGroup(s.name), SessionTimeout(time.Second))
+	s.read(member, 3)
+	s.standStill(member, func(*Consumer) {})
+	equal(t, s.read(member, 1), []string{"3"})
+	s.ok(member.Commit(s.ctx))
+}

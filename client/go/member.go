@@ -28,6 +28,7 @@ type member struct {
 	aliveUntil     time.Time
 	beatAt         time.Time
 	ends           map[partitionID]position // for FromEnd: those from before the join, since partitions may come later
+	dropped        map[partitionID]*cursor  // what it read when the group dropped it
 	markedAt       time.Time
 
 	link      *link[pb.MemberRequest, pb.MemberResponse]
@@ -44,7 +45,7 @@ type member struct {
 }
 
 func (m *member) begin(k *Consumer) {
-	m.Consumer, m.wake, m.id = k, make(signal, 1), rand.Text()
+	m.Consumer, m.wake, m.id, m.dropped = k, make(signal, 1), rand.Text(), map[partitionID]*cursor{}
 	k.session = cmp.Or(k.session, 10*time.Second)
 	k.goroutines.Go(m.run)
 }
@@ -125,7 +126,9 @@ func (m *member) startOver(why error) {
 			"error", why)
 	}
 	for _, c := range m.cursors {
-		m.drop(c)
+		if m.drop(c); c.isReady && !m.isManual {
+			m.dropped[c.id] = c
+		}
 	}
 	m.id, m.previousID, m.isReturning, m.aliveUntil = rand.Text(), m.id, false, time.Time{}
 }
@@ -314,6 +317,7 @@ func (m *member) place() *Error {
 		if offset := stored[c.id]; offset != nil {
 			c.position = position{offset.NextOffset, *cmp.Or(offset.LeaderEpoch, proto.Int32(-1))}
 			c.marked, c.committed, c.isPlaced, c.isReady = c.position, c.position, true, true
+			m.resume(c)
 			continue
 		}
 		at, isKnown := m.ends[c.id]
@@ -334,6 +338,20 @@ func (m *member) place() *Error {
 	}
 	m.Consumer.wake.raise()
 	return nil
+}
+
+// resume continues where the member was when the group dropped it, unless another has committed since (rule
+// G7).
+func (m *member) resume(c *cursor) {
+	old := m.dropped[c.id]
+	delete(m.dropped, c.id)
+	if old == nil || (c.committed != old.committed && c.committed != old.marked) {
+		return
+	}
+	c.position, c.marked, c.wasRead = old.position, m.finished(old), old.wasRead
+	if m.inHand == old {
+		m.inHand = c
+	}
 }
 
 // commit stores the marked positions (rule G6).
