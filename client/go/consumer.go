@@ -37,7 +37,7 @@ type Consumer struct {
 	inHand   *cursor
 	before   position // of inHand, before its record
 	member   *member
-	isFenced bool // records were read that can no longer be committed
+	missed   map[partitionID]bool // where records were read that can no longer be committed
 }
 
 type position struct {
@@ -112,6 +112,7 @@ func (c *Client) NewConsumer(
 		topics:  slices.Clone(topics),
 		cursors: map[partitionID]*cursor{},
 		links:   map[uint32]*fetchLink{},
+		missed:  map[partitionID]bool{},
 	}
 	for _, option := range options {
 		option(k)
@@ -279,7 +280,6 @@ func (k *Consumer) Commit(ctx context.Context) error {
 	if k.err != nil {
 		return k.err
 	}
-	k.isFenced = k.isFenced || (k.inHand != nil && k.inHand.isGone)
 	k.finishInHand()
 	k.mark()
 	return k.awaitCommit(ctx)
@@ -302,6 +302,7 @@ func (k *Consumer) awaitCommit(ctx context.Context) error {
 			open = append(open, c)
 		}
 	}
+	isFenced := false
 	for _, c := range open {
 		for c.marked != c.committed && !c.isGone {
 			if k.member.refusal != nil {
@@ -311,10 +312,10 @@ func (k *Consumer) awaitCommit(ctx context.Context) error {
 				return timedOut(ctx, "committing", k.member.lastError).withOutcome(true)
 			}
 		}
-		k.isFenced = k.isFenced || c.marked != c.committed
+		isFenced = isFenced || c.marked != c.committed
 	}
-	if k.isFenced {
-		k.isFenced = false
+	if isFenced || len(k.missed) > 0 {
+		clear(k.missed)
 		return errorf(
 			ErrCommitFenced,
 			"partitions went to another member of group %q before the commit",
@@ -327,7 +328,9 @@ func (k *Consumer) awaitCommit(ctx context.Context) error {
 // drop forgets a partition.
 func (k *Consumer) drop(c *cursor) {
 	k.unsubscribe(c)
-	k.isFenced = k.isFenced || (k.isManual && c.wasRead)
+	if k.member != nil && c.isReady && c.position != c.committed && (c.wasRead || c.marked != c.committed) {
+		k.missed[c.id] = true
+	}
 	c.isGone = true
 	delete(k.cursors, c.id)
 	k.progress.notify()
@@ -354,7 +357,7 @@ func (k *Consumer) shutDown() (err error) {
 	if k.member == nil {
 		return nil
 	}
-	if k.isFenced = false; !k.isManual {
+	if clear(k.missed); !k.isManual {
 		k.mark()
 		err = k.awaitCommit(ctx)
 	}

@@ -245,3 +245,18 @@ func TestADroppedMemberContinuesBehindWhatItHadFinished(t *testing.T) {
 	equal(t, s.read(member, 1), []string{"3"})
 	s.ok(member.Commit(s.ctx))
 }
+
+func TestACommitTellsOfRecordsThatWentToAnotherMember(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(6)...)
+	member := s.consumer(InGroup(s.name), SessionTimeout(time.Second))
+	s.read(member, 3)
+	s.standStill(member, func(other *Consumer) {
+		for s.read(other, 1)[0] != "4" {
+		}
+		s.ok(other.Commit(s.ctx))
+	})
+	equal(t, s.read(member, 1), []string{"5"})
+	s.is(member.Commit(s.ctx), ErrCommitFenced)
+	s.ok(member.Commit(s.ctx))
+}

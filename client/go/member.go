@@ -349,7 +349,7 @@ func (m *member) resume(c *cursor) {
 		return
 	}
 	c.position, c.marked, c.wasRead = old.position, m.finished(old), old.wasRead
-	if m.inHand == old {
+	if delete(m.missed, c.id); m.inHand == old {
 		m.inHand = c
 	}
 }
