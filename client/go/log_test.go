@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 )
@@ -259,4 +260,32 @@ func TestACommitTellsOfRecordsThatWentToAnotherMember(t *testing.T) {
 	equal(t, s.read(member, 1), []string{"5"})
 	s.is(member.Commit(s.ctx), ErrCommitFenced)
 	s.ok(member.Commit(s.ctx))
+}
+
+// announcing is a context that says when somebody first waits on it.
+type announcing struct {
+	context.Context
+	announce func()
+}
+
+func (a announcing) Done() <-chan struct{} {
+	a.announce()
+	return a.Context.Done()
+}
+
+func TestEachFlushThatWaitsForAFailedRecordReportsIt(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.python("client.admin.alter_queue(topic, topic, depth=1)")
+	s.send("fills the queue")
+	s.ok(errOf(s.producer.Enqueue(s.ctx, s.record("waits"))))
+	waiting, results := make(chan bool, 2), make(chan error, 2)
+	for range 2 {
+		ctx := announcing{s.ctx, sync.OnceFunc(func() { waiting <- true })}
+		go func() { results <- s.producer.Flush(ctx) }()
+		next(s, waiting)
+	}
+	s.ok(s.DeleteTopic(s.ctx, s.name))
+	s.is(next(s, results), ErrDeliveryFailed)
+	s.is(next(s, results), ErrDeliveryFailed)
+	s.ok(s.producer.Flush(s.ctx))
 }

@@ -34,8 +34,9 @@ type Producer struct {
 	busy       map[*outPartition]bool
 	links      map[uint32]*produceLink
 	attempts   uint64
-	failed     int // records of Enqueue since the last Flush
-	firstError *Error
+	failed     int    // records of Enqueue
+	reported   int    // how many of them a Flush has told of
+	firstError *Error // of the latest ones that were not yet reported
 }
 
 // outTopic has a topic's partitions, and the one that takes records without a key now.
@@ -335,9 +336,11 @@ func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int) (*o
 }
 
 // Flush waits for the records that were enqueued before it, at most for [DeliveryTimeout]. It returns
-// [ErrDeliveryFailed] around the first error if any have failed since the last Flush.
+// [ErrDeliveryFailed] around the first error if any have failed that no Flush had reported when this one
+// began.
 func (p *Producer) Flush(ctx context.Context) error {
 	p.mu.Lock()
+	reported := p.reported
 	var waiting []*outBatch
 	for partition := range p.busy {
 		waiting = append(waiting, partition.batches...)
@@ -351,18 +354,17 @@ func (p *Producer) Flush(ctx context.Context) error {
 			return timedOut(ctx, "flushing", nil).withOutcome(true)
 		}
 	}
-	return p.takeFailures()
+	return p.failuresAfter(reported)
 }
 
-func (p *Producer) takeFailures() error {
+func (p *Producer) failuresAfter(reported int) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.failed == 0 {
+	if p.reported = p.failed; p.failed == reported {
 		return nil
 	}
-	err := errorf(ErrDeliveryFailed, "%d enqueued records were not delivered", p.failed).because(p.firstError)
-	p.failed, p.firstError = 0, nil
-	return err.withOutcome(true) // the others were written
+	err := errorf(ErrDeliveryFailed, "%d enqueued records were not delivered", p.failed-reported)
+	return err.because(p.firstError).withOutcome(true) // the others were written
 }
 
 // Close delivers what is buffered, within the client's timeout, and reports failures as Flush does.
@@ -372,6 +374,7 @@ func (p *Producer) shutDown() error {
 	ctx, cancel := p.client.limited(context.Background())
 	defer cancel()
 	p.mu.Lock()
+	reported := p.reported
 	p.isClosed = true
 	p.progress.notify()
 	for p.buffered > 0 && p.progress.wait(ctx, &p.mu) {
@@ -384,5 +387,5 @@ func (p *Producer) shutDown() error {
 	}
 	p.mu.Unlock()
 	p.end()
-	return p.takeFailures()
+	return p.failuresAfter(reported)
 }

@@ -377,7 +377,7 @@ func (p *Producer) finish(partition *outPartition, b *outBatch, err *Error) {
 		}
 		for _, isEnqueued := range b.enqueued {
 			if isEnqueued {
-				if p.failed++; p.firstError == nil {
+				if p.failed++; p.failed == p.reported+1 {
 					p.firstError = b.err
 				}
 			}
