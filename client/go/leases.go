@@ -265,7 +265,7 @@ func (w *worker) grant(l *workLink, request *pb.WorkRequest) {
 		prefetch = min(prefetch, fairAheadMax)
 	}
 	window := min(creditMax, max(1, int(math.Ceil((float64(w.concurrency-len(w.running))+prefetch)/sharing))))
-	kept := w.concurrency + int(w.pace*keptSeconds)
+	kept := w.concurrency + int(math.Ceil(w.pace*keptSeconds))
 	if len(l.ready) > kept {
 		surplus := map[*job]bool{}
 		for _, j := range l.ready[kept:] {

@@ -10,6 +10,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"millpond.invalid/millpond/internal/pb"
 )
 
 func TestFailuresAreRetriedBecomeDeadLettersAndReturnAfterARedrive(t *testing.T) {
@@ -211,4 +213,14 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 		" assert producer.cancel('tasks.shop.queue-default', '"+lost.ID+"')",
 	)
 	s.is(lost.Result(s.ctx, nil), ErrJobFailed)
+}
+
+func TestASlowWorkerDoesNotRevokeWhatItHasJustGranted(t *testing.T) {
+	for _, pace := range []float64{0, 0.01, 0.3, 1, 1000} {
+		l, again := &workLink{}, &pb.WorkRequest{}
+		w := &worker{concurrency: 1, pace: pace, links: []*workLink{l}}
+		w.grant(l, &pb.WorkRequest{})
+		w.grant(l, again)
+		equal(t, again.Revoke || again.Credit > 0, false)
+	}
 }
