@@ -246,7 +246,8 @@ func (w *worker) keepPace(now time.Time) {
 		w.releaseWaiting(func(j *job) bool { return !j.isSuspect })
 	} else if wasStalled {
 		w.holdUntil = now.Add(gather)
-	} else if !w.holdUntil.IsZero() && now.After(w.holdUntil) {
+	}
+	if !w.holdUntil.IsZero() && now.After(w.holdUntil) {
 		w.holdUntil = time.Time{}
 		w.idle.Broadcast()
 	}

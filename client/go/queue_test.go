@@ -224,3 +224,12 @@ func TestASlowWorkerDoesNotRevokeWhatItHasJustGranted(t *testing.T) {
 		equal(t, again.Revoke || again.Credit > 0, false)
 	}
 }
+
+func TestASuspectBeginsAfterItsWorkerHasStoodStill(t *testing.T) {
+	suspect, now := &job{isSuspect: true}, time.Now()
+	w := &worker{concurrency: 1, isStalled: true}
+	w.keepPace(now) // a long message has ended
+	w.suspects = []*job{suspect}
+	w.keepPace(now.Add(2 * stallAfter))
+	equal(t, w.take() == suspect, true)
+}
