@@ -23,6 +23,7 @@ type watch struct {
 	stream grpc.ServerStreamingClient[pb.MetadataUpdate]
 	cancel context.CancelFunc
 	view   *view
+	from   string // the broker's address
 }
 
 // openWatch returns once the broker has sent its metadata. The stream outlives the context.
@@ -33,7 +34,7 @@ func (c *Client) openWatch(ctx context.Context, address string, known *view) (*w
 	}
 	lasting, cancel := context.WithCancel(c.ctx)
 	stop := context.AfterFunc(ctx, cancel)
-	w := &watch{cancel: cancel, view: &view{}}
+	w := &watch{cancel: cancel, view: &view{}, from: address}
 	if w.stream, err = pb.NewMetadataServiceClient(connection).
 		Watch(c.signed(lasting), &pb.WatchRequest{}); err != nil {
 		e := errorOfCall(err, nil)
@@ -70,7 +71,8 @@ func (w *watch) receive() error {
 	return nil
 }
 
-// findWatch races all known addresses, and returns the first watch of this client's cluster.
+// findWatch races all known addresses, and returns the first watch of this client's cluster. A new client
+// asks all at once, and gives the others a moment to disagree (rule N2).
 func (c *Client) findWatch(ctx context.Context, known *view) (found *watch, err error) {
 	addresses := slices.Clone(c.bootstrap)
 	for _, broker := range known.brokers {
@@ -85,7 +87,8 @@ func (c *Client) findWatch(ctx context.Context, known *view) (found *watch, err 
 		watch *watch
 		err   error
 	}
-	results := make(chan result)
+	results, isNew := make(chan result), known.clusterID == ""
+	var conflict error
 	for running := 0; running > 0 || len(addresses) > 0; {
 		if len(addresses) > 0 {
 			go func(address string) {
@@ -93,6 +96,9 @@ func (c *Client) findWatch(ctx context.Context, known *view) (found *watch, err 
 				results <- result{w, err}
 			}(addresses[0])
 			addresses, running = addresses[1:], running+1
+		}
+		if isNew && len(addresses) > 0 {
+			continue
 		}
 		select {
 		case <-time.After(raceStep):
@@ -104,12 +110,22 @@ func (c *Client) findWatch(ctx context.Context, known *view) (found *watch, err 
 			case r.err != nil:
 				err = errors.Join(r.err, err) // the first error decides whether to retry
 			case found != nil:
-				r.watch.cancel()
+				if r.watch.cancel(); r.watch.view.clusterID != found.view.clusterID {
+					conflict = errorf(ErrInvalidConfig,
+						"the bootstrap addresses %s and %s are of different clusters", found.from, r.watch.from)
+				}
+			case isNew:
+				found = r.watch
+				defer time.AfterFunc(raceStep, cancel).Stop()
 			default:
 				found, addresses = r.watch, nil
 				cancel()
 			}
 		}
+	}
+	if conflict != nil {
+		found.cancel()
+		return nil, conflict
 	}
 	if found != nil {
 		return found, nil
