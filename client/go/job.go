@@ -132,6 +132,11 @@ func (j *Job) lookInQueue(ctx context.Context, call jobCall) (string, error) {
 }
 
 func (c *Client) isScheduled(ctx context.Context, topic, id string) (is bool, err error) {
+	if c.view.Load().topics["__scheduled"] == nil { // to ask for it by name needs a right on the cluster
+		if err := c.catchUp(ctx, topic); err != nil {
+			return false, err
+		}
+	}
 	v := c.view.Load()
 	if v.topics["__scheduled"] == nil || v.topics[topic] == nil {
 		return false, nil

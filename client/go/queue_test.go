@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os/exec"
 	"strings"
 	"sync/atomic"
@@ -207,6 +208,11 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	s.is(errOf(tasks.Enqueue(s.ctx, "once", nil)), ErrInvalidRequest)
 
 	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
+	equal(t, must(lost.lookInQueue(s.ctx, lost.call)), "")
+	behind := *s.view.Load() // as if the watched broker had not yet told of the first scheduled message
+	behind.topics, behind.version, behind.outdated = maps.Clone(behind.topics), 0, make(chan struct{})
+	delete(behind.topics, "__scheduled")
+	s.view.Store(&behind)
 	equal(t, must(lost.lookInQueue(s.ctx, lost.call)), "")
 	s.python(
 		"with client.producer() as producer:",
