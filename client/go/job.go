@@ -16,7 +16,7 @@ import (
 // job.
 const keyWait = 3 * time.Second
 
-// Job is an enqueued call of a task.
+// Job is an enqueued call of a task. All goroutines may share it.
 type Job struct {
 	// ID names the job in Python, on the command line and in the console.
 	ID    string
@@ -49,6 +49,7 @@ func (j *Job) Result(ctx context.Context, result any) error {
 			return err
 		}
 		status := jobStatus{Call: j.call, Result: json.RawMessage("null")}
+		status.Call.Arguments = nil // or decoding would write to those of j.call
 		if len(value) > 0 {
 			if err := json.Unmarshal(value, &status); err != nil {
 				return errorf(ErrUnsupportedFormat, "the status of job %s cannot be read", j.ID).because(err)

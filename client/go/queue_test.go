@@ -196,7 +196,11 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	for _, options := range [][]SendOption{nil, {After(100 * time.Millisecond), AtPriority(High)}} {
 		for _, task := range []string{"add", "shop.add_in_turns"} {
 			var sum int
-			s.ok(must(tasks.Enqueue(s.ctx, task, map[string]int{"a": 1}, options...)).Result(s.ctx, &sum))
+			job := must(tasks.Enqueue(s.ctx, task, map[string]int{"a": 1}, options...))
+			other := make(chan error, 1)
+			go func() { other <- job.Result(s.ctx, nil) }()
+			s.ok(job.Result(s.ctx, &sum))
+			s.ok(next(s, other))
 			equal(t, sum, 3)
 		}
 	}
