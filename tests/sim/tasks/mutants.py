@@ -65,6 +65,7 @@ STEP_MUTANTS = {
     ),
     "a job that runs is woken": Mutant(steps.OVERLAP, Jobs.wake, "status.is_suspended", "status.call.pause"),
     "a successor takes no slot": Mutant(steps.ONCE, Pass.fence, "if self.needs_fence", "if False"),
+    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> fresh_ms", "> 10**12"),
     "a signal overrides its timeout": Mutant(
         steps.SIGNALS, Journal.takes, ' and (known is None or known.state != "timed_out")', ""
     ),

@@ -27,6 +27,8 @@ from tests.sim.tasks.world import Lease, Process, Sleep, World
 FAULTS_MS = 60_000
 CALM_MS = 900_000
 """Far less than the longest pause, so that a lost wake-up shows."""
+RACE_MS = 20_000
+"""A worker that has lost its lease may begin a step that was stored a moment ago, but not this long ago."""
 ENDS = "all jobs end"
 ONCE = "no stored step runs again"
 SIGNALS = "a signal counts if, and only if, its sender is told so"
@@ -58,7 +60,9 @@ class Run:
     def __init__(self, world):
         self.world, self.random, world.watch = world, world.random, self.watch
         self.workers, self.jobs, self.statuses = [], [], {}
-        self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
+        self.stored, self.lost, self.verdicts, self.passing = {}, set(), {}, {}
+        self.computing, self.superseded = {}, set()
+        """By step, the passes that have begun its function, and when; and those that must lose."""
 
     def process(self):
         self.world.counts["processes"] += 1
@@ -73,7 +77,8 @@ class Run:
             self.statuses[key.removeprefix(JOB)] = decode_status(value)
         elif key.startswith("step:"):
             done = (it["name"] for it in json.decode(value)["entries"] if it["state"] == "done")
-            self.stored.update((key.split(":")[1], name) for name in done)
+            for name in done:
+                self.stored.setdefault((key.split(":")[1], name), self.world.clock.now_ms)
 
     # --- workers ----------------------------------------------------------------------------------------
 
@@ -118,6 +123,7 @@ class Run:
         if any(it.is_valid for it in leases) and job.id not in self.lost:
             raise Broken(OVERLAP, job.id)
         leases.append(lease)
+        began_ms = self.world.clock.now_ms
         self.world.counts["passes"] += 1
 
         async def patiently(work, *given):
@@ -128,7 +134,7 @@ class Run:
         try:
             await patiently(rules.load)
             for name in port.release:
-                await self.step(rules, patiently, name, lease)
+                await self.step(rules, patiently, name, lease, began_ms)
             signal = rules.journal.signals.get("approved")
             ending = Ending("done", b"null" if signal is None else bytes(signal.value))
         except Stopped:
@@ -144,7 +150,7 @@ class Run:
             return Ending("snooze")
         return ending._replace(has_steps=True)
 
-    async def step(self, rules, patiently, name, lease):
+    async def step(self, rules, patiently, name, lease, began_ms):
         port = lease.process
         kind = {"nap": "sleep", "approved": "signal", "last": "signal", "children": "jobs"}.get(name, "step")
         if (known := rules.begin(name, kind)) is not None and known.is_outcome:
@@ -152,12 +158,19 @@ class Run:
         if kind == "step":
             await patiently(rules.fence)
             if name not in rules.journal.steps:
-                if lease.is_valid and lease.attempt > 1 and (rules.journal.run, name) in self.stored:
+                at_ms = self.stored.get((rules.journal.run, name))
+                is_successor = lease.is_valid and lease.attempt > 1
+                if at_ms and (is_successor or self.world.clock.now_ms - at_ms > RACE_MS):
                     raise Broken(ONCE, name)
+                others = self.computing.setdefault((rules.journal.run, name), {})
+                self.superseded |= {(it, name) for it, ms in others.items() if is_successor and ms < began_ms}
+                others[rules] = self.world.clock.now_ms
                 await port.pause(may_raise=False)
                 await Sleep(self.random.choice([10, 10, 3000]))
                 rules.pending.append(Entry(name, "done", port.now_ms(), value=Raw(b"1")))
                 await patiently(rules.flush)
+                if (rules, name) in self.superseded:  # it was stored while its successor ran it
+                    raise Broken(ONCE, name)
             return
         if kind == "jobs":
             outcome = await patiently(rules.call, name, [self.call(port, "child") for _ in range(2)])

@@ -83,7 +83,7 @@ class Steps:
         if not steps.rules.is_loaded:
             steps.call(steps.rules.load)
         known, converter = steps.begin(name, "step"), self._converter(name, result_converter, function)
-        if known is None and steps.rules.needs_fence:
+        if known is None and steps.rules.may_have_rival(self._app.session.now_ms()):
             steps.call(steps.rules.fence)
         if (known := steps.rules.journal.steps.get(name)) is None or not known.is_outcome:
             with self._computing(name, converter) as store:
@@ -108,7 +108,7 @@ class Steps:
             if not steps.rules.is_loaded:
                 await steps.acall(steps.rules.load)
             known, converter = steps.begin(name, "step"), self._converter(name, result_converter, function)
-            if known is None and steps.rules.needs_fence:
+            if known is None and steps.rules.may_have_rival(self._app.session.now_ms()):
                 await steps.acall(steps.rules.fence)
             if (known := steps.rules.journal.steps.get(name)) is None or not known.is_outcome:
                 with self._computing(name, converter) as store:

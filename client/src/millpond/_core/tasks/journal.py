@@ -126,11 +126,15 @@ class Journal:
         self.size_bytes = 0
         self.slots: list[tuple[Slot, int]] = []
         """Each with its version."""
+        self.seen_ms = 0
+        """A time up to which all slots are known."""
 
     async def read(self, port: Port, *, may_not_lose: str = "") -> Journal:
         """Catch up. `may_not_lose` names a pass, for which another's slot raises Overtaken."""
+        now_ms = port.now_ms()
         for slot, stored in await read_slots(port, self.run, len(self.slots)):
             self._apply(slot, stored, may_not_lose)
+        self.seen_ms = now_ms
         return self
 
     async def append(self, port: Port, entries: Sequence[Entry], writer: str = "", attempt: int = 0) -> None:
@@ -153,10 +157,11 @@ class Journal:
             await self.read(port)
 
     async def _write(self, port: Port, slot: Slot, *, may_not_lose: str) -> bool:
-        value = encode(slot)
+        value, now_ms = encode(slot), port.now_ms()
         (stored,) = await port.put([Put(slot_key(self.run, len(self.slots)), value, 0, KEPT_MS)])
         assert stored.value is not None, "it was written, or was there"
         self._apply(slot if stored.value == value else _decode(stored.value), stored, may_not_lose)
+        self.seen_ms = now_ms if stored.value == value else self.seen_ms
         return stored.value == value
 
     async def keep(self, port: Port, ttl_ms: int, *, if_less_than_ms: int | None = None) -> None:

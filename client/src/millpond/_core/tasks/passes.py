@@ -34,6 +34,8 @@ CHILDREN_MS: Final = 3_600_000
 """How often a job looks at its children in any case: somebody may have cancelled what would wake it."""
 RETRIED_MS: Final = 10_000
 """How often it looks at children that had all ended, if one was retried before the job saw that."""
+FRESH_MS: Final = 1000
+"""A pass that has not seen the journal's end for this long may have lost its lease, and looks again."""
 
 
 class Pass:
@@ -64,11 +66,19 @@ class Pass:
             await self.journal.keep(jobs.port, KEPT_MS, if_less_than_ms=KEPT_MS // 2)
             self.is_loaded, self._stored_names = True, len(self.journal.steps)
 
+    def may_have_rival(self, now_ms: int) -> bool:
+        """Whether `fence` has anything to do."""
+        return self.needs_fence or now_ms - self.journal.seen_ms > FRESH_MS
+
     async def fence(self, jobs: Jobs) -> None:
-        """Call this before a step's function runs."""
+        """Call this before a step's function runs. Nobody tells a paused worker that it has a successor."""
         if self.needs_fence:
             await self.journal.fence(jobs.port, self._writer)
             self.needs_fence = False
+        fresh_ms = FRESH_MS
+        while jobs.port.now_ms() - self.journal.seen_ms > fresh_ms:
+            await self.journal.read(jobs.port, may_not_lose=self._writer)
+            fresh_ms *= 2  # the backend may be that slow
 
     def begin(self, name: str, kind: Kind) -> Entry | None:
         """Return what is stored about a step. Raises InvalidArguments if that is of another kind."""
