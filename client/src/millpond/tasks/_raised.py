@@ -42,3 +42,10 @@ def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
     while first is not None and str(first.tb_frame.f_globals.get("__name__")).startswith("millpond."):
         first = first.tb_next
     return first or trace
+
+
+def leaves_of(error: BaseException) -> list[BaseException]:
+    """Return an exception, or all that a group of them has."""
+    if isinstance(error, BaseExceptionGroup):
+        return [it for each in error.exceptions for it in leaves_of(each)]
+    return [error]

@@ -9,6 +9,7 @@ from millpond._core.tasks.call import Call, Pause
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry, Kind, Overtaken
 from millpond._core.tasks.passes import Pass
+from millpond.tasks._raised import leaves_of
 from millpond.tasks.session import Session, Work, new_id
 from millpond.wire.errors import InvalidArguments, InvalidRequest, MillpondError
 
@@ -49,11 +50,14 @@ class Stepper:
         """Whether the body has ended. Branches that it has left behind begin no step."""
         self.decided: list[BaseException] = []
         """The exceptions that later passes would raise again."""
+        self.raised: list[BaseException] = []
+        """The exceptions of the steps' functions."""
         self._session = session
         self._is_cancelled = is_cancelled
         self._lock: asyncio.Lock | None = None
         self._active = self._begun = 0
         self._idle: asyncio.Event | None = None
+        self._spread: set[str] = set()
 
     def end(self, stop: Stop) -> NoReturn:
         """End the pass. The first reason counts, unless that is only a pause."""
@@ -80,6 +84,19 @@ class Stepper:
     def suspend(self) -> NoReturn:
         self.check()
         self.end(Stop("snooze", pause=self.rules.pause()))
+
+    def leave(self, error: BaseException | None) -> None:
+        """Note that the body has ended. If a step's failure has ended it, no waiting branch hides that."""
+        self.is_over = True
+        if self.stop is not None and self.stop.pause is not None and error is not None:
+            failures = {id(it) for each in (*self.raised, *self.decided) for it in leaves_of(each)}
+            if any(id(it) in failures for it in leaves_of(error)):
+                self.stop = None
+
+    def is_decided(self, error: BaseException) -> bool:
+        """Whether another attempt would end with this exception too."""
+        decided = {id(it) for each in self.decided for it in leaves_of(each)}
+        return all(id(it) in decided for it in leaves_of(error))
 
     @property
     def has_unstored(self) -> bool:
@@ -138,6 +155,15 @@ class Stepper:
         if not self._active and self._idle is not None:
             self._idle.set()
             self._idle = None
+
+    async def let_failures_spread(self) -> None:
+        """Let the failure of another branch end the body, before this one is taken to go on from it."""
+        import asyncio  # noqa: PLC0415 - as above
+
+        if new := self.rules.failures.keys() - self._spread:
+            for _ in range(IDLE_TURNS):
+                await asyncio.sleep(0)
+            self._spread |= new
 
     async def until_idle(self, turns: int = IDLE_TURNS) -> None:
         """Wait until the other branches have finished their steps, and have begun no more."""

@@ -112,6 +112,7 @@ class Steps:
                 await steps.acall(steps.rules.fence)
             if (known := steps.rules.journal.steps.get(name)) is None or not known.is_outcome:
                 with self._computing(name, converter) as store:
+                    await steps.let_failures_spread()
                     run = partial(function, *args, **kwargs)
                     result = run() if inspect.iscoroutinefunction(function) else await asyncio.to_thread(run)
                     store(await result if inspect.isawaitable(result) else result)
@@ -152,6 +153,7 @@ class Steps:
             yield results.append
         except Exception as error:  # noted and re-raised
             if not isinstance(error, Snooze):
+                steps.raised.append(error)
                 raised = stored_error(error, described(error))
                 steps.rules.failures[name] = Entry(name, "failed", now_ms(), "step", started_ms, error=raised)
             raise
@@ -296,8 +298,10 @@ class Steps:
                 await steps.acall(steps.rules.load)
             if (known := steps.begin(name, kind)) is not None and known.is_outcome:
                 return known
-            rule = waiting(known)
-            steps.rules.bind(list(steps.rules.failures))
+            rule, caught = waiting(known), list(steps.rules.failures)
+            await steps.let_failures_spread()
+            steps.check()
+            steps.rules.bind(caught)
             if (known := await steps.acall(rule)) is not None:
                 return known
         try:

@@ -126,7 +126,7 @@ class _Passing:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if (steps := self._job.stepper) is None or (error is not None and is_from_signal(error)):
             return False
-        steps.is_over = True
+        steps.leave(error)
         if steps.has_unstored:
             with suppress(Suspended):
                 steps.call(steps.rules.finish)
@@ -138,7 +138,7 @@ class _Passing:
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if (steps := self._job.stepper) is None:
             return False
-        steps.is_over = True
+        steps.leave(error)
         if isinstance(error, asyncio.CancelledError | GeneratorExit) or (error and is_from_signal(error)):
             return False
         await steps.until_idle(0)
@@ -153,7 +153,7 @@ def _after_steps(job: Current, ending: Ending) -> Ending:
     if (steps := job.stepper) is None:
         return ending
     if (stop := steps.stop) is None:
-        is_decided = ending.raised is not None and any(ending.raised[0] is it for it in steps.decided)
+        is_decided = ending.raised is not None and steps.is_decided(ending.raised[0])
         return ending._replace(kind="fail" if is_decided else ending.kind, has_steps=True)
     if stop.error is None:
         return Ending("snooze", seconds=stop.seconds, pause=stop.pause, has_steps=True)

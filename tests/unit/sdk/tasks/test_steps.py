@@ -262,3 +262,31 @@ def test_a_step_is_one_write_and_a_task_without_steps_has_none(app, monkeypatch)
         work.enqueue(steps).result()
         counts.append(len(puts))
     assert counts == [1, 12, 13]
+
+
+@pytest.mark.parametrize("sibling", ["sleep", "step", "signal"])
+def test_a_failure_that_ends_the_body_is_retried_whatever_its_siblings_do(app, sibling):
+    tries = []
+
+    async def ask() -> None:
+        if sibling == "signal":
+            await asyncio.sleep(0)
+        tries.append("ask")
+        assert len(tries) > 1
+        await app.job(current().id).asignal("answer")
+
+    @app.task(retries=[1])
+    async def both() -> None:
+        job = current()
+        others = {
+            "sleep": lambda: job.asleep("nap", 5),
+            "step": lambda: job.astep("quick", coroutine),
+            "signal": lambda: job.await_signal("answer"),
+        }
+        try:
+            await asyncio.gather(job.astep("ask", ask), others[sibling]())
+        finally:
+            await asyncio.sleep(0.01 * (sibling == "signal"))  # as when a connection is closed
+
+    both.enqueue().result()
+    assert len(tries) == 2
