@@ -12,14 +12,18 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from msgspec import Raw, json
+from msgspec.structs import replace
 
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.journal import Raised
 from millpond._core.typed_json import Json
+from millpond.tasks._raised import described, leaves_of
 from millpond.tasks.signature import check_plain
 
 DETAILS_BYTES_MAX: Final = 10_000
 """The most JSON of an exception's arguments, and of its attributes."""
+MEMBERS_MAX: Final = 20
+"""The most stored exceptions of a group. One of each class comes first."""
 
 
 @lru_cache(maxsize=1000)
@@ -59,14 +63,22 @@ def _plain_json(value: object) -> bytes | None:
     return None
 
 
-def stored_error(error: Exception, described: tuple[str, str, str]) -> Raised:
+def stored_error(error: BaseException) -> Raised:
     """Keep an exception's class, and those of its arguments and attributes that are plain JSON."""
     attributes = {name: it for name, it in vars(error).items() if _plain_json(it) is not None}
+    members = leaves_of(error) if isinstance(error, ExceptionGroup) else []
+    firsts = {type(it): it for it in reversed(members)}
+    if len(members) > MEMBERS_MAX:
+        members = sorted(members, key=lambda it: firsts[type(it)] is not it)[:MEMBERS_MAX]
+    name, message, trace = described(error)
     return Raised(
-        *described,
+        name,
+        message,
+        trace,
         tuple((kind.__module__, kind.__qualname__) for kind in type(error).__mro__),
-        Raw(_plain_json(error.args) or encode([described[1]])),
+        Raw(_plain_json(error.args) or encode([message])),
         Raw(_plain_json(attributes) or b"{}"),
+        tuple(replace(stored_error(it), traceback="") for it in members),
     )
 
 
@@ -86,6 +98,8 @@ def revived(raised: Raised) -> Exception:
     if kind is None:
         raise LookupError(f"there is no class {module}.{name}")
     args = tuple(json.decode(raised.args))
+    if raised.members:
+        args = args[0], [revived(it) for it in raised.members]
     error = kind.__new__(kind, *args)
     error.args = args
     vars(error).update(json.decode(raised.attributes))

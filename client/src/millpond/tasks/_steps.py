@@ -18,7 +18,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry, Kind
 from millpond._core.timestamps import milliseconds
 from millpond._core.typed_json import Json
-from millpond.tasks._raised import Snooze, described
+from millpond.tasks._raised import Snooze
 from millpond.tasks._step_values import converter_of, result_converter, revived, stored_error
 from millpond.tasks._stepper import Stepper, Stop
 from millpond.tasks.task import Prepared
@@ -154,7 +154,7 @@ class Steps:
         except Exception as error:  # noted and re-raised
             if not isinstance(error, Snooze):
                 steps.raised.append(error)
-                raised = stored_error(error, described(error))
+                raised = stored_error(error)
                 steps.rules.failures[name] = Entry(name, "failed", now_ms(), "step", started_ms, error=raised)
             raise
         finally:

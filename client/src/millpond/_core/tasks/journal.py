@@ -29,7 +29,9 @@ Kind: TypeAlias = Literal["step", "sleep", "signal", "jobs"]
 
 
 class Raised(Struct, frozen=True, omit_defaults=True):
-    """An exception. `classes` has the module and the name of its class, and of each base."""
+    """An exception. `classes` has the module and the name of its class, and of each base. `members` are
+    those of a group.
+    """
 
     type: str
     message: str
@@ -37,6 +39,7 @@ class Raised(Struct, frozen=True, omit_defaults=True):
     classes: tuple[tuple[str, str], ...] = ()
     args: Raw = NULL
     attributes: Raw = NULL
+    members: tuple[Raised, ...] = ()
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
