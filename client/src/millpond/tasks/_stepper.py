@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, NoReturn, TypeVar
 
@@ -23,6 +25,11 @@ OUTAGE_MS: Final = 300_000
 AGAIN_SECONDS: Final = 1.0
 IDLE_TURNS: Final = 20
 """A branch that has to wait ends the pass when no step has run for this many turns of the event loop."""
+BRANCH_SECONDS: Final = 10.0
+"""How long it waits for branches that are busy outside steps: one may be a heartbeat that never ends."""
+POLL_SECONDS: Final = 0.01
+
+_log: Final = logging.getLogger("millpond")
 
 
 class Suspended(BaseException):
@@ -52,11 +59,13 @@ class Stepper:
         """The exceptions that later passes would raise again."""
         self.raised: list[BaseException] = []
         """The exceptions of the steps' functions."""
+        self._id = call.id
         self._session = session
         self._is_cancelled = is_cancelled
         self._lock: asyncio.Lock | None = None
         self._active = self._begun = 0
         self._idle: asyncio.Event | None = None
+        self._suspending: asyncio.Lock | None = None
         self._spread: set[str] = set()
 
     def end(self, stop: Stop) -> NoReturn:
@@ -164,6 +173,28 @@ class Stepper:
             for _ in range(IDLE_TURNS):
                 await asyncio.sleep(0)
             self._spread |= new
+
+    async def suspend_when_idle(self, job: object, time_limit: float | None) -> NoReturn:
+        """End the pass when no other branch gets on. It may be the one that asks for this one's signal."""
+        import asyncio  # noqa: PLC0415 - as above
+
+        from millpond.tasks._branches import is_any_busy  # noqa: PLC0415 - it loads asyncio
+
+        now, patience_s = asyncio.get_running_loop().time, min(BRANCH_SECONDS, (time_limit or math.inf) / 4)
+        self._suspending = self._suspending or asyncio.Lock()
+        async with self._suspending:  # one branch looks for all
+            begun, until = -1, 0.0
+            while self.stop is None and not self.is_over:
+                await self.until_idle()
+                if begun != self._begun:
+                    begun, until = self._begun, now() + patience_s
+                if not is_any_busy(job):
+                    break
+                if now() >= until:
+                    _log.warning("job %s waits, and cuts off a branch that is busy outside steps", self._id)
+                    break
+                await asyncio.sleep(POLL_SECONDS)
+            self.suspend()
 
     async def until_idle(self, turns: int = IDLE_TURNS) -> None:
         """Wait until the other branches have finished their steps, and have begun no more."""

@@ -305,8 +305,8 @@ class Steps:
             if (known := await steps.acall(rule)) is not None:
                 return known
         try:
-            await steps.until_idle()
-            steps.suspend()
+            task = self._app.find_task(self._call.task)
+            await steps.suspend_when_idle(self, None if task is None else task.settings.time_limit)
         finally:
             del steps.rules.waits[name]  # a branch that is cancelled waits no more
 

@@ -10,7 +10,7 @@ import pytest
 
 from millpond._core.tasks import waking
 from millpond.errors import InvalidRequest
-from millpond.tasks import App, JobFailed, SignalTimeout, current
+from millpond.tasks import App, JobFailed, SignalTimeout, _stepper, current
 
 
 class Declined(Exception):
@@ -290,3 +290,35 @@ def test_a_failure_that_ends_the_body_is_retried_whatever_its_siblings_do(app, s
 
     both.enqueue().result()
     assert len(tries) == 2
+
+
+def test_a_branch_that_never_ends_does_not_keep_a_job_from_sleeping(app, monkeypatch, caplog):
+    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+
+    @app.task
+    async def beating() -> None:
+        async with asyncio.TaskGroup() as group:
+            beat = group.create_task(asyncio.Event().wait())
+            await current().asleep("nap", 60)
+            beat.cancel()
+
+    beating.enqueue().result()
+    assert "cuts off a branch" in caplog.text
+
+
+def test_branches_that_only_wait_for_each_other_are_not_waited_for(app, monkeypatch, caplog):
+    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 5)
+
+    async def nap(name, turn):
+        async with turn:
+            await asyncio.wait_for(asyncio.gather(current().asleep(name, 60)), 60)
+
+    @app.task
+    async def many() -> None:
+        turn = asyncio.Semaphore(2)
+        async with asyncio.TaskGroup() as group:
+            naps = [group.create_task(nap(name, turn)) for name in "abc"]
+            group.create_task(asyncio.wait(naps))
+
+    many.enqueue().result()
+    assert "cuts off" not in caplog.text
