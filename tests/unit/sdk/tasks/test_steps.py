@@ -322,3 +322,12 @@ def test_branches_that_only_wait_for_each_other_are_not_waited_for(app, monkeypa
 
     many.enqueue().result()
     assert "cuts off" not in caplog.text
+
+
+def test_an_early_signal_of_the_wrong_type_can_be_dropped_and_sent_again(app):
+    job = app.task(lambda: current().wait("number", int)).enqueue()
+    job.signal("number", "seven")
+    with pytest.raises(JobFailed, match="Expected `int`"):
+        job.result(timeout=7200)
+    job.retry(from_step="number")
+    assert (job.signal("number", 7), job.result()) == (True, 7)

@@ -183,7 +183,7 @@ class Journal:
         known = self.steps.get(entry.name)
         match entry.state:
             case "drop":
-                return entry.index == self.generation and known is not None
+                return entry.index == self.generation and (known is not None or entry.name in self.signals)
             case "ended":
                 return entry.name not in self.ended
             case "sent":
@@ -216,7 +216,7 @@ class Journal:
             raise Overtaken
 
     def _drop(self, first: str) -> None:
-        names = list(self.steps)
+        names = list(self.steps) if first in self.steps else [first]  # a signal that no step has taken
         for name in names[names.index(first) :]:
             for facts in (self.steps, self.signals, self.children):
                 facts.pop(name, None)

@@ -125,7 +125,7 @@ class Waking(Cancelling):
                 reason = f"job {job} is {view.state}; only a failed, cancelled or expired one can go back"
                 raise InvalidRequest(reason=reason)
             journal = await Journal(view.status.call).read(self.port)
-            if step not in journal.steps and step != journal.dropped:
+            if step not in (*journal.steps, *journal.signals, journal.dropped):
                 raise InvalidRequest(reason=f"job {job} has no step {step!r}")
             entry = Entry(step, "drop", self.port.now_ms(), index=journal.generation)
             await journal.append(self.port, [entry], self.port.new_id())
