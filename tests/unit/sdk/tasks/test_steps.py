@@ -331,3 +331,11 @@ def test_an_early_signal_of_the_wrong_type_can_be_dropped_and_sent_again(app):
         job.result(timeout=7200)
     job.retry(from_step="number")
     assert (job.signal("number", 7), job.result()) == (True, 7)
+
+
+def test_a_signal_lasts_until_its_job_is_due(app, millpond_tasks):
+    job = app.task(lambda: current().wait("number")).using(delay=timedelta(days=3000)).enqueue()
+    job.signal("number", 7)
+    millpond_tasks.drain()
+    millpond_tasks.advance(days=3000)
+    assert job.result() == 7

@@ -116,6 +116,7 @@ class Journal:
 
     def __init__(self, call: Call) -> None:
         self.run = run_of(call)
+        self._due_ms = call.due_ms or 0
         self.steps: dict[str, Entry] = {}
         """The latest fact of each step, in the order of their first ones."""
         self.signals: dict[str, Entry] = {}
@@ -150,7 +151,7 @@ class Journal:
                 if count and size_bytes > VALUE_BYTES_MAX:
                     break
                 count += 1
-            slot = Slot(tuple(left[:count]), port.now_ms() + KEPT_MS, writer, attempt)
+            slot = Slot(tuple(left[:count]), max(port.now_ms(), self._due_ms) + KEPT_MS, writer, attempt)
             if await self._write(port, slot, may_not_lose=writer):
                 del left[:count]
 
@@ -161,7 +162,8 @@ class Journal:
 
     async def _write(self, port: Port, slot: Slot, *, may_not_lose: str) -> bool:
         value, now_ms = encode(slot), port.now_ms()
-        (stored,) = await port.put([Put(slot_key(self.run, len(self.slots)), value, 0, KEPT_MS)])
+        key = slot_key(self.run, len(self.slots))
+        (stored,) = await port.put([Put(key, value, 0, slot.until_ms - now_ms)])
         assert stored.value is not None, "it was written, or was there"
         self._apply(slot if stored.value == value else _decode(stored.value), stored, may_not_lose)
         self.seen_ms = now_ms if stored.value == value else self.seen_ms
