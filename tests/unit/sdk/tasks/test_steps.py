@@ -339,3 +339,19 @@ def test_a_signal_lasts_until_its_job_is_due(app, millpond_tasks):
     millpond_tasks.drain()
     millpond_tasks.advance(days=3000)
     assert job.result() == 7
+
+
+def test_of_two_retries_from_a_step_at_once_the_second_is_refused(app):
+    job = app.task(retries=0)(lambda: current().step("broken", int, "x")).enqueue()
+    with pytest.raises(JobFailed):
+        job.result()
+
+    async def put(writes):
+        del port.put
+        await job.aretry(from_step="broken")
+        return await port.put(writes)
+
+    port = app.session.port
+    port.put = put
+    with pytest.raises(InvalidRequest, match="somebody else"):
+        job.retry(from_step="broken")

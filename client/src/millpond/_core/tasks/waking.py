@@ -20,7 +20,15 @@ from millpond._core.tasks.call import ID_CHARACTERS_MAX, VALUE_BYTES_MAX, Call, 
 from millpond._core.tasks.cancelling import Cancelling
 from millpond._core.tasks.claims import Known
 from millpond._core.tasks.errands import Wake, wake_of
-from millpond._core.tasks.journal import JOURNAL_BYTES_MAX, STEPS_MAX, Entry, Journal, read_slots, run_of
+from millpond._core.tasks.journal import (
+    JOURNAL_BYTES_MAX,
+    STEPS_MAX,
+    Entry,
+    Journal,
+    Overtaken,
+    read_slots,
+    run_of,
+)
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.status import Status, View
 from millpond.wire.errors import InvalidRequest, RecordTooLarge, UnknownJob
@@ -128,7 +136,10 @@ class Waking(Cancelling):
             if step not in (*journal.steps, *journal.signals, journal.dropped):
                 raise InvalidRequest(reason=f"job {job} has no step {step!r}")
             entry = Entry(step, "drop", self.port.now_ms(), index=journal.generation)
-            await journal.append(self.port, [entry], self.port.new_id())
+            try:
+                await journal.append(self.port, [entry], self.port.new_id())
+            except Overtaken:
+                raise InvalidRequest(reason=f"somebody else has just retried job {job}") from None
         return await self.retry(job, lane)
 
 
