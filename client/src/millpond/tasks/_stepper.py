@@ -94,6 +94,9 @@ class Stepper:
         self.check()
         self.end(Stop("snooze", pause=self.rules.pause()))
 
+    def snooze(self, seconds: float) -> Pause | None:
+        return self.rules.snooze(self._session.now_ms(), round(1000 * seconds))
+
     def leave(self, error: BaseException | None) -> None:
         """Note that the body has ended. If a step's failure has ended it, no waiting branch hides that."""
         self.is_over = True

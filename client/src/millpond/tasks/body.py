@@ -154,7 +154,8 @@ def _after_steps(job: Current, ending: Ending) -> Ending:
         return ending
     if (stop := steps.stop) is None:
         is_decided = ending.raised is not None and steps.is_decided(ending.raised[0])
-        return ending._replace(kind="fail" if is_decided else ending.kind, has_steps=True)
+        pause = steps.snooze(ending.seconds) if ending.kind == "snooze" else None
+        return ending._replace(kind="fail" if is_decided else ending.kind, has_steps=True, pause=pause)
     if stop.error is None:
         return Ending("snooze", seconds=stop.seconds, pause=stop.pause, has_steps=True)
     started_ms = None if stop.kind == "unfit" else ending.started_ms

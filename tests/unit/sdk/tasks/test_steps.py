@@ -10,7 +10,7 @@ import pytest
 
 from millpond._core.tasks import waking
 from millpond.errors import InvalidRequest
-from millpond.tasks import App, JobFailed, SignalTimeout, _stepper, current
+from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, _stepper, current
 
 
 class Declined(Exception):
@@ -355,3 +355,16 @@ def test_of_two_retries_from_a_step_at_once_the_second_is_refused(app):
     port.put = put
     with pytest.raises(InvalidRequest, match="somebody else"):
         job.retry(from_step="broken")
+
+
+def test_a_step_that_snoozes_does_not_fill_the_journal(app, millpond_tasks):
+    began = millpond_tasks.now
+
+    def poll() -> None:
+        polls.append((millpond_tasks.now - began).seconds)
+        if len(polls) < 100:
+            raise Snooze(2)
+
+    polls = []
+    app.task(lambda: current().step("poll", poll)).enqueue().result()
+    assert (polls, len(stored_slots(app)) < 25) == (list(range(0, 200, 2)), True)

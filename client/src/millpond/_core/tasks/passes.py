@@ -34,6 +34,7 @@ CHILDREN_MS: Final = 3_600_000
 """How often a job looks at its children in any case: somebody may have cancelled what would wake it."""
 RETRIED_MS: Final = 10_000
 """How often it looks at children that had all ended, if one was retried before the job saw that."""
+FENCES_MAX: Final = 20
 FRESH_MS: Final = 1000
 """A pass that has not seen the journal's end for this long may have lost its lease, and looks again."""
 
@@ -57,6 +58,7 @@ class Pass:
         self._attempt = attempt
         self._writer = writer
         self._names: set[str] = set()
+        self._latest = ""
         self._new = 0
         self._stored_names = 0
 
@@ -89,6 +91,7 @@ class Pass:
             reason = f"the step {name!r} comes twice; in a loop, add the item's id to its name"
             raise InvalidRequest(reason=reason)
         self._names.add(name)
+        self._latest = name
         known = self.journal.steps.get(name)
         self._new += known is None
         if self._stored_names + self._new > STEPS_MAX:
@@ -127,9 +130,15 @@ class Pass:
         waits = list(self.waits.values())
         return replace(waits[0], wake_ms=min(it.wake_ms for it in waits), seen=min(it.seen for it in waits))
 
-    def new_message(self, name: str, now_ms: int) -> Pause:
-        """Return a pause that is over at once."""
-        return Pause("sleep", name, now_ms, now_ms, len(self.journal.slots), self._writer)
+    def new_message(self, name: str, due_ms: int) -> Pause:
+        """Return a pause that no step has stored."""
+        return Pause("sleep", name, due_ms, due_ms, len(self.journal.slots), self._writer)
+
+    def snooze(self, now_ms: int, delay_ms: int) -> Pause | None:
+        """Return the pause that stands for a snooze, if the job has had many. Its old message would fence."""
+        if delay_ms > LOOK_MS or sum(not slot.entries for slot, _ in self.journal.slots) < FENCES_MAX:
+            return None
+        return self.new_message(self._latest, now_ms + delay_ms)
 
     # --- waits: each returns its outcome, or None ---------------------------------------------------------
 
