@@ -104,6 +104,11 @@ def test_callers_have_their_own_rights_to_an_app():
             assert [each("GET", path).status for each in (other, viewer)] == [403, 200]
         assert [each("POST", f"{jobs}/first/cancel").status for each in (other, viewer)] == [403, 403]
         assert viewer("GET", f"{jobs}/first").json["state"] == "queued"
+        client.admin.add_rule("sender", "write", "topic:tasks.shop.*")
+        client.admin.add_rule("sender", "read", "topic:tasks.shop.state")
+        sender = partial(gateway.call, Authorization=f"Bearer {client.admin.create_token('sender')}")
+        sent = [each("POST", f"{jobs}/first/signals", {"name": "go"}) for each in (other, viewer, sender)]
+        assert [each.status for each in sent] == [403, 403, 200]
         assert web("POST", f"{jobs}/first/cancel").json["state"] == "cancelled"
 
 

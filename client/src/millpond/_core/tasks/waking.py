@@ -31,7 +31,7 @@ from millpond._core.tasks.journal import (
 )
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.status import Status, View
-from millpond.wire.errors import InvalidRequest, RecordTooLarge, UnknownJob
+from millpond.wire.errors import Forbidden, InvalidRequest, RecordTooLarge, UnknownJob
 
 _decode_wake: Final = json.Decoder(Wake).decode
 
@@ -101,7 +101,12 @@ class Waking(Cancelling):
     async def _with_steps(self, job: str, lane: str | None) -> Status:
         """Return a job's status. An unfinished one is marked first, or `debounce` could replace it."""
         for _ in range(ROUNDS_MAX):
-            status = (await self.look(job, lane)).status
+            try:
+                status = (await self.look(job, lane)).status
+            except Forbidden:  # a caller that only enqueues may not look into queues
+                if (stored := (await self.read(job)).status) is None:
+                    raise
+                status = stored
             if status.is_final or status.has_steps:
                 return status
             await self.change(status.call, await self.read(job), lambda it: replace(it, has_steps=True))
