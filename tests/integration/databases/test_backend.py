@@ -137,6 +137,11 @@ class TestInMemory:
         millpond_tasks.advance(hours=0.5)
         assert finished(result).started_at == run_after
 
+    def test_a_sleep_in_a_step_does_not_finish_a_task(self):
+        assert [it for it in signals_of(finished(tasks.nap.enqueue())) if "finished" in it] == [
+            "task_finished SUCCESSFUL"
+        ]
+
     def test_without_time_zones_times_are_naive(self, millpond_tasks):
         with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
             run_after = timezone.make_naive(millpond_tasks.now) + timedelta(seconds=60)

@@ -31,6 +31,7 @@ from millpond.django.framework import (
 from millpond.django.project import app
 from millpond.django.results import Start, changed, result_of
 from millpond.tasks import Fail, Snooze, current
+from millpond.tasks._stepper import Suspended
 from millpond.tasks.session import worker_name
 from millpond.wire.errors import MillpondError
 
@@ -114,6 +115,8 @@ class _Attempt:
 
     def checked(self, value: object) -> Any:
         """Return what is stored of a result. After the time limit there is none, and the signal says so."""
+        if self._job.stepper is not None and self._job.stepper.stop is not None:
+            raise Suspended  # the body has swallowed it
         if self._is_late:
             raise TimeoutError("the job took longer than its time limit")
         return plain(value)
@@ -125,6 +128,12 @@ class _Attempt:
     def fail(self, error: BaseException) -> bool:
         """Returns whether the job has failed for good, and will not be tried again."""
         is_last = self._job.is_last_attempt or isinstance(error, (Fail, *self._settings.fail_on))
+        if (steps := self._job.stepper) is not None:
+            steps.leave(error)
+            if (stop := steps.stop) is not None and (stop.error is None or stop.kind == "unfit"):
+                return False
+            is_last = is_last or (steps.is_decided(error) if stop is None else stop.kind == "fail")
+            error = error if stop is None else stop.error or error
         if not is_last or isinstance(error, Snooze) or (self._job.cancelled and not self._is_late):
             return False
         path, trace = (

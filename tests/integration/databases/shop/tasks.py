@@ -138,3 +138,8 @@ def hourly():
 def note_signal(signal, task_result, **_):
     name = next(name for name, value in vars(signals).items() if value is signal)
     Note.objects.using("other").create(text=f"{task_result.id} {name} {task_result.status}")
+
+
+@task
+def nap() -> None:
+    current().sleep("nap", 1)
