@@ -47,6 +47,20 @@ def kill_worker_once() -> int:
     return current().attempt
 
 
+def note(name: str) -> None:
+    with Path("steps").open("a") as steps:
+        print(name, file=steps)
+
+
+@app.task(run_in="process", retries=[3600])
+def steps_in_pool(version: int) -> int:
+    current().step("first", note, "first")
+    if not Path("mended").exists():
+        os._exit(9)
+    current().sleep("nap", 0.01)
+    return current().wait("number", int)
+
+
 def enqueue_around_a_fork():
     print(pid.enqueue().id, flush=True)
     if child := os.fork():

@@ -55,6 +55,22 @@ def test_a_pool_runs_cancels_and_survives_jobs(real, tmp_path):
     assert last.info().state == "done"
 
 
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_steps_in_a_pool_outlast_a_crash_and_a_debounced_call(real, tmp_path):
+    task = real.app.task(name="program.steps_in_pool")(lambda version: version)
+    job = task.using(id="edit", debounce=0.001).enqueue(1)
+    with program(real.app, tmp_path):
+        real.until(lambda: job.info().errors)
+        real.until_state(job, "retrying")
+        task.using(id="edit", debounce=3600).enqueue(2)
+        assert (job.info().arguments, len(job.info().steps)) == ({"version": 1}, 1)
+        (tmp_path / "mended").touch()
+        other = task.enqueue(3)
+        real.until(lambda: other.info().waits_for == "signal")
+        other.signal("number", 7)
+        assert (other.result(WAIT), (tmp_path / "steps").read_text()) == (7, "first\n" * 2)
+
+
 def test_a_job_outlives_its_worker_and_callers_may_fork(real, tmp_path):
     job = real.app.task(name="program.kill_worker_once")(lambda: 0).enqueue()
     with program(real.app, tmp_path) as worker:

@@ -75,6 +75,11 @@ async def attempt(
         is_last = wait_after(waits, count) is None
         job = Current(app, call, number, is_last, delivery, lease=lease, report=report)
         ending = lost_ending(waits, count) or await run(task, job, call)
+        if (
+            call.is_replaceable and ending.cause != "error" and not ending.has_steps
+        ):  # its process cannot tell
+            with suppress(MillpondError):
+                ending = ending._replace(has_steps=await attempts.has_journal(call))
         if count > 1 and ending.kind == "error" and (ending.has_steps or ending.cause != "error"):
             with suppress(MillpondError):  # the failure is stored all the same
                 count = await attempts.count_of(call, lease.attempt, number)

@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from millpond._core.tasks import waking
+from millpond._core.tasks.status import JOB, decode_status
 from millpond.errors import InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, _stepper, current
 
@@ -368,3 +369,14 @@ def test_a_step_that_snoozes_does_not_fill_the_journal(app, millpond_tasks):
     polls = []
     app.task(lambda: current().step("poll", poll)).enqueue().result()
     assert (polls, len(stored_slots(app)) < 25) == (list(range(0, 200, 2)), True)
+
+
+def test_the_debounce_of_the_last_release_does_not_replace_a_job_that_sleeps(app, millpond_tasks):
+    @app.task
+    def index() -> None:
+        current().sleep("nap", 60)
+
+    job = index.using(debounce=1).enqueue()
+    millpond_tasks.advance(1)
+    millpond_tasks.drain()
+    assert decode_status(app.session.port.stored(JOB + job.id).value).has_begun

@@ -20,7 +20,7 @@ from millpond._core.tasks.edits import decode_edit
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.journal import Journal, run_of, slot_key
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.schedules import run_schedule
 from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled, has_expired, put_of
@@ -161,6 +161,9 @@ class Attempts:
         """Return which try an attempt is, if the count starts again at each new result of a step."""
         advanced_at = (await Journal(call).read(self._port)).advanced_at
         return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
+
+    async def has_journal(self, call: Call) -> bool:
+        return (await self._port.get([slot_key(run_of(call), 0)]))[0].value is not None
 
     async def suspend(self, call: Call, lease: Lease, known: Known, pause: Pause) -> None:
         """Let a job wait in a step, and settle its message."""

@@ -156,9 +156,9 @@ def opened(call: Call, before: Status | None) -> Status:
     if before is None or call.claim is None or not call.claim.is_retry:
         return Status(call)
     attempts, errors = before.attempts, before.errors
-    return Status(
-        call, "open", attempts, attempts, errors, is_adopted=before.is_adopted, has_steps=before.has_steps
-    )
+    status = Status(call, "open", attempts, attempts, errors, is_adopted=before.is_adopted)
+    # Callers of 6b4fd346 know no steps, but their `debounce` spares a job that has begun.
+    return replace(status, has_steps=before.has_steps, has_begun=call.is_resumed)
 
 
 def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
