@@ -155,3 +155,20 @@ def test_wrong_names_are_refused(cli: Cli):
     assert "there is no app 'nothing'" in cli.refusal("tasks", "list", "nothing")
     assert "not a millpond.tasks.App" in cli.refusal("tasks", "run", "json:loads", status=2)
     assert "no_such_module:app cannot be imported" in cli.refusal("tasks", "run", "no_such_module", status=2)
+
+
+def test_steps_are_shown_signalled_and_retried(cli: Cli, shop, name):
+    job = shop[0].enqueue(1, 2)
+    signal_it = "tasks", "signal", name, job.id, "--name", "approved", "--value"
+    assert b"not JSON" in cli.run(*signal_it, "sales", status=2).stderr
+    assert cli.text(*signal_it, '"sales"') == f"{job.id} has the signal approved\n"
+    assert b"another value" in cli.run(*signal_it, "1", status=1).stderr
+    assert cli.text("tasks", "show", name, job.id).split()[-4:] == [
+        "approved",
+        "signal",
+        "received",
+        '"sales"',
+    ]
+    job.cancel()
+    assert cli.text("tasks", "retry", name, job.id, "--from-step", "approved") == f"{job.id} is queued\n"
+    assert job.info().steps == ()

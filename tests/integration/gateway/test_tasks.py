@@ -24,6 +24,7 @@ async def call(cluster, gateway: Gateway, name):
         @app.task(name="shop.divide", retries=0)
         def divide(a: int, b: int = 1) -> float:
             current().progress(1, of=2, note="half")
+            b = current().wait("b", int) if a == -1 else b
             return a / b
 
         def send(method, path, body=None, **headers):
@@ -128,3 +129,18 @@ async def test_latencies_are_told_by_task_and_failures_in_the_words_of_tasks(cal
     path = f"/v1/attention?search={name}"
     (finding,) = await asyncio.to_thread(block_until, lambda: gateway.ok("GET", path)["items"])
     assert finding["text"] == f"App {name} has 1 failed job in its queue default."
+
+
+async def test_steps_are_shown_signalled_and_retried(call):
+    path = (
+        "/jobs/" + (await call("POST", "/jobs", {"task": "shop.divide", "arguments": {"a": -1}})).json["id"]
+    )
+    sent = [(await call("POST", f"{path}/signals", {"name": "b", "value": it})).json for it in (0, 0, 1)]
+    assert [each["counts"] for each in sent] == [True, True, False]
+    job = (await call("GET", f"{path}?wait=25")).json
+    assert (job["state"], [(it["name"], it["result"]) for it in job["steps"]]) == ("failed", [("b", 0)])
+    assert (await call("POST", f"{path}/signals", {"name": "late"})).status == 400
+    assert (await call("POST", f"{path}/retry?from_step=other")).status == 400
+    assert (await call("POST", f"{path}/retry?from_step=b")).status == 200
+    await call("POST", f"{path}/signals", {"name": "b", "value": 2})
+    assert (await call("GET", f"{path}?wait=25")).json["state"] == "done"

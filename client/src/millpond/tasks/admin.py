@@ -66,7 +66,7 @@ class JobCalls:
         """Describe a job when it has ended, or as it is after `timeout`, without `why`. Raises UnknownJob."""
         seconds = Session().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
-        return (await self._jobs.described([await wait(self._jobs, id, None, until_ms)]))[0]
+        return await self._jobs.with_steps(await wait(self._jobs, id, None, until_ms))
 
     async def jobs(
         self,

@@ -64,9 +64,7 @@ class Looking(Claims):
     async def info(self, job: str, lane: str | None = None) -> JobInfo:
         """Describe one job, and say why it waits if it does."""
         view = await self.look(job, lane)
-        (info,), call = await self.described([view]), view.status.call
-        if view.status.has_steps or (info.attempts and info.state != "done"):
-            info = dataclasses.replace(info, steps=steps_of(await Journal(call).read(self.port)))
+        info, call = await self.with_steps(view), view.status.call
         if info.is_final or info.state == "running":
             return info
         if (reason := own_reason(view, info, self.port.now_ms())) is None:
@@ -76,6 +74,13 @@ class Looking(Claims):
                 return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
             reason = queue_reason(view, outlook, self.port.now_ms())
         return dataclasses.replace(info, waits_for=reason.waits_for, why=reason.why)
+
+    async def with_steps(self, view: View) -> JobInfo:
+        """Describe one job with its steps."""
+        (info,) = await self.described([view])
+        if view.status.has_steps or (info.attempts and info.state != "done"):
+            return dataclasses.replace(info, steps=steps_of(await Journal(view.status.call).read(self.port)))
+        return info
 
     async def described(self, views: Sequence[View]) -> list[JobInfo]:
         """Describe jobs, with the start and the progress of those that run, and the counts of batches."""
