@@ -16,10 +16,11 @@ from tests.support.served_broker import serving
 
 async def test_a_broker_has_all_that_earlier_ones_stored(tmp_path: Path) -> None:
     """Side by side, because workers wait some seconds for those that the brokers had."""
+    # Unpacking blocks the loop, which all brokers and clients here share.
+    contents = {level: extracted("broker", level, tmp_path / str(level)) for level in VERSIONS}
 
     async def opened(level: int) -> None:
-        home = tmp_path / str(level)
-        expected = extracted("broker", level, home)
+        home, expected = tmp_path / str(level), contents[level]
         async with (
             serving(home / "broker-1" / "data") as broker,
             millpond.connect(broker.address, timeout=30.0) as client,
