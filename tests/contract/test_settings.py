@@ -18,12 +18,14 @@ from tests.support.mqtt_client import MqttClient
 
 SAMPLES = {
     "retries": (1.5, 60.0),
+    "give_up_after": 600.0,
     "rate": 2.5,
     "lease": 45.0,
     "ttl": 3600.0,
     "depth": 7,
     "order": "none",
     "fair": "header:tenant",
+    "filter": "header:type = order",
     "dead_letter": False,
     "webhook": "http://127.0.0.1:1/dead",
     "webhook_secret": new_webhook_secret(),

@@ -34,6 +34,8 @@ async def test_a_queue_is_there_once_its_first_worker_has_come(client: Client, m
         "paused": False,
         "webhook": None,
         "fair": None,
+        "filter": None,
+        "give_up_after": None,
     }
     await admin.set_queue_defaults(f"{millpond_topic[:-1]}*")
     assert await admin.queue_defaults() == {}
