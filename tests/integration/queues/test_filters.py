@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from millpond.errors import InvalidConfig, OperationTimeout, PartialDelivery, QueueFull, UnknownGroup
+from millpond.testing import LocalCluster
 
 WAIT_SECONDS = 60
 
@@ -151,3 +152,21 @@ async def test_a_change_is_not_confirmed_while_a_broker_may_lead_with_the_old_fi
         with pytest.raises(OperationTimeout):
             await client.admin.alter_queue(millpond_topic, "orders", filter="key = a", timeout=1)
     assert (await client.admin.alter_queue(millpond_topic, "orders", filter="key = a")).settings.filter
+
+
+async def test_an_open_transaction_holds_back_no_earlier_message_at_a_new_leader():
+    async with LocalCluster() as cluster, cluster.client() as client:
+        await client.admin.create_topic("jobs", partitions=1)
+        await client.admin.alter_queue("jobs", "g", filter="header:type = a")
+        await send(client, "jobs", [b"a", b"b"])
+        async with client.worker("jobs", group="g") as worker:
+            assert await worker.poll(timeout=WAIT_SECONDS)
+        async with client.producer(transactional_id="slow") as producer, producer.transaction():
+            await producer.send_many("jobs", [b"2", b"3"], headers=[{"type": b"b"}, {"type": b"a"}])
+            await cluster.aio.stop(0)
+            await cluster.aio.restart(0)
+            async with client.worker("jobs", group="g") as worker:
+                (message,) = await worker.poll(timeout=WAIT_SECONDS / 3)
+                assert message.value == b"0"
+                await message.ack()
+        assert await work(client, "jobs", "g") == [3]

@@ -63,11 +63,7 @@ class FilterReader:
 
     def _feed(self, table: LeaseTable) -> None:
         partition, work = self._partition, 0
-        while (
-            (sieve := table.sieve)
-            and (offset := table.unjudged) is not None
-            and offset < partition.stable_end
-        ):
+        while (sieve := table.sieve) and (offset := table.unjudged) is not None:
             if work >= WORK_MAX:
                 asyncio.get_running_loop().call_soon(self._wake)  # at once, its task would not yield
                 return
@@ -80,7 +76,7 @@ class FilterReader:
             elif not self._read:
                 if not partition.is_warm(offset, READ_BYTES, self._wake):
                     return
-                stored = partition.read(offset, READ_BYTES, partition.stable_end)
+                stored = partition.read(offset, READ_BYTES)
                 self._read = deque(with_gaps_marked(partition, offset, stored))
                 if not self._read:
                     return

@@ -159,8 +159,9 @@ class LeaseTable(Supply):
             return None
         sieve.doubtful.discard(0, self._progress.head)
         sieve.pass_to(self._next)
-        first = next((part.start for part in sieve.doubtful), sieve.end)
-        return first if first < min(self._stable_end, sieve.start + AHEAD_MAX) else None
+        for part in sieve.doubtful:  # also in an open transaction, since all redeliveries wait for these
+            return part.start
+        return sieve.end if sieve.end < min(self._stable_end, sieve.start + AHEAD_MAX) else None
 
     def take_verdicts(self, start: int, accepted: Sequence[bool]) -> None:
         """Take whether the filter accepts each offset from `start` on. None before `unjudged` is left out."""
@@ -170,8 +171,8 @@ class LeaseTable(Supply):
             for offset in range(*part):
                 if not accepted[offset - start]:
                     sieve.unwanted.add(offset, offset + 1)
-        if start <= sieve.end < end:
-            sieve.add(accepted[sieve.end - start :])
+        if start <= sieve.end < min(end, self._stable_end):
+            sieve.add(accepted[sieve.end - start : self._stable_end - start])
 
     def sift(self, now: float) -> None:
         """Settle the next records that the filter rejects, which frees the accepted ones between them."""

@@ -99,6 +99,19 @@ def test_a_new_leader_judges_what_the_last_one_may_have_leased():
     assert sorted(work(table, is_accepted, 60)) == [1, 2, 3, 5, 7, 9], "one that has failed stays"
 
 
+def test_an_open_transaction_delays_only_what_follows_its_start():
+    table = table_of(4, Progress(leased_to=8), epoch_start=8)
+    table.take_verdicts(0, [True, False] * 2)
+    table.take_verdicts(table.unjudged, [True, False] * 3)
+    assert (table.unjudged, table.sieve.end) == (None, 8)
+    table.tick(60, 0)
+    table.connect("other", (), 60)
+    table.next_change(), table.stored(60, 0)
+    assert [lease.records for lease in table.take("other", 9, 60)] == [Range(0, 1), Range(2, 3)]
+    table.advance(0, 10)
+    assert sorted(work(table, lambda offset: offset == 9, 60)) == [4, 6, 9]
+
+
 def test_a_new_filter_judges_what_waits_and_leaves_what_is_in_work():
     table = table_of(10)
     table.connect("other", (), 0)
