@@ -38,6 +38,7 @@ type Consumer struct {
 	before   position // of inHand, before its record
 	member   *member
 	missed   map[partitionID]bool // where records were read that can no longer be committed
+	readOn   bool                 // a record was returned since the last of those was lost
 }
 
 type position struct {
@@ -242,6 +243,7 @@ func (k *Consumer) Next(ctx context.Context) (*Record, error) {
 		}
 		if k.member == nil || k.member.isAlive() {
 			if record := k.take(); record != nil {
+				k.readOn = true
 				return record, nil
 			}
 		}
@@ -329,7 +331,7 @@ func (k *Consumer) awaitCommit(ctx context.Context) error {
 func (k *Consumer) drop(c *cursor) {
 	k.unsubscribe(c)
 	if k.member != nil && c.isReady && c.position != c.committed && (c.wasRead || c.marked != c.committed) {
-		k.missed[c.id] = true
+		k.missed[c.id], k.readOn = true, false
 	}
 	c.isGone = true
 	delete(k.cursors, c.id)
@@ -343,7 +345,8 @@ func (k *Consumer) fail(err *Error) {
 	k.progress.notify()
 }
 
-// Close commits what is finished, unless commits are manual, and leaves the group.
+// Close commits what is finished, unless commits are manual, and leaves the group. It returns
+// [ErrCommitFenced] if partitions with uncommitted records were lost since the last record was returned.
 func (k *Consumer) Close() error { return k.close() }
 
 func (k *Consumer) shutDown() (err error) {
@@ -357,7 +360,10 @@ func (k *Consumer) shutDown() (err error) {
 	if k.member == nil {
 		return nil
 	}
-	if clear(k.missed); !k.isManual {
+	if k.readOn {
+		clear(k.missed) // that may have been days ago
+	}
+	if !k.isManual {
 		k.mark()
 		err = k.awaitCommit(ctx)
 	}

@@ -262,6 +262,22 @@ func TestACommitTellsOfRecordsThatWentToAnotherMember(t *testing.T) {
 	s.ok(member.Commit(s.ctx))
 }
 
+func TestCloseTellsThatTheLastRecordsWentToAnotherMember(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(6)...)
+	member := s.consumer(InGroup(s.name), SessionTimeout(time.Second))
+	s.read(member, 3)
+	s.standStill(member, func(other *Consumer) {
+		s.read(other, 3)
+		s.ok(other.Commit(s.ctx))
+	})
+	member.mu.Lock()
+	for len(member.missed) == 0 && member.progress.wait(s.ctx, &member.mu) {
+	}
+	member.mu.Unlock()
+	s.is(member.Close(), ErrCommitFenced)
+}
+
 // announcing is a context that says when somebody first waits on it.
 type announcing struct {
 	context.Context
