@@ -29,17 +29,20 @@ type jobStatus struct {
 	Phase    string
 	Result   json.RawMessage
 	CancelMs *int64 `json:"cancel_ms"`
-	Errors   []struct{ Type, Message, Traceback string }
+	Errors   []jobError
 }
+
+type jobError struct{ Type, Message, Traceback string }
 
 // Result waits until the job has ended, and decodes its JSON result into result, unless that is nil. It waits
 // for as long as the context lasts, but for a cluster that is away only for the client's timeout.
 //
 // A job that has failed, was cancelled or has expired gives [ErrJobFailed]. Its facts are "state", and from
-// the last exception "type", "message" and "traceback".
+// the last exception "type", "message" and "traceback". If no exception has ended the job, as when its
+// workers died, the type is "DeadLetter" and the message is the letter's reason.
 func (j *Job) Result(ctx context.Context, result any) error {
 	c, seen := j.tasks.producer.client, uint64(0)
-	for lostAs := ""; ; {
+	for lostAs, reason := "", ""; ; {
 		unless := &seen
 		if lostAs != "" { // a worker stores the status before it settles the message, so look once more
 			unless = nil
@@ -69,10 +72,11 @@ func (j *Job) Result(ctx context.Context, result any) error {
 		case lostAs != "" && status.CancelMs != nil:
 			return j.failure(status, "cancelled")
 		case lostAs != "":
+			status.Errors = []jobError{{Type: "DeadLetter", Message: reason}}
 			return j.failure(status, lostAs)
 		default:
 			// Without the right to ask, or without an answer, the status alone decides.
-			lostAs, _ = j.lookInQueue(ctx, status.Call)
+			lostAs, reason, _ = j.lookInQueue(ctx, status.Call)
 		}
 	}
 }
@@ -90,19 +94,20 @@ func (j *Job) failure(status jobStatus, state string) error {
 }
 
 // lookInQueue returns the state of a job that no worker will finish, such as one that has killed its workers
-// or was purged, and otherwise "". It looks in the order in which a message moves (rule Q14).
-func (j *Job) lookInQueue(ctx context.Context, call jobCall) (string, error) {
+// or was purged, and otherwise "". The reason is that of its dead letter. It looks in the order in which a
+// message moves (rule Q14).
+func (j *Job) lookInQueue(ctx context.Context, call jobCall) (state, reason string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, keyWait)
 	defer cancel()
 	c, name, key := j.tasks.producer.client, j.tasks.prefix+"queue-"+call.Lane, cmp.Or(call.Token, call.ID)
 	if isScheduled, err := c.isScheduled(ctx, name, key); isScheduled || err != nil {
-		return "", err
+		return "", "", err
 	}
 	state, topic := "expired", cmp.Or(call.Priority, Normal).topic(name)
 	for _, place := range []string{topic, topic + deadLetters} {
 		known, err := c.topic(ctx, place)
 		if err != nil && !errors.Is(err, ErrUnknownTopic) {
-			return "", err
+			return "", "", err
 		}
 		for n := range known.GetPartitions() {
 			request := &pb.FindWorkRequest{
@@ -117,19 +122,22 @@ func (j *Job) lookInQueue(ctx context.Context, call jobCall) (string, error) {
 				return err
 			}
 			if err := c.callLeader(ctx, "finding a job", idOf(known, n), find); err != nil {
-				return "", err
+				return "", "", err
 			}
 			switch found.State {
 			case pb.WorkState_WORK_STATE_DEAD:
-				state = "failed"
+				state, reason = "failed", found.GetMessage().GetReason()
+				if b, _, _ := decodeBatch(found.Batches); place != topic && len(b.records) > 0 {
+					reason = string(b.records[0].Header("millpond-dead-reason"))
+				}
 			case pb.WorkState_WORK_STATE_READY,
 				pb.WorkState_WORK_STATE_LEASED,
 				pb.WorkState_WORK_STATE_WAITING:
-				return "", nil
+				return "", "", nil
 			}
 		}
 	}
-	return state, nil
+	return state, reason, nil
 }
 
 func (c *Client) isScheduled(ctx context.Context, topic, id string) (is bool, err error) {

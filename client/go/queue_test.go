@@ -211,18 +211,41 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1, "c": 1})), ErrInvalidArguments)
 	s.is(errOf(tasks.Enqueue(s.ctx, "once", nil)), ErrInvalidRequest)
 
+	crashed := make(chan error, 1)
+	go func(job *Job) { crashed <- job.Result(s.ctx, nil) }(s.deadJob("the worker was lost"))
 	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
-	equal(t, must(lost.lookInQueue(s.ctx, lost.call)), "")
+	isScheduled := func() {
+		state, _, err := lost.lookInQueue(s.ctx, lost.call)
+		s.ok(err)
+		equal(t, state, "")
+	}
+	isScheduled()
 	behind := *s.view.Load() // as if the watched broker had not yet told of the first scheduled message
 	behind.topics, behind.version, behind.outdated = maps.Clone(behind.topics), 0, make(chan struct{})
 	delete(behind.topics, "__scheduled")
 	s.view.Store(&behind)
-	equal(t, must(lost.lookInQueue(s.ctx, lost.call)), "")
+	isScheduled()
 	s.python(
 		"with client.producer() as producer:",
 		" assert producer.cancel('tasks.shop.queue-default', '"+lost.ID+"')",
 	)
 	s.is(lost.Result(s.ctx, nil), ErrJobFailed)
+	facts := asError(next(s, crashed)).Facts
+	equal(t, []string{facts["type"], facts["message"]}, []string{"DeadLetter", "the worker was lost"})
+}
+
+// deadJob returns a job of the shop that became a dead letter without a status.
+func (s *scene) deadJob(reason string) *Job {
+	tasks, queue := s.producer.Tasks("shop"), "tasks.shop.queue-crashes"
+	tasks.declared, tasks.readAt = []taskInfo{{Name: "crash", Queue: "crashes"}}, time.Now().Add(time.Hour)
+	job := must(tasks.Enqueue(s.ctx, "crash", nil))
+	ctx, stop := context.WithCancel(s.ctx)
+	defer stop()
+	s.ok(s.Work(ctx, queue, queue, func(context.Context, *Message) error {
+		stop()
+		return Reject(errors.New(reason))
+	}))
+	return job
 }
 
 func TestASlowWorkerDoesNotRevokeWhatItHasJustGranted(t *testing.T) {
