@@ -266,3 +266,35 @@ func TestASuspectBeginsAfterItsWorkerHasStoodStill(t *testing.T) {
 	w.keepPace(now.Add(2 * stallAfter))
 	equal(t, w.take() == suspect, true)
 }
+
+func TestANewLeaderHearsOfAllThatIsHeldAndOfUnansweredOutcomes(t *testing.T) {
+	linkTo := func(broker uint32) *workLink {
+		return &workLink{
+			link:       &link[pb.WorkRequest, pb.WorkResponse]{broker: broker},
+			partitions: map[uint64]*workPartition{}, awaited: map[uint64]*workPartition{},
+		}
+	}
+	lease := func(offset uint64) outcome { return outcome{ticket: offset, start: offset, end: offset + 1} }
+	old, fresh, request := linkTo(1), linkTo(2), &pb.WorkRequest{}
+	p := &workPartition{link: old, sent: map[uint64]outcome{}}
+	w := &worker{links: []*workLink{old, fresh}, running: []*job{{partition: p, lease: lease(4)}}}
+	p.outcomes = []outcome{lease(1).after(nil), lease(2).after(nil)}
+	w.report(p, &pb.WorkRequest{})
+	w.receive(old, &pb.WorkResponse{Settled: []*pb.Settled{{Number: 1}}})
+	p.outcomes, old.ready = []outcome{lease(3).after(errGoexit)}, []*job{{partition: p, lease: lease(5)}}
+
+	w.detach(p)
+	w.subscribe(&view{byID: map[string]*pb.Topic{"": {Partitions: []*pb.Partition{{Leader: 2}}}}}, p)
+	w.report(p, request)
+	held, verdicts := []uint64{}, map[uint64]pb.Verdict{}
+	for _, each := range fresh.starts[0].Held {
+		held = append(held, each.Start)
+	}
+	for _, each := range request.Settlements {
+		verdicts[each.Start] = each.Verdict
+	}
+	equal(t, held, []uint64{2, 3, 4, 5})
+	equal(t, verdicts, map[uint64]pb.Verdict{
+		2: pb.Verdict_VERDICT_ACK, 3: pb.Verdict_VERDICT_NACK, 5: pb.Verdict_VERDICT_RELEASE,
+	})
+}
