@@ -380,3 +380,20 @@ def test_the_debounce_of_the_last_release_does_not_replace_a_job_that_sleeps(app
     millpond_tasks.advance(1)
     millpond_tasks.drain()
     assert decode_status(app.session.port.stored(JOB + job.id).value).has_begun
+
+
+def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpond_tasks):
+    ran = []
+    child = app.task(name="child")(lambda: ran.append("child"))
+
+    @app.task
+    def parent() -> None:
+        message = app.session.port.messages["default", job.id]
+        message.nack(0, "its lease is over")
+        assert job.cancel() == "cancelled"
+        message.is_cancelled = False  # nobody tells this worker
+        current().call("child", child.later())
+
+    job = parent.enqueue()
+    millpond_tasks.drain()
+    assert (job.info().state, job.info().steps[0].name, ran) == ("cancelled", "child", [])

@@ -78,7 +78,7 @@ class Slot(Struct, frozen=True, omit_defaults=True):
 
 
 class Overtaken(Exception):
-    """Another pass has written the journal meanwhile."""
+    """Another pass has written the journal meanwhile, or the job is over."""
 
 
 _decode: Final = json.Decoder(Slot).decode

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.batches import enqueue_batch, jobs_in, plan, read_record
+from millpond._core.tasks.batches import change_record, enqueue_batch, jobs_in, plan, read_record
 from millpond._core.tasks.call import ID_CHARACTERS_MAX, Call, Pause, encode, is_id
 from millpond._core.tasks.claims import TOGETHER, known_of
 from millpond._core.tasks.errands import wake_of
@@ -21,6 +21,7 @@ from millpond._core.tasks.journal import (
     Entry,
     Journal,
     Kind,
+    Overtaken,
     Raised,
     digest_of,
 )
@@ -180,6 +181,8 @@ class Pass:
             then = wake_of(self._call, entry.batch, now_ms, ended)
             then = replace(then, kind="job", token="", due_ms=None)
             planned = plan(calls, then, name=entry.batch, collects=True, token=port.new_id(), now_ms=now_ms)
+            await change_record(port, planned.record, replace)
+            await self._announce_children(jobs)
             record, _ = await enqueue_batch(Jobs(port, is_worker=True), planned)
         elif record is not None:
             left = [at for at in range(record.size) if at not in journal.children.get(name, ())]
@@ -196,6 +199,16 @@ class Pass:
             return None
         failed = next((children[at].error for at in range(entry.index) if children[at].error), None)
         return self._end_wait(entry, port.now_ms(), failed)
+
+    async def _announce_children(self, jobs: Jobs) -> None:
+        """Call this once their batch has a record. Whoever cancels the job later finds that, and a pass
+        that has missed an earlier end starts no child.
+        """
+        status, _ = known = await jobs.read(self._call.id)
+        if status is None or not status.has_steps:
+            status, _ = await jobs.change(self._call, known, lambda it: replace(it, has_steps=True))
+        if status is not None and (status.is_final or status.cancel_ms is not None):
+            raise Overtaken
 
     async def _begin_wait(self, jobs: Jobs, entry: Entry) -> Entry:
         """Store the start of a wait, unless an earlier pass has. Returns the one that counts."""
