@@ -397,3 +397,30 @@ def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpo
     job = parent.enqueue()
     millpond_tasks.drain()
     assert (job.info().state, job.info().steps[0].name, ran) == ("cancelled", "child", [])
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_worker_completes_the_cancellation_of_a_caller_that_died(app, millpond_tasks, has_waited):
+    child = app.task(name="child")(lambda: current().wait("never"))
+
+    @app.task(retries=[3600])
+    def parent() -> None:
+        try:
+            current().call("child", child.later())
+        finally:
+            if not has_waited:
+                current().stepper.stop = None
+                raise OSError  # as another branch may
+
+    async def dies(*_given):
+        del port.unschedule, port.withdraw
+        raise SystemError
+
+    job, port = parent.enqueue(), app.session.port
+    millpond_tasks.drain()
+    port.unschedule = port.withdraw = dies
+    with pytest.raises(SystemError):
+        job.cancel()
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert [it.info().state for it in (*app.batch(job.info().steps[0].batch), job)] == ["cancelled"] * 2

@@ -35,7 +35,7 @@ class Cancelling(Looking):
                 await note_edit(self.port, call, Latest(latest.order, job))
             if view.status.is_final:
                 return view
-            await self.secure_end(call)
+            await self.secure_end(call, has_steps=view.status.has_steps)
             known = await self.change(call, await self.read(job), partial(_cancelling, now_ms=now_ms))
             if known.status is not None and known.status.call.token == call.token:
                 if not known.status.is_final:
@@ -58,7 +58,11 @@ class Cancelling(Looking):
             if status.phase == "open" and status.call.token == call.token and (known or call.claim is None):
                 wishes.append((_cancelling(status, now_ms), version))
         await self.port.together(
-            [self.secure_end(it.call) for it, _ in wishes if it.call.member or it.call.is_resumed]
+            [
+                self.secure_end(it.call, has_steps=it.has_steps)
+                for it, _ in wishes
+                if it.call.member or it.has_steps
+            ]
         )
         wishes = await self._write_many(wishes)
         withdrawn, now_ms = await withdraw([it.call.message_key for it, _ in wishes]), self.port.now_ms()

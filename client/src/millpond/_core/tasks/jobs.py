@@ -48,8 +48,8 @@ class Jobs(Enqueueing, Waking):
                 await cancel_batch(self, record)
         await journal.keep(self.port, ttl_ms)
 
-    async def secure_end(self, call: Call) -> None:
+    async def secure_end(self, call: Call, *, has_steps: bool = False) -> None:
         """Also make sure that a worker follows up on the end of a job that may have children."""
         await super().secure_end(call)
-        if call.is_resumed:
+        if call.is_resumed or has_steps:
             await self.send([wake_of(call, self.port.new_id(), self.port.now_ms() + REMINDER_MS)])

@@ -117,9 +117,11 @@ class Waking(Cancelling):
         wanted = _decode_wake(errand.arguments)
         with suppress(UnknownJob):  # looking ends a job whose canceller has died
             await self.look(wanted.job, wanted.lane)
-        status = (await self.read(wanted.job)).status
+        status, _ = known = await self.read(wanted.job)
         if status is None or run_of(status.call) != wanted.run:
             return True
+        if status.cancel_ms is not None and not status.is_final:  # its message may not be due for days
+            await self._withdraw(status.call, known)
         if wanted.entry is not None:
             journal = await Journal(status.call).read(self.port)
             if wanted.entry.state == "ended" or journal.generation == wanted.generation:
