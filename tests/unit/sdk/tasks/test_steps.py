@@ -424,3 +424,19 @@ def test_a_worker_completes_the_cancellation_of_a_caller_that_died(app, millpond
     millpond_tasks.advance(60)
     millpond_tasks.drain()
     assert [it.info().state for it in (*app.batch(job.info().steps[0].batch), job)] == ["cancelled"] * 2
+
+
+def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond_tasks):
+    job = app.task(lambda: current().wait("number")).enqueue()
+    millpond_tasks.drain()
+
+    async def put(writes):  # the sender is paused between its errand and its write
+        del port.put
+        await job.acancel()
+        await job.aretry(from_step="number")
+        await port.work(lambda: False)
+        return await port.put(writes)
+
+    port = app.session.port
+    port.put = put
+    assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)

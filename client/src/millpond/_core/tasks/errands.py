@@ -42,12 +42,11 @@ class Wake(Struct, frozen=True):
     lane: str
     run: str
     entry: Entry | None
-    generation: int
 
 
-def wake_of(job: Call, token: str, due_ms: int, entry: Entry | None = None, generation: int = 0) -> Call:
+def wake_of(job: Call, token: str, due_ms: int, entry: Entry | None = None) -> Call:
     """Return the errand for a `Wake`."""
-    content = Wake(job.id, job.lane, run_of(job), entry, generation)
+    content = Wake(job.id, job.lane, run_of(job), entry)
     return errand_of("wake", token, replace(job, enqueued_ms=due_ms, due_ms=due_ms), content)
 
 

@@ -47,7 +47,8 @@ class Entry(Struct, frozen=True, omit_defaults=True):
 
     `done`, `failed` and `timed_out` are outcomes. `waiting` is the start of a wait, and `tried` a failure
     that does not bind later passes. `child` is the end of the job `index`, and `drop` raises the generation
-    `index`. `sent` is a signal, and `ended` says that all jobs of the batch `name` have ended.
+    `index`. `sent` is a signal for the generation `index`, and `ended` says that all jobs of the batch
+    `name` have ended.
     """
 
     name: str
@@ -189,7 +190,8 @@ class Journal:
             case "ended":
                 return entry.name not in self.ended
             case "sent":
-                return entry.name not in self.signals and (known is None or known.state != "timed_out")
+                is_open = entry.name not in self.signals and (known is None or known.state != "timed_out")
+                return is_open and entry.index == self.generation
             case "child":
                 return entry.index not in self.children.get(entry.name, ())
             case "waiting":

@@ -88,10 +88,11 @@ class Waking(Cancelling):
         status = await self._with_steps(job, lane)
         call, journal = status.call, await Journal(status.call).read(self.port)
         entry = Entry(name, "sent", self.port.now_ms(), "signal", value=Raw(value))
-        if not status.is_final and journal.takes(entry):
+        # After a retry from a step it needs a new errand: the first one may have been handled already.
+        while not status.is_final and journal.takes(entry := replace(entry, index=journal.generation)):
             if len(journal.signals) >= STEPS_MAX or journal.size_bytes + len(value) > JOURNAL_BYTES_MAX:
                 raise InvalidRequest(reason=f"job {job} has as many signals, or bytes of steps, as it may")
-            await self.send([wake_of(call, self.port.new_id(), entry.at_ms, entry, journal.generation)])
+            await self.send([wake_of(call, self.port.new_id(), entry.at_ms, entry)])
             await journal.append(self.port, [entry])
         if name not in journal.signals:
             why = f"job {job} is {View(status).state}" if status.is_final else "its wait has timed out"
@@ -124,8 +125,7 @@ class Waking(Cancelling):
             await self._withdraw(status.call, known)
         if wanted.entry is not None:
             journal = await Journal(status.call).read(self.port)
-            if wanted.entry.state == "ended" or journal.generation == wanted.generation:
-                await journal.append(self.port, [wanted.entry])
+            await journal.append(self.port, [wanted.entry])
             await self.wake(status.call)
             status = (await self.read(wanted.job)).status or status
         if status.is_final:
