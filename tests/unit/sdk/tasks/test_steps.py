@@ -440,3 +440,11 @@ def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond
     port = app.session.port
     port.put = put
     assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)
+
+
+def test_a_repeated_signal_wakes_a_job_whose_queue_was_purged(app, millpond_tasks):
+    job = app.task(lambda: current().wait("number")).enqueue()
+    millpond_tasks.drain()
+    job.signal("number", 7)
+    app.session.port.take().ack()
+    assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)

@@ -88,6 +88,11 @@ class Waking(Cancelling):
         status = await self._with_steps(job, lane)
         call, journal = status.call, await Journal(status.call).read(self.port)
         entry = Entry(name, "sent", self.port.now_ms(), "signal", value=Raw(value))
+        first, step = journal.signals.get(name), journal.steps.get(name)
+        if (
+            status.is_suspended and first and step and not step.is_outcome
+        ):  # a purge may have taken its errand
+            await self.send([wake_of(call, self.port.new_id(), entry.at_ms, first)])
         # After a retry from a step it needs a new errand: the first one may have been handled already.
         while not status.is_final and journal.takes(entry := replace(entry, index=journal.generation)):
             if len(journal.signals) >= STEPS_MAX or journal.size_bytes + len(value) > JOURNAL_BYTES_MAX:
