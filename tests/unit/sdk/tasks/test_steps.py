@@ -448,3 +448,25 @@ def test_a_repeated_signal_wakes_a_job_whose_queue_was_purged(app, millpond_task
     job.signal("number", 7)
     app.session.port.take().ack()
     assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)
+
+
+def test_a_slow_retry_from_a_step_drops_nothing_of_a_job_that_has_gone_on(app, millpond_tasks):
+    ran = []
+    job = app.task(lambda: (current().step("charge", ran.append, 1), current().wait("go"))).enqueue()
+    millpond_tasks.drain()
+    job.cancel()
+
+    async def get(keys):
+        if keys[0].startswith("step:"):
+            del port.get
+            await job.aretry()
+            await port.work(lambda: False)
+        return await real(keys)
+
+    port = app.session.port
+    real, port.get = port.get, get
+    with pytest.raises(InvalidRequest, match="is scheduled"):
+        job.retry(from_step="charge")
+    job.signal("go")
+    job.result()
+    assert ran == [1]

@@ -140,11 +140,11 @@ class Waking(Cancelling):
     async def retry_from(self, job: str, lane: str | None = None, *, step: str | None) -> View:
         """Run a job again, without the outcomes of a step and of all later ones. Raises InvalidRequest."""
         if step is not None:
-            view = await self.look(job, lane)
+            journal = await Journal((await self.look(job, lane)).status.call).read(self.port)
+            view = await self.look(job, lane)  # after the read, so that a later pass overtakes the drop
             if view.state not in ("failed", "cancelled", "expired"):
                 reason = f"job {job} is {view.state}; only a failed, cancelled or expired one can go back"
                 raise InvalidRequest(reason=reason)
-            journal = await Journal(view.status.call).read(self.port)
             if step not in (*journal.steps, *journal.signals, journal.dropped):
                 raise InvalidRequest(reason=f"job {job} has no step {step!r}")
             entry = Entry(step, "drop", self.port.now_ms(), index=journal.generation)
@@ -152,6 +152,7 @@ class Waking(Cancelling):
                 await journal.append(self.port, [entry], self.port.new_id())
             except Overtaken:
                 raise InvalidRequest(reason=f"somebody else has just retried job {job}") from None
+            await self.wake(view.status.call)  # another retry may have got to a wait without a write
         return await self.retry(job, lane)
 
 
