@@ -26,7 +26,9 @@ class Deferred:
     def __init__(self, app: App, prepared: Sequence[Prepared], *, is_coming: bool) -> None:
         self._app = app
         self.prepared = prepared
-        self.jobs = [job_of(app, each.call, Enqueued(each.id, is_new=True)) for each in prepared]
+        self.jobs = [
+            job_of(app, each.call, Enqueued(each.id, is_new=True), is_sent=False) for each in prepared
+        ]
         for job in self.jobs:
             job.is_coming = is_coming
 

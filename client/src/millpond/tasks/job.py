@@ -33,11 +33,20 @@ class Job(Generic[R]):
     whose name begins with `a`.
     """
 
-    __slots__ = ("_app", "_edits", "_lane", "id", "is_coming", "is_new")
+    __slots__ = ("_app", "_edits", "_lane", "_sent", "id", "is_coming", "is_new")
 
     def __init__(
-        self, app: App, job: str, lane: str | None = None, *, is_new: bool = False, edits: str = ""
+        self,
+        app: App,
+        job: str,
+        lane: str | None = None,
+        *,
+        is_new: bool = False,
+        edits: str = "",
+        sent: Call | None = None,
     ) -> None:
+        self._sent = sent
+        """The message of a job without a status, so that a signal need not look for it in its queue."""
         self._edits = edits
         """For a debounced call: the key that says whether it waits for the end of this job."""
         self._app = app
@@ -140,14 +149,15 @@ class Job(Generic[R]):
         return await self._app.session.acall(self._signalling(name, value), repeats=True)
 
     def _signalling(self, name: str, value: Any) -> Work[bool]:
-        return self._doing(partial(Jobs.signal, name=name, value=converter_of(type(value)).encode(value)))
+        encoded = converter_of(type(value)).encode(value)
+        return self._doing(partial(Jobs.signal, name=name, value=encoded, sent=self._sent))
 
 
-def job_of(app: App, call: Call, job: Enqueued) -> Job[Any]:
+def job_of(app: App, call: Call, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
     """Return the handle of the job that stands for a call."""
-    return Job(
-        app, job.id, call.lane, is_new=job.is_new, edits=key_of_edits(call) if call.is_debounced else ""
-    )
+    edits = key_of_edits(call) if call.is_debounced else ""
+    sent = call if is_sent and job.is_new and not call.key else None
+    return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 
 
 class Batch(Generic[R]):

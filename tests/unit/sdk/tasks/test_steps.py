@@ -10,7 +10,7 @@ import pytest
 
 from millpond._core.tasks import waking
 from millpond._core.tasks.status import JOB, decode_status
-from millpond.errors import InvalidRequest
+from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, _stepper, current
 
 
@@ -470,3 +470,21 @@ def test_a_slow_retry_from_a_step_drops_nothing_of_a_job_that_has_gone_on(app, m
     job.signal("go")
     job.result()
     assert ran == [1]
+
+
+def test_the_handle_from_enqueue_signals_without_looking_into_queues(app, millpond_tasks, monkeypatch):
+    async def refuses(*_given):
+        raise Forbidden(principal="web", operation="view", resource="topic:tasks.shop.default")
+
+    task = app.task(keep=3600)(lambda: current().wait("number"))
+    forgotten = task.enqueue()
+    forgotten.signal("number", 1)
+    forgotten.result()
+    millpond_tasks.advance(days=1)
+    job = task.enqueue()
+    with monkeypatch.context() as patched:
+        patched.setattr(app.session.port, "find", refuses)
+        assert job.signal("number", 7)
+        with pytest.raises(Forbidden):
+            forgotten.signal("number", 7)
+    assert job.result() == 7

@@ -16,12 +16,12 @@ from millpond._core.tasks.members import member_ids
 from millpond._core.tasks.port import ROUNDS_MAX, Found, too_many_conflicts
 from millpond._core.tasks.reasons import own_reason, queue_reason
 from millpond._core.tasks.status import (
-    DONE_MS_MIN,
     JobInfo,
     Progress,
     Status,
     View,
     info_of,
+    remembered_ms,
     time_of,
 )
 from millpond._core.tasks.step_infos import steps_of
@@ -107,9 +107,7 @@ class Looking(Claims):
             call = None if found is None else call_in(found)
             if found is None or call is None or call.id != job or call.token:
                 continue
-            # A job that was done before this time has no status either, because that has expired.
-            remembered_ms = max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
-            if found.place != "settled" or now_ms < remembered_ms:
+            if found.place != "settled" or now_ms < remembered_ms(call):
                 return await self._conclude(Status(call), 0, found, now_ms)
         if (await self.read(job)).status is None:
             raise UnknownJob(id=job)

@@ -151,6 +151,11 @@ def kept_ms(status: Status, now_ms: int) -> int | None:
     return max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms)) if status.is_final else None
 
 
+def remembered_ms(call: Call) -> int:
+    """Return until when a job without a status cannot have been done. Later, that may have expired."""
+    return max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
+
+
 def opened(call: Call, before: Status | None) -> Status:
     """Return the status of a job whose message has just won its claim."""
     if before is None or call.claim is None or not call.claim.is_retry:

@@ -30,7 +30,7 @@ from millpond._core.tasks.journal import (
     run_of,
 )
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
-from millpond._core.tasks.status import Status, View
+from millpond._core.tasks.status import Status, View, remembered_ms
 from millpond.wire.errors import Forbidden, InvalidRequest, RecordTooLarge, UnknownJob
 
 _decode_wake: Final = json.Decoder(Wake).decode
@@ -76,16 +76,18 @@ class Waking(Cancelling):
                 return
         raise too_many_conflicts()
 
-    async def signal(self, job: str, lane: str | None = None, *, name: str, value: bytes) -> bool:
+    async def signal(
+        self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: Call | None = None
+    ) -> bool:
         """Store a signal. Returns False if an earlier one with another value counts. Raises UnknownJob, and
-        InvalidRequest if it is too late.
+        InvalidRequest if it is too late. `sent`: the job's message, if this process has sent it.
         """
         if not is_id(name):
             reason = f"a signal's name is 1 to {ID_CHARACTERS_MAX} printable characters, not {name!r:.300}"
             raise InvalidRequest(reason=reason)
         if len(value) > VALUE_BYTES_MAX:
             raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
-        status = await self._with_steps(job, lane)
+        status = await self._with_steps(job, lane, sent)
         call, journal = status.call, await Journal(status.call).read(self.port)
         entry = Entry(name, "sent", self.port.now_ms(), "signal", value=Raw(value))
         first, step = journal.signals.get(name), journal.steps.get(name)
@@ -104,13 +106,16 @@ class Waking(Cancelling):
             raise InvalidRequest(reason=f"the signal {name!r} comes too late: {why}")
         return journal.signals[name].value == entry.value
 
-    async def _with_steps(self, job: str, lane: str | None) -> Status:
+    async def _with_steps(self, job: str, lane: str | None, sent: Call | None) -> Status:
         """Return a job's status. An unfinished one is marked first, or `debounce` could replace it."""
         for _ in range(ROUNDS_MAX):
             try:
                 status = (await self.look(job, lane)).status
             except Forbidden:  # a caller that only enqueues may not look into queues
-                if (stored := (await self.read(job)).status) is None:
+                stored = (await self.read(job)).status
+                if stored is None and sent is not None and self.port.now_ms() < remembered_ms(sent):
+                    stored = (await self.write(Status(sent, has_steps=True), 0)).status
+                if stored is None:
                     raise
                 status = stored
             if status.is_final or status.has_steps:
