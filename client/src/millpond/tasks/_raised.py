@@ -1,8 +1,9 @@
-"""What a body raises: `Snooze`, and the text that is stored about an exception."""
+"""What a body raises, and in which step: `Snooze`, and the text that is stored about an exception."""
 
 from __future__ import annotations
 
 import traceback
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Final
 
@@ -11,6 +12,9 @@ from millpond._core.worker.messages import delay_of, reason_of, safe_text
 
 MESSAGE_CHARACTERS_MAX: Final = 2000
 TRACEBACK_CHARACTERS_MAX: Final = 10_000
+
+running_step: Final[ContextVar[tuple[object, str] | None]] = ContextVar("millpond_step", default=None)
+"""In a step's function: its job, and its name."""
 
 
 class Snooze(Exception):

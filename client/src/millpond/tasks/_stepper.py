@@ -181,7 +181,7 @@ class Stepper:
         """End the pass when no other branch gets on. It may be the one that asks for this one's signal."""
         import asyncio  # noqa: PLC0415 - as above
 
-        from millpond.tasks._branches import is_any_busy  # noqa: PLC0415 - it loads asyncio
+        from millpond.tasks._branches import busy_branch  # noqa: PLC0415 - it loads asyncio
 
         now, patience_s = asyncio.get_running_loop().time, min(BRANCH_SECONDS, (time_limit or math.inf) / 4)
         self._suspending = self._suspending or asyncio.Lock()
@@ -191,11 +191,19 @@ class Stepper:
                 await self.until_idle()
                 if begun != self._begun:
                     begun, until = self._begun, now() + patience_s
-                if not is_any_busy(job):
+                signal = next((it.name for it in self.rules.waits.values() if it.kind == "signal"), None)
+                if self.is_over or (branch := busy_branch(job, takes_turns=signal is None)) is None:
+                    break
+                if now() >= until and signal is None:  # another pass is sure to come
+                    _log.warning("job %s cuts off a branch that is busy outside steps: %s", self._id, branch)
                     break
                 if now() >= until:
-                    _log.warning("job %s waits, and cuts off a branch that is busy outside steps", self._id)
-                    break
+                    reason = (
+                        f"the job cannot wait for the signal {signal!r}: its branch {branch} is still busy "
+                        f"outside steps after {patience_s:g} s. Put that work into a step, or cancel the "
+                        "branch before waiting"
+                    )
+                    self.end(Stop("error", InvalidRequest(reason=reason)))
                 await asyncio.sleep(POLL_SECONDS)
             self.suspend()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
@@ -18,7 +17,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry, Kind
 from millpond._core.timestamps import milliseconds
 from millpond._core.typed_json import Json
-from millpond.tasks._raised import Snooze
+from millpond.tasks._raised import Snooze, running_step
 from millpond.tasks._step_values import converter_of, result_converter, revived, stored_error
 from millpond.tasks._stepper import Stepper, Stop
 from millpond.tasks.task import Prepared
@@ -33,7 +32,6 @@ T = TypeVar("T")
 DELIVERIES_MAX: Final = 100
 """A job that gets on after this many failures goes on with a new message, since its queue counts them all."""
 
-_running: Final[ContextVar[tuple[Steps, str] | None]] = ContextVar("millpond_step", default=None)
 Waiting = Callable[[Entry | None], Callable[[Jobs], Awaitable[Entry | None]]]
 """Given what is stored about a wait, returns the rule that begins it or looks at it."""
 
@@ -67,7 +65,7 @@ class Steps:
     @property
     def step_id(self) -> str:
         """In a step's function: an id that is the same each time that the step runs, for idempotency keys."""
-        if (running := _running.get()) is None or running[0] is not self or self.stepper is None:
+        if (running := running_step.get()) is None or running[0] is not self or self.stepper is None:
             raise InvalidRequest(reason="step_id is only known in the function of a step")
         return self.stepper.rules.step_id(running[1])
 
@@ -126,7 +124,7 @@ class Steps:
                 self._app.session, self._call, self.attempt, self.delivery, lambda: self.cancelled
             )
         self.stepper.check()
-        if (running := _running.get()) is not None and running[0] is self:
+        if (running := running_step.get()) is not None and running[0] is self:
             reason = f"steps do not nest, and the function of {running[1]!r} begins one"
             self.stepper.end(Stop("fail", InvalidRequest(reason=reason)))
         return self.stepper
@@ -148,7 +146,7 @@ class Steps:
         steps, now_ms = self._steps, self._app.session.now_ms
         steps.check()
         started_ms, caught, results = now_ms(), list(steps.rules.failures), list[object]()
-        token = _running.set((self, name))
+        token = running_step.set((self, name))
         try:
             yield results.append
         except Exception as error:  # noted and re-raised
@@ -158,7 +156,7 @@ class Steps:
                 steps.rules.failures[name] = Entry(name, "failed", now_ms(), "step", started_ms, error=raised)
             raise
         finally:
-            _running.reset(token)
+            running_step.reset(token)
         value = self._encoded(name, converter, results[0])
         steps.rules.bind(() if steps.is_over else caught)  # or one of them has ended the body
         steps.rules.pending.append(Entry(name, "done", now_ms(), "step", started_ms, value=Raw(value)))

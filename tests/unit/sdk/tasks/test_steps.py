@@ -488,3 +488,52 @@ def test_the_handle_from_enqueue_signals_without_looking_into_queues(app, millpo
         with pytest.raises(Forbidden):
             forgotten.signal("number", 7)
     assert job.result() == 7
+
+
+@pytest.mark.parametrize("way", ["event", "lock", "queue", "wait_for", "gather", "wait"])
+def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch, way):
+    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+
+    async def ask() -> None:
+        reply = asyncio.get_running_loop().create_future()
+        await {
+            "event": asyncio.Event().wait,
+            "lock": asyncio.Semaphore(0).acquire,
+            "queue": asyncio.Queue().get,
+            "wait_for": lambda: asyncio.wait_for(reply, 60),
+            "gather": lambda: asyncio.gather(reply),
+            "wait": lambda: asyncio.wait([reply]),
+        }[way]()
+
+    @app.task(retries=[1])
+    async def asking() -> None:
+        async with asyncio.TaskGroup() as group:
+            branch = group.create_task(ask())
+            group.create_task(current().await_signal("answer")).add_done_callback(lambda _: branch.cancel())
+
+    job = asking.enqueue()
+    with pytest.raises(JobFailed, match=r"signal 'answer': its branch .*ask \(line .* into a step"):
+        job.result(timeout=60)
+    assert job.info().attempts == 2
+
+
+def test_waits_for_signals_are_not_held_up_by_each_other_or_by_what_a_step_has_left(app, millpond_tasks):
+    readers = []
+
+    async def connect() -> None:
+        readers.append(asyncio.create_task(asyncio.Event().wait()))
+
+    @app.task(retries=0)
+    async def both() -> list[int]:
+        await current().astep("connect", connect)
+        waits = [asyncio.wait_for(current().await_signal(name), 60) for name in "ab"]
+        try:
+            return await next(iter(asyncio.as_completed([asyncio.gather(*waits)])))
+        finally:
+            readers[0].cancel()
+
+    job = both.enqueue()
+    for number, name in enumerate("ab"):
+        millpond_tasks.drain()
+        job.signal(name, number)
+    assert job.result() == [0, 1]
