@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import Context
 from types import FrameType
 from typing import Any, Final
@@ -39,6 +39,13 @@ def busy_branch(job: object, *, takes_turns: bool) -> str | None:
         own = [it for it in frames if it.f_globals.get("__package__") != "asyncio"]
         return f"{own[0].f_code.co_qualname} (line {own[0].f_lineno})" if own else task.get_name()
     return None
+
+
+def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
+    """Return the exceptions of ended branches that nobody has got yet, as in a `gather` that returns them."""
+    futures = [*failed, *(it for task in _branches_of(job) for it in _awaited_by(task))]
+    unseen = [it for it in futures if it.done() and getattr(it, "_log_traceback", False)]
+    return [error for it in unseen if (error := getattr(it, "_exception", None)) is not None]
 
 
 def _branches_of(job: object) -> set[asyncio.Task[Any]]:

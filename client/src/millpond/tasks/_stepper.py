@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, NoReturn, TypeVar
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
 from millpond._core.tasks.call import Call, Pause
 from millpond._core.tasks.jobs import Jobs
@@ -57,8 +58,11 @@ class Stepper:
         """Whether the body has ended. Branches that it has left behind begin no step."""
         self.decided: list[BaseException] = []
         """The exceptions that later passes would raise again."""
-        self.raised: list[BaseException] = []
+        self._raised: dict[str, BaseException] = {}
         """The exceptions of the steps' functions."""
+        self._failed: set[asyncio.Task[Any]] = set()
+        """The branches in which they were raised."""
+        self._ending: list[BaseException] = []
         self._id = call.id
         self._session = session
         self._is_cancelled = is_cancelled
@@ -97,11 +101,34 @@ class Stepper:
     def snooze(self, seconds: float) -> Pause | None:
         return self.rules.snooze(self._session.now_ms(), round(1000 * seconds))
 
+    def note_failure(self, entry: Entry, error: BaseException) -> None:
+        import asyncio  # noqa: PLC0415 - as below
+
+        self.rules.failures[entry.name], self._raised[entry.name] = entry, error
+        with suppress(RuntimeError):  # there is no event loop
+            self._failed.update(filter(None, [asyncio.current_task()]))
+
+    def bind(self, job: object, names: list[str]) -> None:
+        """Make these failures final, except those that have ended the body or that it has not got yet."""
+        if not names:
+            return
+        from millpond.tasks._branches import unseen_errors  # noqa: PLC0415 - it loads asyncio
+
+        errors, uncaught = self._ending[:], set[int]()
+        with suppress(RuntimeError):  # as above
+            errors += unseen_errors(job, self._failed)
+        while errors:
+            for error in leaves_of(errors.pop()):
+                if id(error) not in uncaught and error.__cause__ is not None:
+                    errors.append(error.__cause__)
+                uncaught.add(id(error))
+        self.rules.bind([it for it in names if id(leaves_of(self._raised[it])[0]) not in uncaught])
+
     def leave(self, error: BaseException | None) -> None:
         """Note that the body has ended. If a step's failure has ended it, no waiting branch hides that."""
-        self.is_over = True
+        self.is_over, self._ending = True, [] if error is None else [error]
         if self.stop is not None and self.stop.pause is not None and error is not None:
-            failures = {id(it) for each in (*self.raised, *self.decided) for it in leaves_of(each)}
+            failures = {id(it) for each in (*self._raised.values(), *self.decided) for it in leaves_of(each)}
             if any(id(it) in failures for it in leaves_of(error)):
                 self.stop = None
 

@@ -151,14 +151,13 @@ class Steps:
             yield results.append
         except Exception as error:  # noted and re-raised
             if not isinstance(error, Snooze):
-                steps.raised.append(error)
                 raised = stored_error(error)
-                steps.rules.failures[name] = Entry(name, "failed", now_ms(), "step", started_ms, error=raised)
+                steps.note_failure(Entry(name, "failed", now_ms(), "step", started_ms, error=raised), error)
             raise
         finally:
             running_step.reset(token)
         value = self._encoded(name, converter, results[0])
-        steps.rules.bind(() if steps.is_over else caught)  # or one of them has ended the body
+        steps.bind(self, caught)
         steps.rules.pending.append(Entry(name, "done", now_ms(), "step", started_ms, value=Raw(value)))
 
     def _encoded(self, name: str, converter: Json[Any], result: object) -> bytes:
@@ -287,7 +286,7 @@ class Steps:
         if (known := steps.begin(name, kind)) is not None and known.is_outcome:
             return known
         rule = waiting(known)
-        steps.rules.bind(list(steps.rules.failures))
+        steps.bind(self, list(steps.rules.failures))
         return steps.call(rule) or steps.suspend()
 
     async def _await_for(self, name: str, kind: Kind, waiting: Waiting) -> Entry:
@@ -299,7 +298,7 @@ class Steps:
             rule, caught = waiting(known), list(steps.rules.failures)
             await steps.let_failures_spread()
             steps.check()
-            steps.rules.bind(caught)
+            steps.bind(self, caught)
             if (known := await steps.acall(rule)) is not None:
                 return known
         try:

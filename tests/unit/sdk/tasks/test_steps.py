@@ -537,3 +537,62 @@ def test_waits_for_signals_are_not_held_up_by_each_other_or_by_what_a_step_has_l
         millpond_tasks.drain()
         job.signal(name, number)
     assert job.result() == [0, 1]
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_failure_that_gather_holds_is_final_only_when_the_body_goes_on(app, is_nested, goes_on):
+    tries = []
+
+    async def flaky() -> None:
+        tries.append("flaky")
+        assert len(tries) > 1
+
+    async def first() -> None:
+        step = current().astep("flaky", flaky)
+        await (asyncio.gather(step) if is_nested else step)
+
+    async def sibling() -> None:
+        for name in "abc":
+            await current().astep(name, coroutine)
+
+    @app.task(retries=[1])
+    async def both() -> None:
+        error, _ = await asyncio.gather(first(), sibling(), return_exceptions=True)
+        if error and not goes_on:
+            raise error
+        await current().asleep("nap", 60)
+
+    both.enqueue().result()
+    assert len(tries) == (1 if goes_on else 2)
+
+
+def test_a_failure_is_final_if_its_compensation_ends_after_the_body(app):
+    ran, refunding = [], asyncio.Event()
+
+    async def charge() -> None:
+        ran.append("charge")
+        assert len(ran) > 1
+
+    async def refund() -> None:
+        refunding.set()
+        while not current().stepper.is_over:
+            await asyncio.sleep(0)
+        ran.append("refund")
+
+    async def pay() -> None:
+        try:
+            await current().astep("charge", charge)
+        except AssertionError:
+            await current().astep("refund", refund)
+
+    async def other() -> None:
+        await refunding.wait()
+        assert current().attempt > 1
+
+    @app.task(retries=[1])
+    async def both() -> None:
+        await asyncio.gather(pay(), other())
+
+    both.enqueue().result()
+    assert ran == ["charge", "refund"]
