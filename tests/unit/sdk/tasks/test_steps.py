@@ -596,3 +596,14 @@ def test_a_failure_is_final_if_its_compensation_ends_after_the_body(app):
 
     both.enqueue().result()
     assert ran == ["charge", "refund"]
+
+
+def test_a_parent_finds_out_that_its_children_and_their_guards_are_gone(app, millpond_tasks):
+    child = app.task(name="child")(coroutine)
+    job = app.task(lambda: current().call_many("both", [child.using(delay=60).later()] * 2)).enqueue()
+    millpond_tasks.drain()
+    for message in app.session.port.messages.values():
+        if b'"pause"' not in message.sent.value:
+            message.place = "settled"
+    with pytest.raises(JobFailed, match="expired"):
+        job.result(timeout=7200)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Raw
@@ -25,9 +26,8 @@ from millpond._core.tasks.journal import (
     Raised,
     digest_of,
 )
-from millpond._core.tasks.port import Port
 from millpond._core.tasks.status import JOB, Status
-from millpond.wire.errors import InvalidArguments, InvalidRequest
+from millpond.wire.errors import InvalidArguments, InvalidRequest, UnknownJob
 
 LOOK_MS: Final = 10 * 86_400_000
 """The longest pause. Each pass keeps the journal from expiring."""
@@ -187,7 +187,7 @@ class Pass:
         elif record is not None:
             left = [at for at in range(record.size) if at not in journal.children.get(name, ())]
             self.pending += await _ends_of(
-                port, name, dict(zip(left, await jobs_in(port, record, left), strict=True))
+                jobs, name, dict(zip(left, await jobs_in(port, record, left), strict=True))
             )
         has_ended = entry.batch in journal.ended  # before the write, which may learn of that too late
         seen = len(journal.slots)
@@ -229,13 +229,20 @@ class Pass:
         self.waits[entry.name] = Pause(entry.kind, entry.name, entry.until_ms, wake_ms, seen, self._writer)
 
 
-async def _ends_of(port: Port, name: str, ids: dict[int, str]) -> list[Entry]:
-    """Return an entry for each of these children that has ended."""
-    found, indexes = list[Entry](), list(ids)
+async def _ends_of(jobs: Jobs, name: str, ids: dict[int, str]) -> list[Entry]:
+    """Return an entry for each of these children that has ended. Only the queue knows of a purge, and it is
+    asked up to the first unfinished one: the batch's guards may be gone too.
+    """
+    port, found, indexes, asks = jobs.port, list[Entry](), list(ids), True
     for start in range(0, len(indexes), TOGETHER):
         part = indexes[start : start + TOGETHER]
         for index, stored in zip(part, await port.get([JOB + ids[at] for at in part]), strict=True):
             status = known_of(stored).status
+            if asks and status is not None and not status.is_final:
+                with suppress(UnknownJob):  # it has just ended, and is not kept
+                    await jobs.look(ids[index])
+                status = (await jobs.read(ids[index])).status
+                asks = status is None or status.is_final
             if status is None or status.is_final:
                 found.append(_end_of(name, index, ids[index], status, port.now_ms()))
     return found
