@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import steps
+from tests.sim.tasks import steps, troubles
 from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS
 from tests.sim.tasks.run import run
 
@@ -31,6 +31,10 @@ def test_a_planted_bug_breaks_its_invariant(name):
 
 def test_jobs_with_steps_end_and_lose_no_signal():
     assert [(seed, broken) for seed in range(200) if (broken := steps.report_of(seed).broken)] == []
+
+
+def test_jobs_with_steps_survive_failures_cancels_retries_and_purges():
+    assert [(seed, broken) for seed in range(80) if (broken := troubles.report_of(seed).broken)] == []
 
 
 @pytest.mark.parametrize("name", STEP_MUTANTS)

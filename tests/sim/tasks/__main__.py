@@ -7,7 +7,7 @@ import multiprocessing
 import sys
 from collections import Counter
 
-from tests.sim.tasks import steps
+from tests.sim.tasks import steps, troubles
 from tests.sim.tasks.run import run as run_rules
 from tests.support.results import print_result
 
@@ -20,8 +20,11 @@ def main() -> int:
     parser.add_argument("--replay", type=int, metavar="SEED", help="this seed alone, with all its calls")
     parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
     parser.add_argument("--steps", action="store_true", help="the story of jobs with steps")
+    parser.add_argument(
+        "--troubles", action="store_true", help="the same, with failures, cancels and retries"
+    )
     options = parser.parse_args()
-    run = steps.report_of if options.steps else run_rules
+    run = troubles.report_of if options.troubles else steps.report_of if options.steps else run_rules
     if options.replay is not None:
         report = run(options.replay, trace := [])
         print(*trace, report.broken or "clean", sep="\n")

@@ -101,7 +101,7 @@ class Run:
         attempts = Attempts(jobs, worker.name)
 
         async def run(_task, job, _call):
-            return await self.body(jobs, lease, job) if call.task != "child" else Ending("done", b"1")
+            return await self.body(jobs, lease, job) if call.task != "child" else self.child(job)
 
         try:
             if call.kind != "job":
@@ -116,6 +116,9 @@ class Run:
         while ended is not None and lease.outcome is None:
             with suppress(OperationTimeout):
                 await attempts.finish([ended])
+
+    def child(self, _job):
+        return Ending("done", b"1")
 
     async def body(self, jobs, lease, job):
         port, leases = jobs.port, self.passing.setdefault(job.id, [])
