@@ -67,7 +67,7 @@ GO_MODULE := millpond.invalid/millpond
 GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys metadata offsets produce queues schedules)
 
 .DELETE_ON_ERROR:
-.PHONY: jaeger-check
+.PHONY: bench-steps jaeger-check
 .PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-large sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-go bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
 
 ##@ Every day
@@ -302,6 +302,10 @@ bench-tasks: $(VENV)/.installed-dev ## millpond.tasks beside Celery and Dramatiq
 	-@$(MAKE) --no-print-directory .peers/.servers
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
 	PATH="$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.tasks $(ON_CLOUD) $(BENCH_ARGS)
+
+bench-steps: $(VENV)/.installed-dev .tools/postgresql/.installed .peers/temporal/.installed ## jobs with steps beside DBOS and Temporal; long jobs; many that sleep. BENCH_ARGS=--help
+	$(BIN)/python $(PIP_INSTALL) 'dbos>=3.9,<4' 'temporalio>=1.10,<2'
+	PATH="$$PATH:$(CURDIR)/.tools/postgresql/bin:$(CURDIR)/.peers/temporal/bin" $(BIN)/python -m bench.steps $(BENCH_ARGS)
 
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)

@@ -80,6 +80,10 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	@touch $@
 
 # Redis and RabbitMQ: this machine's own, or else those of conda-forge.
+.peers/temporal/.installed:
+	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge temporalio-cli
+	@touch $@
+
 .peers/.servers:
 	@mkdir -p .peers
 	@missing=$$(for server in redis-server rabbitmq-server; do command -v $$server >/dev/null || echo $$server; done); \
