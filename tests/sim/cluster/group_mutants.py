@@ -37,8 +37,8 @@ def _asks_everybody(self: Any, partition: Any, receiver: str, group: Any) -> Non
 _towards: Final[Callable[..., None]] = rebalance._Moves.move_to_member
 
 
-def _counts_no_session(self: Any, state: Any, now_ms: int, options: Any = None) -> None:
-    _count_sessions(self, state, now_ms, options)
+def _counts_no_session(self: Any, state: Any, now_ms: int, **options: Any) -> None:
+    _count_sessions(self, state, now_ms, **options)
     for session in self._sessions.values():
         session.expires_at_ms = now_ms
 
