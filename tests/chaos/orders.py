@@ -76,7 +76,7 @@ def approve(count):
                 if app.job(f"order-{order}").info().is_final:
                     return note("signalled", order, os.getpid(), False)
 
-    with ThreadPoolExecutor(2) as threads:
+    with ThreadPoolExecutor(16) as threads:
         list(threads.map(send, sorted(set(range(count)) - answered)))
 
 
