@@ -5,7 +5,10 @@ from __future__ import annotations
 import millpond.sync
 from tests.support.cli import Cli
 
-FIELDS = "topic group ready leased waiting dead expired oldest_seconds workers paused reasons members full depth".split()
+FIELDS = [
+    *"topic group ready leased waiting dead expired oldest_seconds".split(),
+    *"workers paused reasons members full depth".split(),
+]
 
 
 def queue_with_a_dead_letter(cli: Cli) -> str:
