@@ -98,10 +98,8 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "gateway",
         "trace",
         "traces",
-        *(
-            f"tasks {name}"
-            for name in "run list show cancel retry signal purge-failed schedules schedule".split()
-        ),
+        *(f"tasks {name}" for name in "run list show cancel retry signal purge-failed".split()),
+        *("tasks schedules", "tasks schedule"),
         "scheduled list",
         "scheduled cancel",
         *(f"schema {name}" for name in ("register", "check", "list", "show", "delete", "config")),
