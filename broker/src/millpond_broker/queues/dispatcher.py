@@ -45,7 +45,7 @@ from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
-from millpond_broker.queues.filter_reader import FilterReader
+from millpond_broker.queues.filter_reader import FilterReader, FilterTurns
 from millpond_broker.queues.flush_timer import (
     AWAITED_MS,
     BUSY_MESSAGES,
@@ -112,6 +112,7 @@ class Dispatcher:
         has_letters: bool,
         counters: QueueCounters,
         died: Died,
+        filter_turns: FilterTurns,
     ) -> None:
         """Create the dispatcher; `run` loads its state.
 
@@ -134,7 +135,7 @@ class Dispatcher:
         )
         self._clock = clock
         self._key_reader = KeyReader(partition, self.look, self.note_lost)
-        self._filter_reader = FilterReader(partition, self.look)
+        self._filter_reader = FilterReader(partition, self.look, filter_turns)
         self._began = clock.monotonic()
         self._load = self._step = 0
         self._granted = Granted(())
@@ -622,6 +623,7 @@ class Dispatchers:
         self._count = count
         self._rates = rates
         self.unpacked: Final = UnpackedBatches()
+        self._filter_turns = FilterTurns()
         self._partitions = partitions
         self._settings = settings
         self._level = level
@@ -728,6 +730,7 @@ class Dispatchers:
             count=lambda: self._count(topic_id),
             level=self._level,
             died=self._died,
+            filter_turns=self._filter_turns,
             unleased_from=unleased_from,
             is_quiet=is_quiet,
             has_letters=self._has_letters(topic_id),

@@ -27,6 +27,8 @@ _log: Final = logging.getLogger(__name__)
 
 WORK_MAX: Final = 2000
 """How many comparisons one call makes before the event loop gets its turn."""
+AT_ONCE_MAX: Final = 100
+"""So few comparisons wait for no turn, since they cost no more than the append that brought them."""
 COUNTED_MAX: Final = 32_000
 """The same for a batch that a full queue would otherwise refuse."""
 _NO_HEADERS: Final = Headers()
@@ -34,13 +36,39 @@ _Verdicts = tuple[int, list[bool], int]
 """The first offset, whether each from there on is accepted, and the work that they took."""
 
 
+class FilterTurns:
+    """Lets one of a broker's readers work in each turn of the loop, however many have a backlog. Every other
+    turn goes to the one with the least work, so that new messages do not wait for the backlogs of others.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: dict[Wake, int] = {}  # each reader at most once
+        self._is_by_work = False
+
+    def ask(self, begin: Wake, work: int) -> None:
+        """Have `begin` called in a later turn. `work`: all that the reader has left."""
+        if not self._waiting:
+            asyncio.get_running_loop().call_soon(self._give)
+        self._waiting[begin] = work
+
+    def _give(self) -> None:
+        waiting, self._is_by_work = self._waiting, not self._is_by_work
+        begin = min(waiting, key=waiting.__getitem__) if self._is_by_work else next(iter(waiting))
+        del waiting[begin]
+        if waiting:
+            asyncio.get_running_loop().call_soon(self._give)
+        begin()
+
+
 class FilterReader:
     """Passes the verdicts on a partition's records to one lease table."""
 
-    def __init__(self, partition: Partition, wake: Wake) -> None:
+    def __init__(self, partition: Partition, wake: Wake, turns: FilterTurns) -> None:
         """`wake` is called when `feed` can go on."""
         self._partition = partition
         self._wake = wake
+        self._turns = turns
+        self._has_turn = False
         self._read: deque[StoredBatch] = deque()
         self._judging: Iterator[_Verdicts] = iter(())
         """The rest of a batch."""
@@ -61,11 +89,17 @@ class FilterReader:
         finally:
             table.sift(now)
 
+    def _begin_turn(self) -> None:
+        self._has_turn = True
+        self._wake()
+
     def _feed(self, table: LeaseTable) -> None:
         partition, work = self._partition, 0
+        has_turn, self._has_turn = self._has_turn, False
         while (sieve := table.sieve) and (offset := table.unjudged) is not None:
-            if work >= WORK_MAX:
-                asyncio.get_running_loop().call_soon(self._wake)  # at once, its task would not yield
+            left = (table.high_watermark - offset) * sieve.filter.cost
+            if work >= WORK_MAX or (left > AT_ONCE_MAX and not has_turn):
+                self._turns.ask(self._begin_turn, left)
                 return
             if self._at is None or self._at[0] is not sieve.filter or self._at[1] > offset:
                 self._at, self._judging, self._read = (sieve.filter, offset), iter(()), deque()
