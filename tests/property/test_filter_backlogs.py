@@ -3,6 +3,7 @@
 import asyncio
 
 from millpond.wire.filters import Filter, parse_filter
+from millpond_broker.queues import dispatcher
 from millpond_broker.queues.filter_reader import WORK_MAX
 from tests.sim.cluster.script import play, within
 
@@ -34,3 +35,40 @@ def test_backlogs_in_many_partitions_hold_up_neither_the_loop_nor_a_short_one(mo
     play(story, brokers=1, voters=1)
     assert max(rounds) <= 2 * WORK_MAX < RECORDS * parse_filter(COSTLY).cost
     assert judged[: len(judged) // 4].count(b"order") == 200
+
+
+async def fill_a_slow_disk(world, client, partitions):
+    """Give each partition a backlog that takes seconds to read, and whose last record matches."""
+    await client.admin.create_topic("events", partitions=partitions)
+    async with client.producer(compression="none") as producer:
+        for number in range(partitions):
+            for _ in range(50):
+                await producer.send_many("events", [bytes(200)] * 50, partition=number)
+            await producer.send("events", b"last", key=b"order", partition=number)
+    await asyncio.sleep(5)
+    host = world.hosts[1]
+    host.disk.is_cold, host.speed.least, host.speed.most = True, 0.1, 0.1
+    await client.admin.alter_queue("events", "g", filter="key = order")
+
+
+def test_a_listing_does_not_end_where_the_filter_has_got_to():
+    async def story(world, client):
+        await fill_a_slow_disk(world, client, 4)
+        peeked, to_purge = await asyncio.gather(
+            client.admin.peek("events", "g"), client.admin.purge("events", "g", state="ready", dry_run=True)
+        )
+        assert ([each.record.value for each in peeked], to_purge) == ([b"last"] * 4, 4)
+
+    play(story, brokers=1, voters=1)
+
+
+def test_counting_does_not_wait_for_each_long_backlog_in_turn(monkeypatch):
+    async def story(world, client):
+        await fill_a_slow_disk(world, client, 8)
+        began = world.loop.time()
+        _, is_complete = await world.hosts[1].broker.queues().census.count(world.image, lambda *_: True)
+        assert is_complete
+        assert world.loop.time() - began < 8 * dispatcher.VERDICTS_SECONDS
+
+    monkeypatch.setattr(dispatcher, "AWAITED_RECORDS_MAX", 10_000)
+    play(story, brokers=1, voters=1)

@@ -79,6 +79,11 @@ VIEW_SECONDS: Final = 3.0
 """How long a reader of a queue waits for its dispatcher to load."""
 VERDICTS_SECONDS: Final = 0.5
 """How long it then waits for the filter. What is still not judged counts as backlog."""
+AWAITED_RECORDS_MAX: Final = 200_000
+"""About what a filter judges in that time. A partition with more than its share of these, or than
+AWAITED_RECORDS_MIN if that is more, is not waited for: a reader of many would wait for each in turn.
+"""
+AWAITED_RECORDS_MIN: Final = 2000
 UNPARKED_SECONDS: Final = 1.0
 """The delay of a message that cannot be parked, because its worker has not heard of the queue's order yet,
 or this broker not of the feature level.
@@ -694,11 +699,13 @@ class Dispatchers:
     async def _wait_for_verdicts(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
         """Return the table once its filter has judged the log as it is now, or after a moment."""
         end, began = self._partitions.find(topic_id, number).stable_end, self._clock.monotonic()
+        left_max = max(AWAITED_RECORDS_MIN, AWAITED_RECORDS_MAX // self._count(topic_id))
         while (settings := self._settings(topic_id, group)).filter:
             dispatcher = self.of(group, topic_id, number)  # that of a deleted queue ends meanwhile
             table, waited_s = dispatcher.table, self._clock.monotonic() - began
             if table is not None and table.settings is settings:
-                if table.sieve is None or table.sieve.end >= end or waited_s >= VERDICTS_SECONDS:
+                left = 0 if table.sieve is None else end - table.sieve.end
+                if not 0 < left <= left_max or waited_s >= VERDICTS_SECONDS:
                     table.advance(table.log_start, dispatcher.partition.stable_bounds().high_watermark)
                     return table
             elif waited_s >= VIEW_SECONDS:

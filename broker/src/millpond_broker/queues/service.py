@@ -184,17 +184,21 @@ class WorkQueues:
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str
     ) -> list[Listed]:
         """Return the messages in this state from offset `start` on, whose latest failure reason contains
-        `reason`.
+        `reason`. Raises BrokerNotReady if the page would be short only because the filter is behind.
         """
         self._check_feature_level()
+        log_end = self._partitions.find(queue.topic_id, queue.number).stable_end
         table = await self._dispatchers.view(*queue)
+        is_behind = table.sieve is not None and table.sieve.end < log_end and table.unjudged is not None
         found, limit = list[Listed](), min(limit, LISTED_MAX)
         for first, end in pairwise([start, *listing_ends(table, state, start)]):
             now_ms = self._clock.now_ms()
             found += list_records(table, state, now_ms, first, limit - len(found), reason=reason, end=end)
             if len(found) >= limit:
-                break
+                return found
             await asyncio.sleep(0)
+        if is_behind and state is State.READY and not reason:
+            raise BrokerNotReady(reason="the queue's filter is still reading its backlog")
         return found
 
     async def find(self, queue: Queue, key: bytes) -> Found | None:
