@@ -27,10 +27,12 @@ _log: Final = logging.getLogger(__name__)
 
 WORK_MAX: Final = 2000
 """How many comparisons one call makes before the event loop gets its turn."""
-AT_ONCE_MAX: Final = 100
-"""So few comparisons wait for no turn, since they cost no more than the append that brought them."""
 COUNTED_MAX: Final = 32_000
 """The same for a batch that a full queue would otherwise refuse."""
+REST_SECONDS: Final = 0.001
+"""The pause after WORK_MAX. A request takes many turns of the loop, and would wait for a slice in each."""
+AT_ONCE_MAX: Final = 100
+"""So few comparisons wait for no turn, since they cost no more than the append that brought them."""
 _NO_HEADERS: Final = Headers()
 _Verdicts = tuple[int, list[bool], int]
 """The first offset, whether each from there on is accepted, and the work that they took."""
@@ -43,15 +45,20 @@ class FilterTurns:
 
     def __init__(self) -> None:
         self._waiting: dict[Wake, int] = {}  # each reader at most once
-        self._is_by_work = False
+        self._is_by_work = self._must_rest = False
 
-    def ask(self, begin: Wake, work: int) -> None:
+    def ask(self, begin: Wake, work: int, *, has_worked: bool) -> None:
         """Have `begin` called in a later turn. `work`: all that the reader has left."""
         if not self._waiting:
             asyncio.get_running_loop().call_soon(self._give)
         self._waiting[begin] = work
+        self._must_rest |= has_worked
 
     def _give(self) -> None:
+        if self._must_rest:
+            self._must_rest = False
+            asyncio.get_running_loop().call_later(REST_SECONDS, self._give)
+            return
         waiting, self._is_by_work = self._waiting, not self._is_by_work
         begin = min(waiting, key=waiting.__getitem__) if self._is_by_work else next(iter(waiting))
         del waiting[begin]
@@ -99,7 +106,7 @@ class FilterReader:
         while (sieve := table.sieve) and (offset := table.unjudged) is not None:
             left = (table.high_watermark - offset) * sieve.filter.cost
             if work >= WORK_MAX or (left > AT_ONCE_MAX and not has_turn):
-                self._turns.ask(self._begin_turn, left)
+                self._turns.ask(self._begin_turn, left, has_worked=work >= WORK_MAX)
                 return
             if self._at is None or self._at[0] is not sieve.filter or self._at[1] > offset:
                 self._at, self._judging, self._read = (sieve.filter, offset), iter(()), deque()
