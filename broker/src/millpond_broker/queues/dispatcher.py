@@ -164,8 +164,7 @@ class Dispatcher:
         self._count = count
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
         self.counters: Final = counters
-        self._died = died
-        self._has_letters = has_letters
+        self._died, self._has_letters = died, has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
         """Once this dispatcher has ended: the offset from which no leader has leased anything."""
         self.is_quiet = is_quiet
