@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from itertools import islice
+from typing import Any, Final, NamedTuple, Protocol
 
 import millpond
 from millpond.errors import MillpondError
@@ -24,6 +26,27 @@ WAIT_SECONDS: Final = 3600.0
 CLOSE_SECONDS: Final = 10.0
 ASK_SECONDS: Final = 1.0
 LEASE_KNOWN_SECONDS: Final = 5.0
+SHARE_MAX: Final = 16
+"""The most messages that a subscriber gets from one poll, and so the most that wait for its socket."""
+COUNTED_MAX: Final = 16
+"""A poll asks for a whole share for this many subscribers, and for one message for each further one."""
+POLL_MAX: Final = 500
+"""The most messages of one poll. They are sent before other tasks run."""
+
+Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
+
+
+class Taker(Protocol):
+    """A subscriber, as its source sees it."""
+
+    @property
+    def room(self) -> int:
+        """How many more messages it takes now, up to SHARE_MAX."""
+        ...
+
+    def hold(self, message: Message[Any, Any]) -> None:
+        """Take over a message, to settle or release it."""
+        ...
 
 
 class SourceKey(NamedTuple):
@@ -39,14 +62,23 @@ class Source:
     """The worker that a hub's subscribers of one queue and group share. It opens on first use."""
 
     def __init__(
-        self, cluster: Cluster, place: SourceKey, prepare: Callable[[SourceKey], Awaitable[Order]]
+        self,
+        cluster: Cluster,
+        place: SourceKey,
+        prepare: Callable[[SourceKey], Awaitable[Order]],
+        start: Start,
     ) -> None:
-        """`prepare` creates the queue if necessary, and returns its order."""
+        """`prepare` creates the queue if necessary, and returns its order. `start` runs a task."""
         self.place: Final = place
         self._cluster = cluster
         self._prepare = prepare
         self._worker: millpond.Worker[bytes, bytes] | None = None
         self._opening = asyncio.Lock()
+        self._start = start
+        self._polling: asyncio.Task[None] | None = None
+        self._waiting: OrderedDict[Taker, asyncio.Future[None]] = OrderedDict()
+        """The subscribers that wait for messages. The first has the next turn."""
+        self._is_wanted = asyncio.Event()
         self.users = 0
         """The number of subscriptions. The worker closes when the last one ends."""
         self.lease_s = math.inf
@@ -78,15 +110,54 @@ class Source:
                 if found.group == self.place.group:
                     self.lease_s = found.settings.lease
 
-    async def take(self, messages_max: int) -> list[Message[Any, Any]]:
-        """Wait for messages, and take up to this many. Only what clients ask for is leased."""
+    async def wait_for_turn(self, taker: Taker) -> None:
+        """Wait until a subscriber that has room has had a turn to `hold` messages. Raises MillpondError."""
+        if self._polling is None or self._polling.done():
+            self._polling = self._start(self._poll(), "mqtt-source")
+        turn = self._waiting[taker] = asyncio.get_running_loop().create_future()
+        self._is_wanted.set()
+        try:
+            await turn
+        finally:
+            self._waiting.pop(taker, None)
+
+    async def _poll(self) -> None:
+        """Poll for all waiting subscribers at once. Only what they have room for is taken."""
         assert self._worker is not None, "it is open"
+        waiting = self._waiting
         while True:
-            if found := await self._worker.poll(messages_max, WAIT_SECONDS):
-                return found
+            while not waiting:
+                self._is_wanted.clear()
+                await self._is_wanted.wait()
+            wanted = len(waiting) + sum([max(0, taker.room - 1) for taker in islice(waiting, COUNTED_MAX)])
+            try:
+                self._deal(deque(await self._worker.poll(min(wanted, POLL_MAX), WAIT_SECONDS)))
+            except MillpondError as error:
+                while waiting:
+                    if not (turn := waiting.popitem()[1]).done():
+                        turn.set_exception(error)
+
+    def _deal(self, messages: deque[Message[Any, Any]]) -> None:
+        """Give the waiting subscribers one message each in turn, while they have room."""
+        served: deque[Taker] = deque()
+        while messages and (self._waiting or served):
+            if self._waiting:
+                taker, turn = self._waiting.popitem(last=False)
+                if turn.cancelled():
+                    continue
+                turn.set_result(None)
+            else:
+                taker = served.popleft()
+            if taker.room > 0:
+                taker.hold(messages.popleft())
+                served.append(taker)
+        for message in messages:  # their subscribers have left during the poll
+            message.put_back()
 
     async def close(self) -> None:
         """Close the worker: release its unsettled messages, and wait until all outcomes are durable."""
+        if self._polling is not None:
+            self._polling.cancel()
         if self._worker is not None:
             assert not self.users, "nobody takes messages from it"
             await self._worker.close(CLOSE_SECONDS)

@@ -26,7 +26,7 @@ from millpond_gateway.mqtt.queues.messages import (
     with_expiry_header,
 )
 from millpond_gateway.mqtt.queues.settings import Settings
-from millpond_gateway.mqtt.queues.subscribers import Start
+from millpond_gateway.mqtt.queues.source import Start
 from millpond_gateway.shared.cluster import Cluster
 
 UNANSWERED_BYTES_MAX: Final = 64 << 20

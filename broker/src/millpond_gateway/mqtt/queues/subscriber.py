@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
@@ -15,10 +15,8 @@ from millpond_gateway.mqtt.packets import NO_PROPERTIES, Publish, ReasonCode
 from millpond_gateway.mqtt.queue_port import Client, Gone, TooLarge
 from millpond_gateway.mqtt.queues.messages import properties_of
 from millpond_gateway.mqtt.queues.names import Verb
-from millpond_gateway.mqtt.queues.source import Source
+from millpond_gateway.mqtt.queues.source import SHARE_MAX, Source
 
-TAKE_MESSAGES_MAX: Final = 16
-"""How many messages a queue's only subscriber takes at once. Several subscribers take one each in turn."""
 SETTLED_IDS_MAX: Final = 1000
 """How many settled messages are remembered, for a client that missed the answer and settles one again."""
 LIMIT_SECONDS: Final = 3600.0
@@ -86,6 +84,8 @@ class Subscriber:
         self._idle = idle
         self._held: dict[str, tuple[Message[Any, Any], float]] = {}
         """The unsettled messages by id, each with the time at which it was taken. Oldest first."""
+        self._unsent: deque[Message[Any, Any]] = deque()
+        """Those of them that have not reached the client yet."""
         self._settling: dict[str, Message[Any, Any]] = {}
         """The messages whose outcome is not durable yet."""
         self._settled: dict[str, Verb] = {}
@@ -98,26 +98,35 @@ class Subscriber:
 
     # --- deliveries -----------------------------------------------------------------------------------
 
+    @property
+    def room(self) -> int:
+        """How many more messages the client may be given now."""
+        return min(self.terms.credit - len(self._held), SHARE_MAX - len(self._unsent))
+
+    def hold(self, message: Message[Any, Any]) -> None:
+        """Take over a message from the source, for `run` to deliver."""
+        self._held[message.id] = message, self._loop.time()
+        self._unsent.append(message)
+
     async def run(self) -> None:
         """Take messages from the source and deliver them, within the client's credit, until cancelled."""
-        while True:
-            while (room := self.terms.credit - len(self._held)) <= 0:
-                self._has_room.clear()
-                await self._has_room.wait()
-            together = TAKE_MESSAGES_MAX if self.source.users == 1 else 1
-            messages = deque(await self.source.take(min(room, together)))
-            for message in messages:  # whatever happens now, they are given back
-                self._held[message.id] = message, self._loop.time()
-            try:
-                while messages:
-                    await self._deliver(messages[0])
-                    messages.popleft()
-            finally:
-                self._release_unsent(messages)
+        unsent = self._unsent
+        try:
+            while True:
+                while self.room <= 0:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+                await self.source.wait_for_turn(self)
+                while unsent:
+                    await self._deliver(unsent[0])
+                    unsent.popleft()
+        finally:
+            self._release_unsent()
 
-    def _release_unsent(self, unsent: Iterable[Message[Any, Any]]) -> None:
+    def _release_unsent(self) -> None:
         """Release messages that have not reached the client, which could never settle them."""
-        for message in unsent:
+        while self._unsent:
+            message = self._unsent.popleft()
             held = self._held.get(message.id)
             if held is not None and held[0] is message:
                 del self._held[message.id]

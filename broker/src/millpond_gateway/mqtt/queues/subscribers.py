@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond.errors import LeaseLost, MillpondError, UnknownTopic
@@ -27,11 +26,9 @@ from millpond_gateway.mqtt.queues.names import (
     topic_of,
 )
 from millpond_gateway.mqtt.queues.reports import Report, ReportSubscription
-from millpond_gateway.mqtt.queues.source import Source, SourceKey
+from millpond_gateway.mqtt.queues.source import Source, SourceKey, Start
 from millpond_gateway.mqtt.queues.subscriber import Subscriber, SubscriptionOptions
 from millpond_gateway.shared.cluster import Cluster
-
-Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 
 CREDIT: Final = 20
 """How many unsettled messages a client without a Receive Maximum may hold. Most libraries take as many."""
@@ -87,7 +84,8 @@ class Subscribers:
             before.stop()
         source = self._sources.get(place)
         if source is None:
-            source = self._sources[place] = Source(self._cluster, place, self._ensure_queue_and_group)
+            source = Source(self._cluster, place, self._ensure_queue_and_group, self._start)
+            self._sources[place] = source
         source.users += 1
         subscriber = Subscriber(client, terms, source, self._remove_subscriber)
         self._found.setdefault(client.id, {})[subscriber] = None
