@@ -7,17 +7,19 @@ import json
 import time
 import urllib.request
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import millpond.sync
 from millpond._definitions.exporting import Exporter
 from millpond._definitions.state import fetch
-from millpond.errors import InternalError
+from millpond.errors import BufferFull, Forbidden, InternalError
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
-from millpond_gateway.mqtt.queues import WorkQueues, reports, subscriber, subscribers
+from millpond_gateway.mqtt.queues import WorkQueues, reports, source, storing, subscriber, subscribers
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
 from tests.support.waiting import until
@@ -55,6 +57,8 @@ class Device:
         self.inbox: asyncio.Queue[Delivery] = asyncio.Queue()
         self.is_gone = False
         self._queues = queues
+        self.ended: list[Answer] = []
+        self.end = self.ended.append
 
     async def deliver(self, delivery: Delivery) -> None:
         if self.is_gone:
@@ -66,7 +70,11 @@ class Device:
         users = tuple((name.replace("_", "-"), str(value)) for name, value in properties.items())
         data = payload if isinstance(payload, bytes) else payload.encode()
         message = Publish(topic, data, qos=1, properties=Properties(user_properties=users))
-        return await self._queues.publish(self, message)
+        return await self.start(message)
+
+    def start(self, message: Publish) -> Awaitable[Answer]:
+        """Hand a message to the queues as a hub does."""
+        return self._queues.start_job(self, message) or self._queues.publish(self, message)
 
     async def ok(self, topic: str, payload: bytes | str = b"", **properties: object) -> None:
         answer = await self.send(topic, payload, **properties)
@@ -674,3 +682,139 @@ async def test_apply_keeps_the_groups_that_workers_make_on_an_administrators_top
     state = await fetch(client)
     assert [state.managers.is_of_mqtt(topic, group) for group in ("resizer", "by-hand")] == [True, False]
     assert Exporter(state).document()["topics"][topic]["queues"] == {"by-hand": {}}
+
+
+async def created(queues: WorkQueues, queue: str, **settings: object) -> Device:
+    sender = Device(queues, "sender")
+    await sender.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, **settings}))
+    return sender
+
+
+def start_all(sender: Device, queue: str, payloads: list[bytes], qos: int = 1) -> list[Awaitable[Answer]]:
+    return [sender.start(Publish(f"$queue/{queue}", payload, qos)) for payload in payloads]
+
+
+async def reasons(answers: list[Awaitable[Answer]]) -> list[ReasonCode]:
+    """Await one after the other, as a connection does."""
+    return [(await each).reason for each in answers]
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_a_refused_job_does_not_affect_those_that_came_with_it(queues, queue, is_first):
+    sender = await created(queues, queue, message_bytes=3, order="strict")
+    if not is_first:
+        await sender.ok(f"$queue/{queue}", b"0")
+    found = await reasons(start_all(sender, queue, [b"1", b"too large", b"2"]))
+    assert found == [ReasonCode.SUCCESS, ReasonCode.QUOTA_EXCEEDED, ReasonCode.SUCCESS]
+    await sender.subscribe(f"$queue/{queue}")
+    assert (await sender.jobs(2 if is_first else 3))[-2:] == [b"1", b"2"]
+    assert not queues._storing._sent
+    await sender.leave()
+
+
+async def test_a_job_does_not_overtake_one_that_waits_for_room(queues, queue, connection, monkeypatch):
+    sender = await created(queues, queue, order="strict")
+    await sender.ok(f"$queue/{queue}", b"0")
+
+    def refuse(*_: object, **__: object) -> None:
+        raise BufferFull(buffer_bytes=1)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(await connection.producer()), "send_nowait", refuse)
+        answers = start_all(sender, queue, [b"1"])
+    answers += start_all(sender, queue, [b"2"])
+    assert await reasons(answers[::-1]) == [ReasonCode.SUCCESS] * 2
+    await sender.subscribe(f"$queue/{queue}")
+    assert await sender.jobs(3) == [b"0", b"1", b"2"]
+    await sender.leave()
+
+
+async def test_jobs_for_a_queue_that_was_just_deleted_keep_their_order(queues, queue, cluster, connection):
+    sender, topic = await created(queues, queue), queue.replace("/", "--")
+    await sender.ok(f"$queue/{queue}", b"deleted")
+
+    def delete() -> None:
+        with millpond.sync.connect(cluster.bootstrap) as client:
+            client.admin.delete_topic(topic)
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(delete).result()  # this blocks the loop, so that the gateway does not learn of it
+    keyed = Properties(user_properties=(("partition-key", "k"),))
+    jobs = [Publish(f"$queue/{queue}", b"%d" % number, 1, properties=keyed) for number in range(4)]
+    first, *others = map(sender.start, jobs[:3])
+    assert await reasons([first]) == [ReasonCode.SUCCESS]
+    assert await reasons([*others, sender.start(jobs[3])]) == [ReasonCode.SUCCESS] * 3
+    await sender.subscribe(f"$queue/{queue}")
+    assert await sender.jobs(4) == [job.payload for job in jobs]
+    assert sum((await (await connection.client()).admin.list_offsets(topic, at="end")).values()) == 4
+    await sender.leave()
+
+
+async def test_jobs_with_qos_0_are_dropped_only_while_their_memory_is_used_up(queues, queue, monkeypatch):
+    sender = await created(queues, queue, order="strict")
+    monkeypatch.setattr(storing, "UNANSWERED_BYTES_MAX", 2 * (storing.OVERHEAD_BYTES + 1))
+    await reasons(start_all(sender, queue, [b"1", b"2", b"3"], qos=0))
+    await reasons(start_all(sender, queue, [b"4", b"5"], qos=0))
+    await sender.subscribe(f"$queue/{queue}")
+    assert await sender.jobs(4) == [b"1", b"2", b"4", b"5"]
+    await sender.leave()
+
+
+async def test_workers_share_a_burst_evenly(queues, queue):
+    sender = await created(queues, queue, order="none")
+    workers = [Device(queues, f"w-{number}") for number in range(3)]
+    for worker in workers:
+        await worker.subscribe(f"$queue/{queue}")
+    await reasons(start_all(sender, queue, [b"job"] * 12))
+    await until(lambda: sum(worker.inbox.qsize() for worker in workers) == 12)
+    assert [worker.inbox.qsize() for worker in workers] == [4, 4, 4]
+    for worker in workers:
+        await worker.leave()
+
+
+async def test_a_worker_that_does_not_read_holds_up_one_share_until_it_leaves(queues, queue):
+    sender, count = await created(queues, queue, order="none"), 3 * source.SHARE_MAX
+    stalled, other = (Device(queues, name, receive_max=1000) for name in ("w-1", "w-2"))
+    is_waiting = asyncio.Event()
+
+    async def wait_for_room(_: Delivery) -> None:
+        is_waiting.set()
+        await asyncio.Event().wait()
+
+    stalled.deliver = wait_for_room
+    await reasons(start_all(sender, queue, [b"%d" % number for number in range(count)]))
+    await stalled.subscribe(f"$queue/{queue}")
+    await is_waiting.wait()
+    await other.subscribe(f"$queue/{queue}")
+    found = [await other.next() for _ in range(count - source.SHARE_MAX)]
+    await stalled.leave()
+    found += [await other.next() for _ in range(source.SHARE_MAX)]
+    assert sorted(int(each.publish.payload) for each in found) == list(range(count))
+    assert {told(each)["attempt"] for each in found} == {"1"}
+    await other.leave()
+
+
+async def test_jobs_that_were_polled_for_a_worker_that_has_left_go_to_others(queues, queue):
+    sender = await created(queues, queue, order="none")
+    gone, slow = Device(queues, "w-1"), Device(queues, "w-2", receive_max=1)
+    for worker in (gone, slow):
+        await worker.subscribe(f"$queue/{queue}")
+    await sender.ok(f"$queue/{queue}", b"first")
+    assert await gone.jobs(1) == [b"first"]
+    await gone.leave()
+    await reasons(start_all(sender, queue, [b"1", b"2", b"3"]))
+    assert sorted(await slow.jobs(3)) == [b"1", b"2", b"3"]
+    await slow.leave()
+
+
+async def test_a_poll_that_is_refused_ends_all_workers_that_wait(queues, queue, monkeypatch):
+    async def refuse(*_: object) -> None:
+        raise Forbidden(principal="w", operation="read", resource=queue)
+
+    monkeypatch.setattr(millpond.Worker, "poll", refuse)
+    workers = [Device(queues, f"w-{number}") for number in range(2)]
+    await asyncio.gather(*(worker.subscribe(f"$queue/{queue}") for worker in workers))
+    await until(lambda: all(worker.ended for worker in workers))
+    for worker in workers:
+        assert [answer.reason for answer in worker.ended] == [ReasonCode.NOT_AUTHORIZED]
+        await worker.leave()

@@ -393,7 +393,9 @@ class Hub:
             return self._refuse(refusal)
         queues = self.queues
         if queues.owns(publish.topic):
-            return self._store.start_storing(queues.publish(client, publish))
+            return queues.start_job(client, publish) or self._store.start_storing(
+                queues.publish(client, publish)
+            )
         if publish.retain and not self._may("write", RETAINED):
             return self._refuse(self._may_not_retain())
         if publish.retain or not publish.qos:

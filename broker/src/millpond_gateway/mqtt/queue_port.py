@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from collections.abc import Awaitable
+from typing import Final, NamedTuple, Protocol
 
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.shared.cluster import Cluster
@@ -27,6 +28,9 @@ class Answer(NamedTuple):
 
     reason: ReasonCode = ReasonCode.SUCCESS
     text: str = ""
+
+
+SUCCESS: Final = Answer()
 
 
 class Delivery(Protocol):
@@ -96,6 +100,12 @@ class Queues(Protocol):
     def rights_for_settings(self, topic: str, payload: bytes) -> list[tuple[str, str]]:
         """Return the further rights that a message needs if it has settings of a queue: pairs of "read" or
         "write", and a filter or topic.
+        """
+        ...
+
+    def start_job(self, client: Client, publish: Publish) -> Awaitable[Answer] | None:
+        """Do what `publish` does, but without a task: the job has its place in the queue's order on return.
+        The result must be awaited, at any time. Returns None for any message but a valid job without a delay.
         """
         ...
 

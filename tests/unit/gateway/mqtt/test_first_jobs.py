@@ -21,6 +21,5 @@ async def test_a_count_that_fails_does_not_fill_a_queue_that_has_workers(monkeyp
 
     jobs = first_jobs.FirstJobs(SimpleNamespace(client=client))
     for _ in range(12):
-        async with jobs.admitted("mail", 3):
-            pass
+        await jobs.admit("mail", 3, 0)
     assert asked == ["mail"] * 3

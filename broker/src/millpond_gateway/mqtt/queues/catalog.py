@@ -103,7 +103,8 @@ class Catalog:
                 if settings.dead_letter_topic
             }
 
-    async def _wait_until_loaded(self) -> None:
+    async def wait_until_loaded(self) -> None:
+        """Wait until the table has been read. Raises Unavailable."""
         if not self._read.is_set():
             try:
                 async with asyncio.timeout(READ_SECONDS):
@@ -115,19 +116,27 @@ class Catalog:
 
     async def settings_of(self, topic: str) -> Settings | None:
         """Return the settings of a topic's queue, or None if the queue was not created over MQTT."""
-        await self._wait_until_loaded()
+        await self.wait_until_loaded()
+        return self.loaded_settings_of(topic)
+
+    def loaded_settings_of(self, topic: str) -> Settings | None:
+        """The same as `settings_of`, for a caller that knows that the table has been read."""
         if self._table is None:
             return None
         return self._table.get(topic) or self._table.get(FIRST_USE + topic)
 
     async def owner_of_dead_letters(self, mqtt_topic: str) -> str | None:
         """Return the topic of the queue that has chosen this MQTT topic for its dead letters, or None."""
-        await self._wait_until_loaded()
+        await self.wait_until_loaded()
         return self._dead_letters.get(mqtt_topic)
+
+    def has_dead_letters(self, mqtt_topic: str) -> bool:
+        """Whether a queue has chosen this MQTT topic for its dead letters. The table must have been read."""
+        return mqtt_topic in self._dead_letters
 
     async def check_name_is_free(self, topic: str) -> None:
         """Raise InvalidRequest if another queue's dead letters have an MQTT topic that this one needs."""
-        await self._wait_until_loaded()
+        await self.wait_until_loaded()
         for chosen, owner in self._dead_letters.items():
             if owner != topic and topic_of(parse_address(chosen).queue) == topic:
                 raise InvalidRequest(reason=f"{chosen} has the dead letters of the queue {owner}")
@@ -136,7 +145,7 @@ class Catalog:
         """Record that a queue is created on first use. This does not override the settings of a client that
         creates the queue at the same moment, possibly through another gateway.
         """
-        await self._wait_until_loaded()
+        await self.wait_until_loaded()
         if self._table is not None:
             await self._table.set(FIRST_USE + topic, StoredSettings())
 
@@ -147,7 +156,7 @@ class Catalog:
 
     async def store(self, topic: str, settings: Settings) -> None:
         """Store a queue's settings. On return they are durable, and this gateway applies their bindings."""
-        await self._wait_until_loaded()
+        await self.wait_until_loaded()
         if self._table is not None:
             await self._table.set(topic, StoredSettings(**msgspec.structs.asdict(settings)))
             self._rebuild_bindings()
@@ -165,7 +174,7 @@ class Catalog:
 
     async def queue_topics_bound_to(self, topic: str) -> tuple[str, ...]:
         """Return the topics of the queues that bind an ordinary MQTT topic."""
-        await self._wait_until_loaded()
+        await self.wait_until_loaded()
         found = self._known.get(topic)
         if found is None:
             if len(self._known) >= KNOWN_MAX:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from millpond.errors import MillpondError, QueueFull, UnknownTopic
@@ -27,11 +26,8 @@ QUEUES_MAX: Final = 10_000
 @dataclass(slots=True)
 class _Tally:
     depth: int
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Keeps the order of the jobs that wait for a count."""
     jobs: int = 0
     """The jobs in the queue, with those that this gateway is storing."""
-    storing: int = 0
     allowed: int = 0
     """How many more may be stored before the next count."""
     full_until: float = 0.0
@@ -46,34 +42,34 @@ class FirstJobs:
         self._cluster = cluster
         self._tallies: dict[str, _Tally] = {}
 
-    @asynccontextmanager
-    async def admitted(self, topic: str, depth: int | None) -> AsyncIterator[None]:
-        """Wrap the storing of one job. Raises QueueFull."""
-        if depth is None:
-            yield
-            return
+    def try_admit(self, topic: str, depth: int) -> bool:
+        """Count a job in, or return False if it needs `admit`."""
+        tally = self._tallies.get(topic)
+        if tally is None or tally.depth != depth or not tally.allowed:
+            return False
+        tally.allowed -= 1
+        tally.jobs += 1
+        return True
+
+    async def admit(self, topic: str, depth: int, storing: int) -> None:
+        """Count a job in, after asking the cluster if necessary. Raises QueueFull. A topic's jobs come one at
+        a time. `storing`: how many of the earlier ones may not be stored yet.
+        """
         tally = self._tallies.get(topic)
         if tally is None:
             if len(self._tallies) >= QUEUES_MAX:
                 del self._tallies[next(iter(self._tallies))]
             tally = self._tallies[topic] = _Tally(depth)
-        async with tally.lock:
-            if tally.depth != depth:
-                tally.depth, tally.allowed, tally.full_until = depth, 0, 0.0
-            if not tally.allowed and asyncio.get_running_loop().time() >= tally.full_until:
-                await self._allow_more(topic, tally)
-            if not tally.allowed:
-                raise QueueFull(topic=topic, group=DEFAULT_GROUP, depth=depth)
-            tally.allowed -= 1
+        if tally.depth != depth:
+            tally.depth, tally.allowed, tally.full_until = depth, 0, 0.0
+        if not tally.allowed and asyncio.get_running_loop().time() >= tally.full_until:
+            await self._allow_more(topic, tally, storing)
+        if not tally.allowed:
+            raise QueueFull(topic=topic, group=DEFAULT_GROUP, depth=depth)
+        tally.allowed -= 1
         tally.jobs += 1
-        tally.storing += 1
-        try:
-            yield
-        finally:
-            tally.storing -= 1
 
-    async def _allow_more(self, topic: str, tally: _Tally) -> None:
-        storing = tally.storing
+    async def _allow_more(self, topic: str, tally: _Tally, storing: int) -> None:
         with suppress(MillpondError, TimeoutError):
             async with asyncio.timeout(COUNT_SECONDS):
                 stored = await self._count(topic)

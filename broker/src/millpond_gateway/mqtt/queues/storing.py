@@ -6,11 +6,22 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from millpond.errors import BufferFull, InvalidTopicName, MillpondError, RecordTooLarge, UnknownTopic
+import millpond
+from millpond.errors import (
+    BufferFull,
+    InvalidRecord,
+    InvalidTopicName,
+    MillpondError,
+    QueueFull,
+    RecordTooLarge,
+    UnknownTopic,
+)
 from millpond_gateway.mqtt.packets import Publish
 from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.answers import is_refused_by_queue
@@ -20,27 +31,46 @@ from millpond_gateway.mqtt.queues.making import QueueAdmin
 from millpond_gateway.mqtt.queues.messages import (
     PARTITION_KEY,
     SOURCE,
+    JobOptions,
     headers_of,
-    job_options_of,
     ttl_of,
     with_expiry_header,
 )
-from millpond_gateway.mqtt.queues.settings import Settings
+from millpond_gateway.mqtt.queues.names import BadName
 from millpond_gateway.mqtt.queues.source import Start
 from millpond_gateway.shared.cluster import Cluster
 
 UNANSWERED_BYTES_MAX: Final = 64 << 20
 """The limit for messages with QoS 0 that are being stored. No acknowledgement slows their senders."""
-TASK_BYTES: Final = 4096
+OVERHEAD_BYTES: Final = 4096
 """The memory that such a message takes in addition to its payload."""
 TELL_SECONDS: Final = 60.0
 """The shortest interval between two warnings about dropped messages."""
 
 T = TypeVar("T")
-Enqueue = Callable[[], Awaitable[Awaitable[object]]]
-"""Hands a message to the producer, and returns its delivery."""
+_OWN_FAULTS: Final = (RecordTooLarge, InvalidRecord, InvalidTopicName, QueueFull, ValueError)
+"""Errors that concern only one job, and not those that wait behind it."""
 
 _log: Final = logging.getLogger("millpond")
+
+
+@dataclass(slots=True, eq=False)
+class PendingJob:
+    """A job on its way into a queue."""
+
+    topic: str
+    payload: bytes
+    options: dict[str, Any]
+    """Arguments for the producer."""
+    sent_to: str = ""
+    """The MQTT topic, if a client has addressed the queue itself."""
+    is_admitted: bool = False
+    """Whether it has passed the queue's limits, and counts towards its depth."""
+    turn: asyncio.Future[None] | None = None
+    """If the job had to wait: done once it has a new delivery, or an error."""
+    delivery: millpond.Delivery | None = None
+    error: Exception | None = None
+    is_resent: bool = False
 
 
 class QueueWriter:
@@ -57,7 +87,11 @@ class QueueWriter:
         self._creates = creates
         self._start = start
         self._first_jobs = FirstJobs(cluster)
-        self._waiting: dict[str, deque[tuple[Enqueue, asyncio.Future[Awaitable[object]]]]] = {}
+        self._producer: millpond.Producer[bytes, bytes] | None = None
+        """Set once the catalog is loaded too."""
+        self._sent: dict[str, dict[PendingJob, None]] = {}
+        """The jobs that the producer has got, by topic and in order, until `_stored` has their outcome."""
+        self._waiting: dict[str, deque[PendingJob]] = {}
         """The messages that wait, by topic. Connections limit how many each client has in progress."""
         self._unanswered_bytes = 0
         """The size of the messages with QoS 0 that are being stored."""
@@ -65,21 +99,22 @@ class QueueWriter:
         """How many messages were dropped since the last warning."""
         self._told_at = -math.inf
 
-    @contextmanager
-    def reserve_memory(self, publish: Publish) -> Iterator[bool]:
-        """Reserve memory for a message with QoS 0, and yield whether there was room. Otherwise it is
-        dropped.
+    def reserve_memory(self, publish: Publish) -> bool:
+        """Reserve memory for a message with QoS 0, until `free_memory`. Returns False if there is no room,
+        and the message is dropped.
         """
-        size = 0 if publish.qos else len(publish.payload) + TASK_BYTES
-        if size and self._unanswered_bytes + size > UNANSWERED_BYTES_MAX:
-            self._count_dropped(1)
-            yield False
-            return
-        self._unanswered_bytes += size
-        try:
-            yield True
-        finally:
-            self._unanswered_bytes -= size
+        if not publish.qos:
+            size = len(publish.payload) + OVERHEAD_BYTES
+            if self._unanswered_bytes + size > UNANSWERED_BYTES_MAX:
+                self._count_dropped(1)
+                return False
+            self._unanswered_bytes += size
+        return True
+
+    def free_memory(self, publish: Publish) -> None:
+        """Free what was reserved for a message."""
+        if not publish.qos:
+            self._unanswered_bytes -= len(publish.payload) + OVERHEAD_BYTES
 
     def _count_dropped(self, count: int) -> None:
         """Count dropped messages, and warn at a limited rate."""
@@ -90,48 +125,111 @@ class QueueWriter:
             _log.warning(what, self._dropped)
             self._dropped, self._told_at = 0, now
 
-    async def store(self, topic: str, publish: Publish) -> None:
-        """Store a job as its user properties say. Raises BadProperty, Unavailable and MillpondError."""
-        wanted, headers = job_options_of(publish.properties), headers_of(publish.properties)
+    def store(self, topic: str, publish: Publish, wanted: JobOptions) -> Awaitable[None]:
+        """Begin to store a job. The result must be awaited, and raises BadName, Unavailable and
+        MillpondError. A job with a delay begins only then.
+        """
+        headers = headers_of(publish.properties)
         options: dict[str, Any] = {"key": wanted.key, "headers": headers or None, "priority": wanted.priority}
+        job = PendingJob(topic, publish.payload, options, publish.topic)
         if not wanted.delay:
-            await self._send_in_order(topic, publish.payload, ttl=wanted.ttl, **options)
-            return
+            options["ttl"] = wanted.ttl
+            return self._send_in_order(job)
         options["delay"] = wanted.delay
         if wanted.ttl is not None:
             options["headers"] = with_expiry_header(headers, wanted.delay + wanted.ttl)
-        await self._check_size(topic, publish.payload)
-        producer = await self._cluster.producer()
-        await self._write_creating_queue(topic, lambda: producer.schedule(topic, publish.payload, **options))
+        return self._schedule(job)
 
-    async def _send_in_order(self, topic: str, payload: bytes, **options: Any) -> None:
-        """Store a message after all earlier ones for its topic, even if those wait for the queue to be
-        created.
+    async def _schedule(self, job: PendingJob) -> None:
+        producer = await self._open()
+        self._check(job)
+        schedule = partial(producer.schedule, job.topic, job.payload, **job.options)
+        await self._write_creating_queue(job.topic, schedule)
+
+    async def _open(self) -> millpond.Producer[bytes, bytes]:
+        """Wait for the catalog, and return the producer."""
+        if self._producer is None:
+            await self._catalog.wait_until_loaded()
+            self._producer = await self._cluster.producer()
+        return self._producer
+
+    def _check(self, job: PendingJob) -> int | None:
+        """Raise unless the queue takes such a job, and return the queue's depth. The topic's limit for sizes
+        is higher than the queue's, to allow for keys and headers.
         """
-        settings = await self._check_size(topic, payload)
-        producer = await self._cluster.producer()
-        async with self._first_jobs.admitted(topic, settings.depth if settings else None):
-            delivery: Awaitable[object] | None = None
-            if topic not in self._waiting:
-                with suppress(UnknownTopic, BufferFull):
-                    delivery = producer.send_nowait(topic, payload, **options)
-            if delivery is None:
-                delivery = await self._add_waiting(topic, lambda: producer.enqueue(topic, payload, **options))
+        if self._catalog.has_dead_letters(job.sent_to):
+            raise BadName("only workers can make dead letters")
+        settings = self._catalog.loaded_settings_of(job.topic)
+        if settings is None:
+            return None
+        if len(job.payload) > settings.message_bytes:
+            raise RecordTooLarge(size_bytes=len(job.payload), limit_bytes=settings.message_bytes)
+        return settings.depth
+
+    def _send_in_order(self, job: PendingJob) -> Awaitable[None]:
+        """Hand a job to the producer after all earlier ones for its topic: usually within this call. The
+        result must be awaited, at any time.
+        """
+        if self._producer is not None and job.topic not in self._waiting:
             try:
-                await delivery
-            except UnknownTopic:  # it was deleted a moment ago
-                await self._write_creating_queue(topic, lambda: producer.send(topic, payload, **options))
+                depth = self._check(job)
+                job.is_admitted = depth is None or self._first_jobs.try_admit(job.topic, depth)
+                if job.is_admitted:
+                    self._note_sent(job, self._producer.send_nowait(job.topic, job.payload, **job.options))
+            except (UnknownTopic, BufferFull):
+                pass
+            except (MillpondError, ValueError) as error:
+                job.error = error
+        if job.delivery is None and job.error is None:
+            self._add_waiting(job)
+        return self._stored(job)
 
-    def _add_waiting(self, topic: str, enqueue: Enqueue) -> asyncio.Future[Awaitable[object]]:
-        """Queue a message behind those that wait for their queue to be created, or for room in the
-        producer.
+    def _note_sent(self, job: PendingJob, delivery: millpond.Delivery) -> None:
+        job.delivery = delivery
+        self._sent.setdefault(job.topic, {})[job] = None
+
+    async def _stored(self, job: PendingJob) -> None:
+        """Wait until a job is durable."""
+        try:
+            while True:
+                if job.turn is not None:
+                    await job.turn
+                if job.error is not None:
+                    raise job.error
+                assert job.delivery is not None, "it has no error"
+                was_resent = job.is_resent
+                try:
+                    await job.delivery
+                except UnknownTopic:
+                    if was_resent:
+                        raise
+                    self._resend(job.topic)
+                else:
+                    return
+        finally:
+            if job.turn is not None:
+                job.turn.cancel()
+            if job in (sent := self._sent.get(job.topic, {})):
+                del sent[job]
+                if not sent:
+                    del self._sent[job.topic]
+
+    def _resend(self, topic: str) -> None:
+        """Resend the jobs of a queue that was deleted a moment ago. All at once, or new ones overtake."""
+        for job in self._sent[topic]:
+            if not job.is_resent:
+                job.is_resent = True
+                self._add_waiting(job)
+
+    def _add_waiting(self, job: PendingJob) -> None:
+        """Queue a job behind those that wait: for the catalog, a count of the queue's jobs, the queue to be
+        created, or room in the producer.
         """
-        if topic not in self._waiting:
-            self._waiting[topic] = deque()
-            self._start(self._enqueue_waiting(topic), "mqtt-queue-waiting")
-        enqueued: asyncio.Future[Awaitable[object]] = asyncio.get_running_loop().create_future()
-        self._waiting[topic].append((enqueue, enqueued))
-        return enqueued
+        if job.topic not in self._waiting:
+            self._waiting[job.topic] = deque()
+            self._start(self._enqueue_waiting(job.topic), "mqtt-queue-waiting")
+        job.turn = asyncio.get_running_loop().create_future()
+        self._waiting[job.topic].append(job)
 
     async def _enqueue_waiting(self, topic: str) -> None:
         """Pass a topic's waiting messages to the producer in order. If one fails through no fault of its own,
@@ -141,22 +239,31 @@ class QueueWriter:
         failure: Exception = Unavailable("the message could not be handed to the cluster")
         try:
             while waiting:
-                enqueue, enqueued = waiting[0]
                 try:
-                    delivery = await self._write_creating_queue(topic, enqueue)
-                except (RecordTooLarge, InvalidTopicName, ValueError) as error:
-                    if not enqueued.done():
-                        enqueued.set_exception(error)
+                    await self._enqueue(waiting[0])
+                except _OWN_FAULTS as error:
+                    _end_turn(waiting.popleft(), error)
                 else:
-                    if not enqueued.done():
-                        enqueued.set_result(delivery)
-                waiting.popleft()
-        except MillpondError as error:
+                    _end_turn(waiting.popleft(), None)
+        except (MillpondError, Unavailable) as error:
             failure = error
         finally:
-            for _, enqueued in self._waiting.pop(topic):
-                if not enqueued.done():
-                    enqueued.set_exception(failure)
+            for job in self._waiting.pop(topic):
+                _end_turn(job, failure)
+
+    async def _enqueue(self, job: PendingJob) -> None:
+        producer = await self._open()
+        if job.delivery is not None:
+            with suppress(UnknownTopic):
+                await job.delivery
+                return  # it was stored before its queue was deleted, or in the new one
+        if not job.is_admitted and (depth := self._check(job)) is not None:
+            await self._first_jobs.admit(job.topic, depth, len(self._sent.get(job.topic, ())))
+        job.is_admitted = True
+        enqueue = partial(producer.enqueue, job.topic, job.payload, **job.options)
+        delivery = await self._write_creating_queue(job.topic, enqueue)
+        if job.turn is not None and not job.turn.cancelled():  # otherwise nobody waits for it any more
+            self._note_sent(job, delivery)
 
     async def _write_creating_queue(self, topic: str, write: Callable[[], Awaitable[T]]) -> T:
         """Call `write`. If the queue is missing, create it and call `write` again."""
@@ -167,15 +274,6 @@ class QueueWriter:
                 raise
         await self._maker.create_on_first_use(topic)
         return await write()
-
-    async def _check_size(self, topic: str, payload: bytes) -> Settings | None:
-        """Enforce the queue's limit for payloads, and return its settings. The topic's limit is higher, to
-        allow for keys and headers.
-        """
-        settings = await self._catalog.settings_of(topic)
-        if settings is not None and len(payload) > settings.message_bytes:
-            raise RecordTooLarge(size_bytes=len(payload), limit_bytes=settings.message_bytes)
-        return settings
 
     async def copy_to_queues(self, publish: Publish) -> None:
         """Store a message of an ordinary topic in all queues that bind it. Raises Unavailable.
@@ -197,12 +295,17 @@ class QueueWriter:
         properties = publish.properties
         headers = [*headers_of(properties, (PARTITION_KEY, SOURCE)), (SOURCE, publish.topic.encode())]
         key = properties.user_property(PARTITION_KEY) or publish.topic  # keeps each MQTT topic in order
+        options = {"key": key.encode(), "headers": headers, "ttl": ttl_of(properties)}
         try:
-            await self._send_in_order(
-                topic, publish.payload, key=key.encode(), headers=headers, ttl=ttl_of(properties)
-            )
+            await self._send_in_order(PendingJob(topic, publish.payload, options))
         except MillpondError as error:
             if is_refused_by_queue(error):
                 return False
             raise
         return True
+
+
+def _end_turn(job: PendingJob, error: Exception | None) -> None:
+    job.error = error
+    if job.turn is not None and not job.turn.done():
+        job.turn.set_result(None)

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
 from millpond.errors import MillpondError, QueueFull, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
-from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
+from millpond_gateway.mqtt.queue_port import SUCCESS, Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_for_unstored_job, answer_of, invalid_request_answer
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import QueueAdmin
-from millpond_gateway.mqtt.queues.messages import DELAY, GROUP_ID, MESSAGE_ID, BadProperty, parse_seconds
+from millpond_gateway.mqtt.queues.messages import (
+    DELAY,
+    GROUP_ID,
+    MESSAGE_ID,
+    BadProperty,
+    JobOptions,
+    job_options_of,
+    parse_seconds,
+)
 from millpond_gateway.mqtt.queues.names import (
     ADMIN,
     Address,
@@ -102,13 +110,26 @@ class WorkQueues:
             rights.append(("write", str(letters)))
         return rights
 
+    def start_job(self, client: Client, publish: Publish) -> Awaitable[Answer] | None:
+        try:
+            address = parse_address(publish.topic)
+            if address.verb is not Verb.MESSAGES or address.is_dead or address.group is not None:
+                return None
+            topic, wanted = topic_of(address.queue), job_options_of(publish.properties)
+        except ValueError:  # `publish` refuses it with the reason
+            return None
+        return None if wanted.delay else self._store_job(client, topic, publish, wanted)
+
     async def publish(self, client: Client, publish: Publish) -> Answer:
         try:
             address = parse_address(publish.topic)
             if address.group is not None:
                 raise BadName("messages cannot be published to a shared subscription")
             if address.verb is Verb.MESSAGES:
-                return await self._store_job(client, address, publish)
+                if address.is_dead:
+                    raise BadName("only workers can make dead letters")
+                topic, wanted = topic_of(address.queue), job_options_of(publish.properties)
+                return await self._store_job(client, topic, publish, wanted)
             if address.verb in (Verb.CREATE, Verb.CONFIG):
                 return await self._handle_admin_request(address, publish)
             if address.verb is Verb.STATS:
@@ -141,24 +162,39 @@ class WorkQueues:
         self._subscribers.on_disconnect(client, is_clean=is_clean)
 
     async def copy_to_queues(self, client: Client, publish: Publish) -> None:
-        with self._storing.reserve_memory(publish) as has_room:
-            if has_room:
+        if self._storing.reserve_memory(publish):
+            try:
                 await self._storing.copy_to_queues(publish)
+            finally:
+                self._storing.free_memory(publish)
 
     # --- what clients publish -------------------------------------------------------------------------
 
-    async def _store_job(self, client: Client, address: Address, publish: Publish) -> Answer:
-        if address.is_dead or await self._catalog.owner_of_dead_letters(address.mqtt_topic):
-            raise BadName("only workers can make dead letters")
-        with self._storing.reserve_memory(publish) as has_room:
-            if has_room:
-                try:
-                    await self._storing.store(topic_of(address.queue), publish)
-                except MillpondError as error:
-                    if isinstance(error, QueueFull):
-                        self._look_for_abandoned_groups(topic_of(address.queue))
-                    return answer_for_unstored_job(error, is_v5=client.is_v5)
-        return Answer()
+    def _store_job(
+        self, client: Client, topic: str, publish: Publish, wanted: JobOptions
+    ) -> Awaitable[Answer]:
+        has_room = self._storing.reserve_memory(publish)
+        stored = self._storing.store(topic, publish, wanted) if has_room else None
+        return self._answer_job(client, topic, publish, stored)
+
+    async def _answer_job(
+        self, client: Client, topic: str, publish: Publish, stored: Awaitable[None] | None
+    ) -> Answer:
+        if stored is None:  # it has QoS 0, and was dropped
+            return SUCCESS
+        try:
+            await stored
+        except BadName as error:
+            return Answer(ReasonCode.TOPIC_NAME_INVALID, str(error))
+        except MillpondError as error:
+            if isinstance(error, QueueFull):
+                self._look_for_abandoned_groups(topic)
+            return answer_for_unstored_job(error, is_v5=client.is_v5)
+        except ValueError as error:
+            return invalid_request_answer(str(error))
+        finally:
+            self._storing.free_memory(publish)
+        return SUCCESS
 
     def _look_for_abandoned_groups(self, topic: str) -> None:
         """Check whether a queue is full only for a group whose gateway was killed. The rate is limited."""
