@@ -650,19 +650,27 @@ class Connection:
         """Send a message of a queue or shared subscription, once the client has room. Raises Gone and
         TooLarge.
         """
-        publish = delivery.publish
-        message = Message.of(publish, "", now_ms())
-        due = OutgoingMessage(
-            message, publish.qos, publish.retain, publish.properties.subscription_ids, delivery
+        publish, at_ms = delivery.publish, now_ms()
+        qos, retain, properties = publish.qos, publish.retain, publish.properties
+        message = Message(
+            publish.topic,
+            publish.payload,
+            qos=qos,
+            retain=retain,
+            properties=properties,
+            sender="",
+            at_ms=at_ms,
         )
+        due = OutgoingMessage(message, qos, retain, properties.subscription_ids, delivery)
         session = self.session
         while not self.is_ended and (self._is_stalled or (due.qos and not session.outgoing.has_credit)):
             await self._wait_for_room()
+            at_ms = now_ms()
         if self.is_ended:
             raise Gone
         if due.qos:
             session.outgoing.put_in_flight(due)
-        data = session.writer.encode_message(due, now_ms())
+        data = session.writer.encode_message(due, at_ms)
         if data is None:
             session.outgoing.discard_unsent(due)
             raise TooLarge

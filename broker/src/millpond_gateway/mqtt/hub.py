@@ -37,7 +37,7 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, encode_heartbeat
-from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Queues, Unavailable
+from millpond_gateway.mqtt.queue_port import SUCCESS, Answer, Delivery, Gone, Queues, Unavailable
 from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_publish, may_subscribe, session_name
 from millpond_gateway.mqtt.routing.catching_up import CatchingUp
 from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared_filter
@@ -440,7 +440,7 @@ class Hub:
             raise outcome
         if isinstance(outcome, Ack):
             self._log.record_acknowledged(outcome.partition, outcome.offset)
-        return outcome if isinstance(outcome, Answer) else Answer()
+        return outcome if isinstance(outcome, Answer) else SUCCESS
 
     async def publish_will(self, will: Message) -> None:
         """Publish the will of a client that has gone. Raises MillpondError."""

@@ -133,8 +133,8 @@ class Message:
         """
         found = self._encoded.get((version, qos, retain))
         if found is None:
-            publish = Publish(self.topic, self.payload, qos, retain, properties=self.properties)
-            found = self._encoded[version, qos, retain] = encode_publish(publish, version)
+            found = encode_publish(self.topic, self.payload, self.properties, version, qos=qos, flags=retain)
+            self._encoded[version, qos, retain] = found
         return found
 
 

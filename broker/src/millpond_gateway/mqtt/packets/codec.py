@@ -358,22 +358,26 @@ _READERS: Final[Mapping[Kind, Callable[[Body, Version], Packet]]] = MappingProxy
 def encode(packet: Packet, version: Version) -> bytes:
     """Encode a packet. For version 3.1.1, the fields of version 5 are left out."""
     if type(packet) is Publish:
-        head, tail = encode_publish(packet, version)
+        flags = packet.is_duplicate << 3 | packet.retain
+        head, tail = encode_publish(
+            packet.topic, packet.payload, packet.properties, version, qos=packet.qos, flags=flags
+        )
         return head + packet.packet_id.to_bytes(2) + tail if packet.qos else head + tail
     kind, write = _WRITERS[type(packet)]
     body = write(packet, version)
     return bytes((kind << 4 | _FLAGS.get(kind, 0),)) + varint(len(body)) + body
 
 
-def encode_publish(publish: Publish, version: Version) -> tuple[bytes, bytes]:
-    """Encode a PUBLISH as the bytes before and after its packet id, so that many clients can share them."""
-    tail = publish.payload
-    if version is _V5:
-        tail = write_properties(publish.properties) + tail
-    topic = text(publish.topic)
-    first = Kind.PUBLISH << 4 | publish.is_duplicate << 3 | publish.qos << 1 | publish.retain
-    length = len(topic) + len(tail) + (2 if publish.qos else 0)
-    return bytes((first,)) + varint(length) + topic, tail
+def encode_publish(
+    topic: str, payload: bytes, properties: Properties, version: Version, *, qos: int, flags: int
+) -> tuple[bytes, bytes]:
+    """Encode a PUBLISH as the bytes before and after its packet id, so that many clients can share them.
+    `flags`: its bits RETAIN (1) and DUP (8).
+    """
+    tail = write_properties(properties) + payload if version is _V5 else payload
+    name = text(topic)
+    length = len(name) + len(tail) + (2 if qos else 0)
+    return bytes((Kind.PUBLISH << 4 | qos << 1 | flags,)) + varint(length) + name, tail
 
 
 def _write_acknowledgement(packet: Any, version: Version) -> bytes:

@@ -47,6 +47,8 @@ class Catalog:
         """The bindings, as pairs of an MQTT topic filter and the topic of the queue that binds it."""
         self._known: dict[str, tuple[str, ...]] = {}
         """A cache from MQTT topics to the topics of the queues that bind them."""
+        self._settings: dict[str, StoredSettings] = {}
+        """A copy of the table, which is quicker to ask for each job."""
         self._dead_letters: dict[str, str] = {}
         """The topics of queues, by the MQTT topics that they have chosen for their dead letters."""
 
@@ -60,7 +62,7 @@ class Catalog:
             except MillpondError:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._rebuild_bindings()
+            self._follow_table()
             self._read.set()
 
     async def _open_table(self) -> millpond.Table[str, StoredSettings]:
@@ -88,18 +90,19 @@ class Catalog:
             await self._table.close()
 
     def _on_table_changed(self, _topic: str, _settings: StoredSettings | None) -> None:
-        self._rebuild_bindings()
+        self._follow_table()
 
-    def _rebuild_bindings(self) -> None:
-        """Rebuild the list of bindings from the table, and clear the cache."""
+    def _follow_table(self) -> None:
+        """Copy the settings and bindings from the table, and clear the cache."""
         if self._table is not None:
+            self._settings = dict(self._table.items())
             self._bound = tuple(
-                (each, topic) for topic, settings in sorted(self._table.items()) for each in settings.binds
+                (each, topic) for topic, settings in sorted(self._settings.items()) for each in settings.binds
             )
             self._known.clear()
             self._dead_letters = {
                 settings.dead_letter_topic: topic
-                for topic, settings in self._table.items()
+                for topic, settings in self._settings.items()
                 if settings.dead_letter_topic
             }
 
@@ -121,9 +124,7 @@ class Catalog:
 
     def loaded_settings_of(self, topic: str) -> Settings | None:
         """The same as `settings_of`, for a caller that knows that the table has been read."""
-        if self._table is None:
-            return None
-        return self._table.get(topic) or self._table.get(FIRST_USE + topic)
+        return self._settings.get(topic) or self._settings.get(FIRST_USE + topic)
 
     async def owner_of_dead_letters(self, mqtt_topic: str) -> str | None:
         """Return the topic of the queue that has chosen this MQTT topic for its dead letters, or None."""
@@ -148,6 +149,7 @@ class Catalog:
         await self.wait_until_loaded()
         if self._table is not None:
             await self._table.set(FIRST_USE + topic, StoredSettings())
+            self._follow_table()
 
     async def record_group(self, topic: str, group: str) -> None:
         """Record that workers make a group on a topic that is not ours, so that `millpond apply` keeps it."""
@@ -159,7 +161,7 @@ class Catalog:
         await self.wait_until_loaded()
         if self._table is not None:
             await self._table.set(topic, StoredSettings(**msgspec.structs.asdict(settings)))
-            self._rebuild_bindings()
+            self._follow_table()
         elif settings.binds or settings.dead_letter_topic or settings.batch:
             raise InvalidRequest(
                 reason=f"this client has no right to use topic {TOPIC}, which stores these settings"

@@ -47,21 +47,25 @@ class SubscriptionOptions(NamedTuple):
 
 
 class Job:
-    """A queue's message on its way to a client, as a `Delivery`."""
+    """A queue's message that a subscriber has taken, as a `Delivery`."""
 
-    __slots__ = ("_message", "_subscriber", "publish")
+    __slots__ = ("_subscriber", "id", "message", "publish", "taken_at")
 
-    def __init__(self, subscriber: Subscriber, message: Message[Any, Any], publish: Publish) -> None:
+    publish: Publish
+    """Set when it is sent."""
+
+    def __init__(self, subscriber: Subscriber, message: Message[Any, Any], taken_at: float) -> None:
         self._subscriber = subscriber
-        self._message = message
-        self.publish: Final = publish
+        self.message: Final = message
+        self.id: Final = message.id
+        self.taken_at: Final = taken_at
 
     def acknowledged(self, reason: ReasonCode) -> None:
         """Handle the packet's acknowledgement. A failure code is a nack, and a success may be an ack."""
         if reason.is_failure:
-            self._subscriber.settle(self._message, Verb.NACK, reason=f"the client answered {reason.name}")
+            self._subscriber.settle(self, Verb.NACK, reason=f"the client answered {reason.name}")
         elif self._subscriber.terms.settles_by_puback:
-            self._subscriber.on_puback(self._message)
+            self._subscriber.on_puback(self)
 
 
 class Subscriber:
@@ -82,11 +86,11 @@ class Subscriber:
         self.return_timer: asyncio.TimerHandle | None = None
         """Ends the subscription of a client whose connection was lost, when its time to return is over."""
         self._idle = idle
-        self._held: dict[str, tuple[Message[Any, Any], float]] = {}
-        """The unsettled messages by id, each with the time at which it was taken. Oldest first."""
-        self._unsent: deque[Message[Any, Any]] = deque()
+        self._held: dict[str, Job] = {}
+        """The unsettled messages by id. Oldest first."""
+        self._unsent: deque[Job] = deque()
         """Those of them that have not reached the client yet."""
-        self._settling: dict[str, Message[Any, Any]] = {}
+        self._settling: dict[str, Job] = {}
         """The messages whose outcome is not durable yet."""
         self._settled: dict[str, Verb] = {}
         """The latest messages that the client has settled by id."""
@@ -105,8 +109,9 @@ class Subscriber:
 
     def hold(self, message: Message[Any, Any]) -> None:
         """Take over a message from the source, for `run` to deliver."""
-        self._held[message.id] = message, self._loop.time()
-        self._unsent.append(message)
+        job = Job(self, message, self._loop.time())
+        self._held[job.id] = job
+        self._unsent.append(job)
 
     async def run(self) -> None:
         """Take messages from the source and deliver them, within the client's credit, until cancelled."""
@@ -126,29 +131,29 @@ class Subscriber:
     def _release_unsent(self) -> None:
         """Release messages that have not reached the client, which could never settle them."""
         while self._unsent:
-            message = self._unsent.popleft()
-            held = self._held.get(message.id)
-            if held is not None and held[0] is message:
-                del self._held[message.id]
-                message.release()
+            job = self._unsent.popleft()
+            if self._held.get(job.id) is job:
+                del self._held[job.id]
+                job.message.release()
                 self._report_if_idle()
 
-    async def _deliver(self, message: Message[Any, Any]) -> None:
-        if message.outcome is not None or message.id in self._unanswered:
+    async def _deliver(self, job: Job) -> None:
+        if job.message.outcome is not None or job.id in self._unanswered:
             return
         if self.terms.settles_by_puback:
-            self._unanswered.add(message.id)
+            self._unanswered.add(job.id)
         try:
-            await self.client.deliver(Job(self, message, self._publish_of(message)))
+            job.publish = self._publish_of(job.message)
+            await self.client.deliver(job)
         except TooLarge:
             what = f"the message is larger than the packets that client {self.client.id} takes"
-            self.settle(message, Verb.NACK, reason=what)
+            self.settle(job, Verb.NACK, reason=what)
         except Gone:
             await asyncio.Event().wait()  # the task is about to be cancelled
         except Exception as error:  # of any kind: one message must not keep all others from the client
-            _log.exception("message %s cannot be delivered over MQTT", message.id)
+            _log.exception("message %s cannot be delivered over MQTT", job.id)
             verb = Verb.REJECT if isinstance(error, ValueError) else Verb.NACK
-            self.settle(message, verb, reason=f"it cannot be delivered over MQTT: {error!r}")
+            self.settle(job, verb, reason=f"it cannot be delivered over MQTT: {error!r}")
 
     def _publish_of(self, message: Message[Any, Any]) -> Publish:
         terms, properties = self.terms, NO_PROPERTIES
@@ -160,49 +165,44 @@ class Subscriber:
 
     # --- outcomes -------------------------------------------------------------------------------------
 
-    def on_puback(self, message: Message[Any, Any]) -> None:
+    def on_puback(self, job: Job) -> None:
         """Ack a message. If it has come back to this client since, ack that attempt: the work is done."""
-        held = self._held.get(message.id)
-        self.settle(message if held is None else held[0], Verb.ACK)
+        self.settle(self._held.get(job.id, job), Verb.ACK)
 
     async def settle_by_id(self, message_id: str, verb: Verb, delay: float | None, reason: str) -> bool:
         """Settle a message by its id, and wait until that is durable. Returns False if the client does not
         hold the message, or it has another outcome already.
         """
         self._settled_at = self._loop.time()
-        held = self._held.get(message_id)
-        message = self._settling.get(message_id) if held is None else held[0]
-        if message is None:
+        job = self._held.get(message_id) or self._settling.get(message_id)
+        if job is None:
             return self._settled.get(message_id) is verb
-        self._settling[message_id] = message
+        self._settling[message_id] = job
         try:
-            await self.settle(message, verb, delay, reason)
+            await self.settle(job, verb, delay, reason)
         finally:
             self._settling.pop(message_id, None)
-        if message.outcome != verb.value.removeprefix("$"):  # it already had another outcome
+        if job.message.outcome != verb.value.removeprefix("$"):  # it already had another outcome
             return False
         if len(self._settled) >= SETTLED_IDS_MAX:
             del self._settled[next(iter(self._settled))]
         self._settled[message_id] = verb
         return True
 
-    def settle(
-        self, message: Message[Any, Any], verb: Verb, delay: float | None = None, reason: str = ""
-    ) -> Settlement:
+    def settle(self, job: Job, verb: Verb, delay: float | None = None, reason: str = "") -> Settlement:
         """Settle a message. Await the result to know that the outcome is durable."""
         if verb is Verb.ACK:
-            settlement = message.ack()
+            settlement = job.message.ack()
         elif verb is Verb.NACK:
-            settlement = message.nack(delay, reason)
+            settlement = job.message.nack(delay, reason)
         else:
-            settlement = message.reject(reason)
-        self._unanswered.discard(message.id)
-        if verb is Verb.ACK:  # even a late one shows that the client works
+            settlement = job.message.reject(reason)
+        self._unanswered.discard(job.id)
+        is_held = self._held.get(job.id) is job
+        if is_held or verb is Verb.ACK:  # even a late ack shows that the client works
             self._settled_at = self._loop.time()
-        held = self._held.get(message.id)
-        if held is not None and held[0] is message:
-            del self._held[message.id]
-            self._settled_at = self._loop.time()
+        if is_held:
+            del self._held[job.id]
             self._has_room.set()
             self._report_if_idle()
         return settlement
@@ -211,16 +211,16 @@ class Subscriber:
         """Return for how long the client has held messages under the lease, and has settled none."""
         if self.terms.limit_s is not None or not self._held:
             return 0.0
-        return now - max(self._settled_at, next(iter(self._held.values()))[1])
+        return now - max(self._settled_at, next(iter(self._held.values())).taken_at)
 
     def nack_overdue(self, now: float) -> None:
         """Take back messages that the client has held beyond its time limit, or in silence for the lease."""
         if self.silent_seconds(now) >= (lease_s := self.source.lease_s):
             self.release_held(f"client {self.client.id} has settled nothing for the lease of {lease_s:g} s")
         limit_s = self.terms.limit_s or max(LIMIT_SECONDS, lease_s if math.isfinite(lease_s) else 0)
-        for message, _ in list(takewhile(lambda held: held[1] <= now - limit_s, self._held.values())):
+        for job in list(takewhile(lambda held: held.taken_at <= now - limit_s, self._held.values())):
             reason = f"client {self.client.id} has not settled it for {limit_s:g} s"
-            self.settle(message, Verb.NACK, reason=reason)
+            self.settle(job, Verb.NACK, reason=reason)
 
     # --- the end --------------------------------------------------------------------------------------
 
@@ -241,12 +241,12 @@ class Subscriber:
         and counts an attempt: a message that crashes or blocks its clients has to end as a dead letter.
         """
         held, self._held = self._held, {}
-        for message, _ in held.values():
+        for job in held.values():
             if failure is None:
-                message.release()
+                job.message.release()
             else:
-                message.nack(0.0, failure)
-                self._unanswered.discard(message.id)
+                job.message.nack(0.0, failure)
+                self._unanswered.discard(job.id)
                 failure = None
         self._has_room.set()
         self._report_if_idle()
