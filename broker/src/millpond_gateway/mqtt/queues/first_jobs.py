@@ -10,6 +10,7 @@ from typing import Final
 from millpond.errors import MillpondError, QueueFull, UnknownTopic
 from millpond.gateways import PRIORITIES, companion
 from millpond_gateway.mqtt.queues.names import DEFAULT_GROUP
+from millpond_gateway.mqtt.queues.source import Start
 from millpond_gateway.shared.cluster import Cluster
 
 SHARES: Final = 4
@@ -19,7 +20,7 @@ FULL_SECONDS: Final = 0.5
 COUNT_SECONDS: Final = 2.0
 """How long jobs wait for a count. Then they go on by the one before."""
 JOBS_WITH_GROUP: Final = 10_000
-"""After this many jobs, a gateway checks whether the queue still has a group."""
+"""How many jobs may follow a check that the queue has a group. The next check begins after half of them."""
 QUEUES_MAX: Final = 10_000
 
 
@@ -36,20 +37,34 @@ class _Tally:
 
 
 class FirstJobs:
-    """Counts the jobs of queues that have had no worker yet."""
+    """Counts the jobs of queues that have had no worker yet. `start` runs a background task."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, start: Start) -> None:
+        self._start = start
         self._cluster = cluster
         self._tallies: dict[str, _Tally] = {}
 
     def try_admit(self, topic: str, depth: int) -> bool:
         """Count a job in, or return False if it needs `admit`."""
         tally = self._tallies.get(topic)
-        if tally is None or tally.depth != depth or not tally.allowed:
+        return tally is not None and tally.depth == depth and self._take(topic, tally)
+
+    def _take(self, topic: str, tally: _Tally) -> bool:
+        if not tally.allowed:
             return False
         tally.allowed -= 1
         tally.jobs += 1
+        if tally.has_group and tally.allowed == JOBS_WITH_GROUP // 2:
+            self._start(self._check_group(topic, tally), "mqtt-queue-group")
         return True
+
+    async def _check_group(self, topic: str, tally: _Tally) -> None:
+        """Allow more jobs if the queue still has a group, before any has to wait for that answer."""
+        with suppress(MillpondError, TimeoutError):
+            async with asyncio.timeout(COUNT_SECONDS):
+                groups = await (await self._cluster.client()).admin.list_queues(topic)
+            if groups and tally.has_group:
+                tally.jobs, tally.allowed = 0, JOBS_WITH_GROUP
 
     async def admit(self, topic: str, depth: int, storing: int) -> None:
         """Count a job in, after asking the cluster if necessary. Raises QueueFull. A topic's jobs come one at
@@ -64,10 +79,8 @@ class FirstJobs:
             tally.depth, tally.allowed, tally.full_until = depth, 0, 0.0
         if not tally.allowed and asyncio.get_running_loop().time() >= tally.full_until:
             await self._allow_more(topic, tally, storing)
-        if not tally.allowed:
+        if not self._take(topic, tally):
             raise QueueFull(topic=topic, group=DEFAULT_GROUP, depth=depth)
-        tally.allowed -= 1
-        tally.jobs += 1
 
     async def _allow_more(self, topic: str, tally: _Tally, storing: int) -> None:
         with suppress(MillpondError, TimeoutError):

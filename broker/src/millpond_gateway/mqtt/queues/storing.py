@@ -86,7 +86,7 @@ class QueueWriter:
         self._maker = maker
         self._creates = creates
         self._start = start
-        self._first_jobs = FirstJobs(cluster)
+        self._first_jobs = FirstJobs(cluster, start)
         self._producer: millpond.Producer[bytes, bytes] | None = None
         """Set once the catalog is loaded too."""
         self._sent: dict[str, dict[PendingJob, None]] = {}
