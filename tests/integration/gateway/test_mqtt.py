@@ -519,3 +519,21 @@ def test_nobody_gets_an_ordinary_message_that_no_record_holds(address: str, name
         assert reason is ReasonCode.QUOTA_EXCEEDED or not qos
         assert client.publish(name, bytes(1020 << 10), qos, retain=retain) == 0
         assert list(map(len, client.payloads(1))) == [1020 << 10]
+
+
+def test_a_burst_of_jobs_is_answered_in_order_and_stored_before_a_disconnect(address: str, name: str):
+    """There are more than a connection stores at once, and one of them is refused."""
+    ids, too_large = range(1, 601), 300
+    sent = [
+        Publish(f"$queue/{name}", bytes(11) if at == too_large else b"%d" % at, 1, packet_id=at) for at in ids
+    ]
+    with MqttClient(address) as client:
+        wanted = json.dumps({"name": name, "partitions": 1, "message_bytes": 10, "order": "none"})
+        client.publish("$admin/queue/create", wanted.encode())
+        client.send_bytes(b"".join(encode(each, V5) for each in (*sent, Disconnect())))
+        answers = [client.expect(Puback) for _ in sent]
+    assert [each.packet_id for each in answers] == list(ids)
+    assert [each.packet_id for each in answers if each.reason.is_failure] == [too_large]
+    with MqttClient(address, version=V3) as worker:
+        worker.subscribe(f"$queue/{name}", qos=1)
+        assert worker.payloads(len(ids) - 1) == [b"%d" % at for at in ids if at != too_large]
