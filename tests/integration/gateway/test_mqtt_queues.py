@@ -729,16 +729,19 @@ async def test_a_job_does_not_overtake_one_that_waits_for_room(queues, queue, co
     await sender.leave()
 
 
-async def test_jobs_for_a_queue_that_was_just_deleted_keep_their_order(queues, queue, cluster, connection):
-    sender, topic = await created(queues, queue), queue.replace("/", "--")
-    await sender.ok(f"$queue/{queue}", b"deleted")
-
+def delete_unnoticed(cluster: LocalCluster, topic: str) -> None:
     def delete() -> None:
         with millpond.sync.connect(cluster.bootstrap) as client:
             client.admin.delete_topic(topic)
 
     with ThreadPoolExecutor(1) as thread:
         thread.submit(delete).result()  # this blocks the loop, so that the gateway does not learn of it
+
+
+async def test_jobs_for_a_queue_that_was_just_deleted_keep_their_order(queues, queue, cluster, connection):
+    sender, topic = await created(queues, queue), queue.replace("/", "--")
+    await sender.ok(f"$queue/{queue}", b"deleted")
+    delete_unnoticed(cluster, topic)
     keyed = Properties(user_properties=(("partition-key", "k"),))
     jobs = [Publish(f"$queue/{queue}", b"%d" % number, 1, properties=keyed) for number in range(4)]
     first, *others = map(sender.start, jobs[:3])
@@ -747,6 +750,24 @@ async def test_jobs_for_a_queue_that_was_just_deleted_keep_their_order(queues, q
     await sender.subscribe(f"$queue/{queue}")
     assert await sender.jobs(4) == [job.payload for job in jobs]
     assert sum((await (await connection.client()).admin.list_offsets(topic, at="end")).values()) == 4
+    await sender.leave()
+
+
+@pytest.mark.parametrize("is_awaited_late", [False, True])
+async def test_a_job_does_not_overtake_one_that_a_deleted_queue_has_refused(
+    queues, queue, cluster, is_awaited_late
+):
+    sender, topic = await created(queues, queue, order="strict"), queue.replace("/", "--")
+    await sender.ok(f"$queue/{queue}", b"deleted")
+    delete_unnoticed(cluster, topic)
+    answers = start_all(sender, queue, [b"1", b"2"])
+    await until(lambda: all(job.delivery.done() for job in queues._storing._sent[topic]))
+    answers += start_all(sender, queue, [b"3"])
+    await asyncio.sleep(0)  # it asks the cluster for the queue
+    assert await reasons(answers[::-1] if is_awaited_late else answers) == [ReasonCode.SUCCESS] * 3
+    await sender.subscribe(f"$queue/{queue}")
+    assert await sender.jobs(3) == [b"1", b"2", b"3"]
+    assert not queues._storing._sent
     await sender.leave()
 
 

@@ -181,7 +181,7 @@ class QueueWriter:
             except (MillpondError, ValueError) as error:
                 job.error = error
         if job.delivery is None and job.error is None:
-            self._add_waiting(job)
+            self._line_for(job).append(job)
         return self._stored(job)
 
     def _note_sent(self, job: PendingJob, delivery: millpond.Delivery) -> None:
@@ -192,7 +192,7 @@ class QueueWriter:
         """Wait until a job is durable."""
         try:
             while True:
-                if job.turn is not None:
+                while job.turn is not None and not job.turn.done():  # it may be resent before this wakes
                     await job.turn
                 if job.error is not None:
                     raise job.error
@@ -215,21 +215,21 @@ class QueueWriter:
                     del self._sent[job.topic]
 
     def _resend(self, topic: str) -> None:
-        """Resend the jobs of a queue that was deleted a moment ago. All at once, or new ones overtake."""
-        for job in self._sent[topic]:
+        """Resend the jobs of a queue that was just deleted, all at once and ahead of those that wait."""
+        for job in reversed(self._sent.get(topic, {})):
             if not job.is_resent:
                 job.is_resent = True
-                self._add_waiting(job)
+                self._line_for(job).appendleft(job)
 
-    def _add_waiting(self, job: PendingJob) -> None:
-        """Queue a job behind those that wait: for the catalog, a count of the queue's jobs, the queue to be
-        created, or room in the producer.
+    def _line_for(self, job: PendingJob) -> deque[PendingJob]:
+        """Return the line in which a job has to wait: for the catalog, a count of the queue's jobs, the queue
+        to be created, or room in the producer. The caller puts it there.
         """
         if job.topic not in self._waiting:
             self._waiting[job.topic] = deque()
             self._start(self._enqueue_waiting(job.topic), "mqtt-queue-waiting")
         job.turn = asyncio.get_running_loop().create_future()
-        self._waiting[job.topic].append(job)
+        return self._waiting[job.topic]
 
     async def _enqueue_waiting(self, topic: str) -> None:
         """Pass a topic's waiting messages to the producer in order. If one fails through no fault of its own,
@@ -239,31 +239,41 @@ class QueueWriter:
         failure: Exception = Unavailable("the message could not be handed to the cluster")
         try:
             while waiting:
+                job, fault = waiting[0], None
                 try:
-                    await self._enqueue(waiting[0])
+                    if not await self._enqueue(job):
+                        continue
                 except _OWN_FAULTS as error:
-                    _end_turn(waiting.popleft(), error)
-                else:
-                    _end_turn(waiting.popleft(), None)
+                    fault = error
+                waiting.remove(job)  # resent ones may be ahead of it by now
+                _end_turn(job, fault)
         except (MillpondError, Unavailable) as error:
             failure = error
         finally:
             for job in self._waiting.pop(topic):
                 _end_turn(job, failure)
 
-    async def _enqueue(self, job: PendingJob) -> None:
+    async def _enqueue(self, job: PendingJob) -> bool:
+        """Hand a job to the producer. Returns False if earlier ones have to be resent first."""
         producer = await self._open()
         if job.delivery is not None:
             with suppress(UnknownTopic):
                 await job.delivery
-                return  # it was stored before its queue was deleted, or in the new one
+                return True  # it was stored before its queue was deleted, or in the new one
         if not job.is_admitted and (depth := self._check(job)) is not None:
             await self._first_jobs.admit(job.topic, depth, len(self._sent.get(job.topic, ())))
         job.is_admitted = True
         enqueue = partial(producer.enqueue, job.topic, job.payload, **job.options)
-        delivery = await self._write_creating_queue(job.topic, enqueue)
+        try:
+            delivery = await enqueue()
+        except UnknownTopic:
+            self._resend(job.topic)
+            if self._waiting[job.topic][0] is not job:
+                return False
+            delivery = await self._write_creating_queue(job.topic, enqueue)
         if job.turn is not None and not job.turn.cancelled():  # otherwise nobody waits for it any more
             self._note_sent(job, delivery)
+        return True
 
     async def _write_creating_queue(self, topic: str, write: Callable[[], Awaitable[T]]) -> T:
         """Call `write`. If the queue is missing, create it and call `write` again."""
