@@ -2,9 +2,12 @@
 
 import asyncio
 
+import pytest
+
+from millpond.errors import BrokerNotReady, OperationTimeout
 from millpond.wire.filters import Filter, parse_filter
 from millpond_broker.queues import dispatcher
-from millpond_broker.queues.filter_reader import WORK_MAX
+from millpond_broker.queues.filter_reader import WORK_MAX, FilterTurns
 from tests.sim.cluster.script import play, within
 
 COSTLY = "key matches order" + ".#" * 31
@@ -71,4 +74,44 @@ def test_counting_does_not_wait_for_each_long_backlog_in_turn(monkeypatch):
         assert world.loop.time() - began < 8 * dispatcher.VERDICTS_SECONDS
 
     monkeypatch.setattr(dispatcher, "AWAITED_RECORDS_MAX", 10_000)
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_whole_purge_counts_only_matches(dry_run):
+    async def story(world, client):
+        await fill_a_slow_disk(world, client, 4)
+        assert await client.admin.purge("events", "g", dry_run=dry_run) == 4
+        assert len(await client.admin.peek("events", "g")) == (4 if dry_run else 0)
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_message_is_found_as_the_filter_will_judge_it(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1)
+        async with client.producer() as producer:
+            await producer.send_many("events", [b""] * 200, keys=[b"other", b"order"] * 100)
+        await client.admin.alter_queue("events", "g", filter="key = order")
+        found = [await client.admin.find_message("events", "g", key=key) for key in (b"other", b"order")]
+        assert [each.state for each in found] == ["settled", "ready"]
+
+    monkeypatch.setattr(FilterTurns, "ask", lambda *_, **__: None)  # the filter stays behind
+    play(story, brokers=1, voters=1)
+
+
+def test_a_listing_of_what_waits_behind_a_retry_does_not_end_where_the_filter_has_got_to():
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1)
+        await client.admin.alter_queue("events", "g", filter="key = order", order="strict")
+        async with client.producer() as producer, client.worker("events", group="g") as worker:
+            await producer.send("events", b"first", key=b"order")
+            await (await anext(aiter(worker))).nack(600)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(FilterTurns, "ask", lambda *_, **__: None)
+                await producer.send_many("events", [b""] * 200, keys=[b"order"] * 200)
+                with pytest.raises((BrokerNotReady, OperationTimeout)):
+                    await client.admin.peek("events", "g", state="waiting", timeout=3)
+            assert len(await client.admin.peek("events", "g", state="waiting")) == 100
+
     play(story, brokers=1, voters=1)

@@ -33,6 +33,7 @@ from millpond_broker.core.queues.administration import (
     describe,
     list_records,
     listing_ends,
+    lists_backlog,
     without_redriven,
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -189,7 +190,7 @@ class WorkQueues:
         self._check_feature_level()
         log_end = self._partitions.find(queue.topic_id, queue.number).stable_end
         table = await self._dispatchers.view(*queue)
-        is_behind = table.sieve is not None and table.sieve.end < log_end and table.unjudged is not None
+        is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end
         found, limit = list[Listed](), min(limit, LISTED_MAX)
         for first, end in pairwise([start, *listing_ends(table, state, start)]):
             now_ms = self._clock.now_ms()
@@ -197,7 +198,7 @@ class WorkQueues:
             if len(found) >= limit:
                 return found
             await asyncio.sleep(0)
-        if is_behind and state is State.READY and not reason:
+        if is_behind and not reason and lists_backlog(table, state, self._clock.now_ms()):
             raise BrokerNotReady(reason="the queue's filter is still reading its backlog")
         return found
 

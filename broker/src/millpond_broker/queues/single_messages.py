@@ -103,6 +103,8 @@ class SingleMessages:
                 table = await call.wait_for_table()
                 located = locate(table, message.offset, self._clock.now_ms())
                 await _wait_until_stored(call, table)
+        if located.state is State.READY and _will_be_rejected(table, message):
+            located = located._replace(state=State.SETTLED)
         return Found(message, located)
 
     async def cancel(self, group: str, partition: Partition, offset: int, wait_s: float) -> Cancelled:
@@ -151,6 +153,13 @@ class SingleMessages:
         if offset in table.doubtful:
             return State.READY
         return State.LEASED if is_held(table, offset) else locate(table, offset, self._clock.now_ms()).state
+
+
+def _will_be_rejected(table: LeaseTable, message: Message) -> bool:
+    """Whether the queue's filter has not reached a message, and does not accept it."""
+    if table.sieve is None or message.offset < table.sieve.end:
+        return False
+    return not table.sieve.filter.accepts([message.key], [message.headers])[0]
 
 
 async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) -> list[int]:

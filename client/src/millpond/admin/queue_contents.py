@@ -328,8 +328,10 @@ class QueueContents(QueueAdmin):
     async def _purge_all(self, topic: str, wanted: _MessageFilter, *, dry_run: bool) -> int:
         """Purge whole offset ranges without listing their messages, of which there may be millions."""
         group, deadline = wanted.group, wanted.deadline
-        await self._require_queue(topic, group, deadline)
+        queue = await self._require_queue(topic, group, deadline)
         keys = self._partitions_of(tiers(topic, self._connection.view.topics))
+        if queue.settings.filter:
+            await calls.wait_for_filter(self._connection, group, keys, deadline)
         starts = await self._start_offsets(keys, wanted)
         redriven = await self._find_messages(topic, STATES[:-1], wanted, letters_only=True)
         count = await self._settle_or_redrive(redriven, wanted, reopen=False, dry_run=dry_run)

@@ -180,6 +180,11 @@ def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
     return [*sorted(first for first in pages if first > start)[LISTED_PAGES::LISTED_PAGES], OFFSET_MAX]
 
 
+def lists_backlog(table: LeaseTable, state: State, now_ms: int) -> bool:
+    """Whether the records in this state may include some that were never leased."""
+    return state is State.READY or (state is State.WAITING and _is_all_blocked(table, now_ms))
+
+
 def _list_shelved(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
     is_blocked = cache(_judge_of(table).is_blocked)
     for offset, due_ms, key, note in table.changes.progress.shelf.rows(*records):

@@ -12,6 +12,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.retry import Answers, Retry
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import MillpondError
+from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.record import TopicPartition
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
@@ -77,6 +78,18 @@ async def list_page(
         Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id)
         for each in answers[key].messages
     ]
+
+
+async def wait_for_filter(
+    connection: Connection, group: str, keys: Sequence[TopicPartition], deadline: Deadline
+) -> None:
+    """Wait until a queue's filter has judged the backlog. Only then do brokers answer with a short page."""
+    past_the_end: dict[str, Any] = {"state": _STATES["ready"], "after": OFFSET_MAX - 1, "limit": 1}
+    requests = {
+        key: pb.ListWorkRequest(**queue_request_fields(connection, group, key), **past_the_end)
+        for key in keys
+    }
+    await ask_leaders(connection, "List", requests, deadline)
 
 
 async def change(
