@@ -38,16 +38,20 @@ type Client struct {
 	log       *slog.Logger
 	timeout   time.Duration
 
+	isDirect   bool
+	dialDirect func(ctx context.Context, network, address string) (net.Conn, error)
+
 	ctx      context.Context
 	cancel   context.CancelFunc
 	watching sync.WaitGroup
 	view     atomic.Pointer[view]
 	close    func() error
 
-	mu          sync.Mutex
-	connections map[string]*grpc.ClientConn
-	owned       map[*func() error]stage
-	closedUpTo  stage
+	mu            sync.Mutex
+	connections   map[string]*grpc.ClientConn
+	owned         map[*func() error]stage
+	closedUpTo    stage
+	directAgainAt map[string]time.Time // by the address of a direct port
 }
 
 // An Option configures a [Client].
@@ -71,16 +75,23 @@ func WithLogger(log *slog.Logger) Option { return func(c *Client) { c.log = cmp.
 // WithTimeout limits calls whose context has no deadline, and closing. The default is 30 seconds.
 func WithTimeout(timeout time.Duration) Option { return func(c *Client) { c.timeout = timeout } }
 
+// WithDirect says whether busy streams move from gRPC to a faster connection to the same broker. They do by
+// default, unless $MILLPOND_DIRECT is 0.
+func WithDirect(isAllowed bool) Option { return func(c *Client) { c.isDirect = isAllowed } }
+
 // Connect finds a cluster at any of the addresses in bootstrap, "HOST:PORT,HOST:PORT". If that is empty, it
 // takes $MILLPOND_BOOTSTRAP, or else localhost:7070. The context limits only this call.
 func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client, error) {
 	c := &Client{
-		token:       strings.TrimSpace(os.Getenv("MILLPOND_TOKEN")),
-		id:          "millpond-go",
-		log:         slog.Default(),
-		timeout:     30 * time.Second,
-		connections: map[string]*grpc.ClientConn{},
-		owned:       map[*func() error]stage{},
+		token:         strings.TrimSpace(os.Getenv("MILLPOND_TOKEN")),
+		id:            "millpond-go",
+		log:           slog.Default(),
+		timeout:       30 * time.Second,
+		isDirect:      os.Getenv("MILLPOND_DIRECT") != "0",
+		dialDirect:    new(net.Dialer).DialContext,
+		directAgainAt: map[string]time.Time{},
+		connections:   map[string]*grpc.ClientConn{},
+		owned:         map[*func() error]stage{},
 	}
 	for _, option := range options {
 		option(c)

@@ -137,9 +137,11 @@ func errorOf(detail *pb.ErrorDetail) *Error {
 	return e
 }
 
+const errorKey = "millpond-error-bin"
+
 // errorOfCall converts how a gRPC call ended. Without a detail, no broker has refused it.
 func errorOfCall(err error, trailer metadata.MD) *Error {
-	for _, value := range trailer.Get("millpond-error-bin") {
+	for _, value := range trailer.Get(errorKey) {
 		if detail := new(pb.ErrorDetail); proto.Unmarshal([]byte(value), detail) == nil {
 			return errorOf(detail)
 		}

@@ -7,24 +7,26 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
-	tick         = 50 * time.Millisecond // how often loops look at their deadlines
-	pingInterval = 2 * time.Second
-	linkSilence  = 20 * time.Second // twice the time for which a slow follower can hold up a write (rule 9)
-	unsentMax    = 1024
+	tick          = 50 * time.Millisecond // how often loops look at their deadlines
+	pingInterval  = 2 * time.Second
+	linkSilence   = 20 * time.Second // twice the time for which a slow follower can hold up a write (rule 9)
+	directSilence = 8 * time.Second  // of pings on a direct connection, where each byte shows
+	probeInterval = 500 * time.Millisecond
+	probesMax     = 6 // they are counted, not timed, so a process that stood still has missed only one
+	unsentMax     = 1024
 )
 
 // link is a stream to one broker whose owner never blocks on it. The owner's lock guards its fields.
 type link[Request, Response any] struct {
+	stream
 	broker   uint32
-	cancel   context.CancelFunc
-	unsent   chan *Request
 	isOpen   bool
 	heardAt  time.Time
-	pingedAt time.Time
+	pingedAt time.Time // or probed
 }
 
 // linkOwner is what the links of a producer, consumer or worker share.
@@ -72,74 +74,67 @@ func (o *linkOwner) end() {
 func openLink[Request, Response any](o *linkOwner, v *view, broker uint32, method string,
 	receive func(*Response), ended func(*Error)) *link[Request, Response] {
 	ctx, cancel := context.WithCancel(o.ctx)
-	l := &link[Request, Response]{
-		broker: broker, cancel: cancel, unsent: make(chan *Request, unsentMax), heardAt: time.Now(),
-	}
+	l := &link[Request, Response]{broker: broker, heardAt: time.Now()}
+	l.cancel, l.unsent, l.probe = cancel, make(chan proto.Message, unsentMax), make(signal, 1)
 	locked := func(change func()) {
 		o.mu.Lock()
 		defer o.wake.raise()
 		defer o.mu.Unlock()
 		change()
 	}
-	run := func() *Error {
-		defer cancel()
-		ctx, connection, err := o.client.reach(ctx, v, broker)
-		if err != nil {
-			return asError(err)
-		}
-		stream, err := connection.NewStream(
-			ctx,
-			&grpc.StreamDesc{ServerStreams: true, ClientStreams: true},
-			method,
-		)
-		if err != nil {
-			return errorOfCall(err, nil)
-		}
-		o.goroutines.Go(func() { l.write(ctx, stream) })
-		locked(func() { l.isOpen = true })
-		for {
-			response := new(Response)
-			if err := stream.RecvMsg(response); err != nil {
-				return errorOfCall(err, stream.Trailer())
-			}
+	l.opened = func() { locked(func() { l.isOpen = true }) }
+	l.heard = func() {
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		l.heardAt = time.Now()
+	}
+	l.deliver = func(data []byte) error {
+		response := new(Response)
+		err := proto.Unmarshal(data, any(response).(proto.Message))
+		if err == nil {
 			locked(func() {
 				l.heardAt = time.Now()
 				receive(response)
 			})
 		}
+		return err
 	}
 	o.goroutines.Go(func() {
-		err := run()
-		locked(func() {
-			ended(err)
-		})
+		err := l.run(ctx, o.client, v, broker, method)
+		locked(func() { ended(err) })
 	})
 	return l
 }
 
-func (l *link[Request, Response]) write(ctx context.Context, stream grpc.ClientStream) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case request := <-l.unsent:
-			if request == nil {
-				_ = stream.CloseSend() // it never fails
-				return
-			}
-			if stream.SendMsg(request) != nil {
-				return // the reader gets the reason
-			}
-		}
+// send queues a request; nil closes this side. A stream that has stopped taking requests is ended.
+func (l *link[Request, Response]) send(request *Request) {
+	var message proto.Message
+	if request != nil {
+		message = any(request).(proto.Message)
+	}
+	select {
+	case l.unsent <- message:
+	default:
+		l.giveUp()
 	}
 }
 
-// send queues a request; nil closes this side. A stream that has stopped taking requests is ended.
-func (l *link[Request, Response]) send(request *Request) {
-	select {
-	case l.unsent <- request:
-	default:
-		l.cancel()
+// giveUp ends a stream that is silent. The next one stays on gRPC, since the direct connection may be why.
+func (l *link[Request, Response]) giveUp() {
+	l.isSilent.Store(true)
+	l.cancel()
+}
+
+// expectAnswers ends a stream without pings whose broker is silent while answers are due (rule N4).
+func (l *link[Request, Response]) expectAnswers(now time.Time) {
+	silence := now.Sub(l.heardAt)
+	if l.hasMoved.Load() && l.isGreeted.Load() && min(silence, now.Sub(l.pingedAt)) >= probeInterval {
+		l.pingedAt = now
+		l.probes.Add(1)
+		l.probe.raise()
+	}
+	if silence > linkSilence || l.probes.Load() > probesMax {
+		l.giveUp()
 	}
 }
 
@@ -150,8 +145,9 @@ func (l *link[Request, Response]) pingIfDue(now time.Time) uint64 {
 	}
 	if now.Sub(l.pingedAt) > 2*pingInterval { // this process stood still, or the stream is new
 		l.heardAt = now
-	} else if now.Sub(l.heardAt) > linkSilence {
-		l.cancel()
+	} else if silence := now.Sub(l.heardAt); silence > linkSilence ||
+		(silence > directSilence && l.hasMoved.Load()) {
+		l.giveUp()
 	}
 	l.pingedAt = now
 	return uint64(now.UnixMilli())

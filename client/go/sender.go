@@ -91,8 +91,8 @@ func (p *Producer) step(v *view, now time.Time) time.Duration {
 	for _, l := range p.links {
 		if l.flush(); l.isOpen && len(l.sent) == 0 {
 			l.heardAt = now
-		} else if now.Sub(l.heardAt) > linkSilence {
-			l.cancel()
+		} else {
+			l.expectAnswers(now)
 		}
 	}
 	return 0
