@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -25,6 +26,7 @@ type Producer struct {
 	deliveryTimeout time.Duration
 	close           func() error
 	schedulers      [coordinators]chan *scheduler
+	recent          atomic.Pointer[target]
 
 	isClosed   bool
 	buffered   int
@@ -37,6 +39,44 @@ type Producer struct {
 	failed     int    // records of Enqueue
 	reported   int    // how many of them a Flush has told of
 	firstError *Error // of the latest ones that were not yet reported
+}
+
+// target is what one view says about writing to a topic. Looking that up would cost more than copying a
+// record, so the producer keeps the most recent one.
+type target struct {
+	view                          *view
+	topic                         *pb.Topic
+	keyHash                       string
+	contentBytesMax, bodyBytesMax int // of a record, and of a batch
+	isCompacted                   bool
+	out                           *outTopic // the producer's lock guards it
+}
+
+func newTarget(v *view, topic *pb.Topic) *target {
+	allowed, unset := strconv.Atoi(topic.Config["record_bytes_max"])
+	if unset != nil {
+		allowed = bodyBytesMax
+	}
+	policy := topic.Config["cleanup_policy"]
+	return &target{
+		view: v, topic: topic, keyHash: topic.Config["key_hash"], contentBytesMax: allowed,
+		bodyBytesMax: min(cmp.Or(v.batchBytesMax, bodyBytesMax), bodyBytesMax) - bodyStart,
+		isCompacted:  policy == "both" || strings.HasPrefix(policy, "compact"),
+	}
+}
+
+func (p *Producer) target(ctx context.Context, name string) (*target, error) {
+	v := p.client.view.Load() // before the topic, so that the target is no older than its view
+	if to := p.recent.Load(); to != nil && to.view == v && to.topic.Name == name {
+		return to, nil
+	}
+	topic, err := p.client.topic(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	to := newTarget(v, topic)
+	p.recent.Store(to)
+	return to, nil
 }
 
 // outTopic has a topic's partitions, and the one that takes records without a key now.
@@ -189,20 +229,20 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	if ctx.Err() != nil {
 		return Delivery{}, timedOut(ctx, "sending", nil)
 	}
-	topic, err := p.client.topic(ctx, r.Topic)
+	to, err := p.target(ctx, r.Topic)
 	if err != nil {
 		return Delivery{}, err
 	}
-	size, v := r.size(), p.client.view.Load()
-	limit := min(cmp.Or(v.batchBytesMax, bodyBytesMax), bodyBytesMax) - bodyStart
-	if err := checkRecord(r, s, topic, min(limit, p.bufferBytes)); err != nil {
+	size, owner := r.size(), to.topic
+	if err := to.check(r, size, s, min(to.bodyBytesMax, p.bufferBytes)); err != nil {
 		return Delivery{}, err
 	}
-	owner := topic
 	if s.priority != "" && s.priority != Normal {
-		if topic, err = p.client.priorityTopic(ctx, topic, s.priority); err != nil {
+		topic, err := p.client.priorityTopic(ctx, owner, s.priority)
+		if err != nil {
 			return Delivery{}, err
 		}
+		to = newTarget(p.client.view.Load(), topic)
 	}
 	if s.delay > 0 {
 		return p.schedule(ctx, owner, r, s)
@@ -212,8 +252,8 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	if err := p.awaitRoom(ctx, size); err != nil {
 		return Delivery{}, err
 	}
-	fullAt := min(limit, batchBytes) - size
-	partition, err := p.choose(v, topic, r.Key, s.partition)
+	fullAt := min(to.bodyBytesMax, batchBytes) - size
+	partition, err := p.choose(to, r.Key, s.partition)
 	if err != nil {
 		return Delivery{}, err
 	}
@@ -238,20 +278,14 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	return Delivery{b, b.count - 1}, nil
 }
 
-func checkRecord(r *Record, s sending, topic *pb.Topic, limit int) error {
-	content := r.size() - recordOverhead - headerOverhead*len(r.Headers)
-	allowed, unset := strconv.Atoi(topic.Config["record_bytes_max"])
+func (to *target) check(r *Record, size int, s sending, limit int) error {
+	content := size - recordOverhead - headerOverhead*len(r.Headers)
 	switch {
-	case unset == nil && content > allowed:
-		return errorf(
-			ErrRecordTooLarge,
-			"a record of %d bytes; topic %q allows %d",
-			content,
-			topic.Name,
-			allowed,
-		)
-	case r.size() > limit:
-		return errorf(ErrRecordTooLarge, "a record of %d bytes; %d are allowed", r.size(), limit)
+	case content > to.contentBytesMax:
+		return errorf(ErrRecordTooLarge, "a record of %d bytes; topic %q allows %d",
+			content, r.Topic, to.contentBytesMax)
+	case size > limit:
+		return errorf(ErrRecordTooLarge, "a record of %d bytes; %d are allowed", size, limit)
 	case s.priority != "" && s.priority.isUnknown():
 		return errorf(ErrInvalidRequest, "the priority must be one of %v, not %q", priorities, s.priority)
 	case s.delay > 0 && (s.partition != nil || !r.Timestamp.IsZero()):
@@ -260,13 +294,11 @@ func checkRecord(r *Record, s sending, topic *pb.Topic, limit int) error {
 		return errorf(ErrInvalidRecord, "the name of a header is not UTF-8")
 	case !r.Timestamp.IsZero() && (r.Timestamp.Year() < 0 || r.Timestamp.Year() > 9999):
 		return errorf(ErrInvalidRecord, "the timestamp %v is out of range", r.Timestamp)
-	case r.Key == nil && isCompacted(topic.Config["cleanup_policy"]):
-		return errorf(ErrInvalidRecord, "topic %q is compacted, so its records need a key", topic.Name)
+	case r.Key == nil && to.isCompacted:
+		return errorf(ErrInvalidRecord, "topic %q is compacted, so its records need a key", r.Topic)
 	}
 	return nil
 }
-
-func isCompacted(policy string) bool { return policy == "both" || strings.HasPrefix(policy, "compact") }
 
 func (p *Producer) awaitRoom(ctx context.Context, size int) error {
 	if len(p.line) > 0 || p.buffered+size > p.bufferBytes {
@@ -294,9 +326,8 @@ func (p *Producer) awaitRoom(ctx context.Context, size int) error {
 	return nil
 }
 
-// choose returns a record's partition. Those without a key fill a batch, and go on to the next partition
-// whose leader takes records.
-func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int) (*outPartition, error) {
+// outTopic returns a topic with all its partitions. It forgets deleted topics when it meets a new one.
+func (p *Producer) outTopic(v *view, topic *pb.Topic) *outTopic {
 	count, out := len(topic.Partitions), p.topics[string(topic.TopicId)]
 	if out == nil {
 		for id := range p.topics {
@@ -311,13 +342,24 @@ func (p *Producer) choose(v *view, topic *pb.Topic, key []byte, chosen *int) (*o
 		out.partitions = append(out.partitions,
 			&outPartition{id: idOf(topic, n), topic: topic.Name, producerID: newProducerID()})
 	}
+	return out
+}
+
+// choose returns a record's partition. Those without a key fill a batch, and go on to the next partition
+// whose leader takes records.
+func (p *Producer) choose(to *target, key []byte, chosen *int) (*outPartition, error) {
+	v, topic, count := to.view, to.topic, len(to.topic.Partitions)
+	if to.out == nil {
+		to.out = p.outTopic(v, topic)
+	}
+	out := to.out
 	switch {
 	case chosen != nil && (*chosen < 0 || *chosen >= count):
 		return nil, errorf(ErrUnknownPartition, "topic %q has no partition %d", topic.Name, *chosen)
 	case chosen != nil:
 		return out.partitions[*chosen], nil
 	case key != nil:
-		number, err := partitionFor(topic.Config["key_hash"], key, count)
+		number, err := partitionFor(to.keyHash, key, count)
 		if err != nil {
 			return nil, err
 		}
