@@ -15,7 +15,7 @@ import (
 	"millpond.invalid/millpond/internal/pb"
 )
 
-const batchBytes = 512 << 10 // a batch is full at this size; a larger record goes alone
+const batchBytes = 1 << 20 // a batch is full at this size; a larger record goes alone
 
 // Producer writes records in batches. Its retries write no record twice, and keep the order within a
 // partition. A record is acknowledged when all in-sync replicas have it. All goroutines may share a producer.

@@ -206,7 +206,8 @@ func (o *outPartition) number(b *outBatch, codec Compression) {
 }
 
 func (l *produceLink) add(b *pb.ProduceBatch) {
-	if l.size+len(b.Batch) > 2*batchBytes || len(l.request.GetBatches()) == requestBatchesMax {
+	// The broker keeps its buffer for requests of this size, and makes a new one for each that is larger.
+	if l.size+len(b.Batch) > batchBytes || len(l.request.GetBatches()) == requestBatchesMax {
 		l.flush()
 	}
 	if l.request == nil {
