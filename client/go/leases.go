@@ -217,7 +217,8 @@ func (w *worker) refused(p *workPartition, err *Error) {
 		return
 	}
 	switch err.Code {
-	case ErrUnauthenticated, ErrForbidden, ErrInvalidRequest, ErrInvalidConfig, ErrInvalidGroupName:
+	case ErrUnauthenticated, ErrForbidden, ErrInvalidRequest, ErrInvalidConfig, ErrInvalidGroupName,
+		ErrUnsupportedFormat:
 		w.refusal = cmp.Or(w.refusal, err)
 		w.stop()
 	default:
@@ -318,7 +319,12 @@ func (w *worker) isSettled() bool {
 func (w *worker) receive(l *workLink, response *pb.WorkResponse) {
 	for _, settled := range response.Settled {
 		if p := l.awaited[settled.Number]; p != nil {
-			if o := p.sent[settled.Number]; len(settled.Lost) > 0 && !o.isUnstarted {
+			o := p.sent[settled.Number]
+			if w.isTraced && o.verdict == pb.Verdict_VERDICT_ACK {
+				w.client.log.Debug("millpond: acknowledged", "topic", p.topic, "partition", p.id.number,
+					"start", o.start, "end", o.end, "lost", settled.Lost)
+			}
+			if len(settled.Lost) > 0 && !o.isUnstarted {
 				w.client.log.Warn("millpond: a lease was lost, so the message comes again", "topic", p.topic,
 					"partition", p.id.number, "offset", settled.Lost[0].Start)
 			}
@@ -360,6 +366,10 @@ func (w *worker) receive(l *workLink, response *pb.WorkResponse) {
 func (w *worker) leased(p *workPartition, leased *pb.LeasedMessages) {
 	p.failures = 0
 	w.trouble.clear()
+	if w.isTraced {
+		w.client.log.Debug("millpond: leased", "topic", p.topic, "partition", p.id.number,
+			"start", leased.Start, "end", leased.End, "ticket", leased.Ticket)
+	}
 	if len(leased.Batches) > 0 {
 		p.records, p.damage = nil, nil
 	}

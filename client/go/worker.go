@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"log/slog"
 	"runtime/debug"
 	"slices"
 	"sync"
@@ -30,6 +31,7 @@ type worker struct {
 	grace, timeLimit time.Duration
 	tiers            []Priority
 	id               string
+	isTraced         bool // the logger takes leases and acknowledgements
 
 	idle      sync.Cond // handlers wait here
 	progress  broadcast
@@ -104,6 +106,7 @@ func (c *Client) Work(
 		timeLimit:   time.Hour,
 		tiers:       priorities,
 		id:          rand.Text(),
+		isTraced:    c.log.Enabled(ctx, slog.LevelDebug),
 		partitions:  map[partitionID]*workPartition{},
 		redriven:    map[string]bool{},
 	}

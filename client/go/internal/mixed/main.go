@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"log/slog"
 	"os"
 	"sync"
 	"time"
@@ -27,18 +28,22 @@ func must[T any](value T, err error) T {
 func main() {
 	ctx, stop := context.WithCancel(context.Background())
 	sending, stopSending := context.WithCancel(ctx)
-	client := must(millpond.Connect(ctx, ""))
+	events := slog.NewJSONHandler(os.Stdout, &slog.HandlerOptions{Level: slog.LevelDebug})
+	client := must(millpond.Connect(ctx, "", millpond.WithLogger(slog.New(events))))
 	consumer := must(client.NewConsumer(ctx, []string{topic}, millpond.InGroup("readers")))
 	var readers, producers sync.WaitGroup
 	readers.Go(func() {
-		for record, err := range consumer.Records(ctx) {
-			fmt.Printf("read %s\n", must(record, err).Value)
+		askedAt := time.Now()
+		for r, err := range consumer.Records(ctx) {
+			must(r, err)
+			fmt.Printf("read %s %d %d %d\n", r.Value, r.Partition, r.Offset, askedAt.UnixMicro())
+			askedAt = time.Now()
 		}
 	})
 	readers.Go(func() {
 		must(0, client.Work(ctx, topic, "workers", func(_ context.Context, m *millpond.Message) error {
 			time.Sleep(20 * time.Millisecond) // so that every kill finds messages in work
-			fmt.Printf("handled %s\n", m.Value)
+			fmt.Printf("handled %s %d %d\n", m.Value, m.Partition, m.Offset)
 			return nil
 		}, millpond.Concurrency(32)))
 	})
