@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -38,7 +39,7 @@ type Client struct {
 	log       *slog.Logger
 	timeout   time.Duration
 
-	isDirect   bool
+	isDirect   *bool
 	dialDirect func(ctx context.Context, network, address string) (net.Conn, error)
 
 	ctx      context.Context
@@ -77,7 +78,7 @@ func WithTimeout(timeout time.Duration) Option { return func(c *Client) { c.time
 
 // WithDirect says whether busy streams move from gRPC to a faster connection to the same broker. They do by
 // default, unless $MILLPOND_DIRECT is 0.
-func WithDirect(isAllowed bool) Option { return func(c *Client) { c.isDirect = isAllowed } }
+func WithDirect(isAllowed bool) Option { return func(c *Client) { c.isDirect = &isAllowed } }
 
 // Connect finds a cluster at any of the addresses in bootstrap, "HOST:PORT,HOST:PORT". If that is empty, it
 // takes $MILLPOND_BOOTSTRAP, or else localhost:7070. The context limits only this call.
@@ -87,7 +88,6 @@ func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client,
 		id:            "millpond-go",
 		log:           slog.Default(),
 		timeout:       30 * time.Second,
-		isDirect:      os.Getenv("MILLPOND_DIRECT") != "0",
 		dialDirect:    new(net.Dialer).DialContext,
 		directAgainAt: map[string]time.Time{},
 		connections:   map[string]*grpc.ClientConn{},
@@ -128,6 +128,12 @@ func (c *Client) configure(bootstrap string) error {
 	}
 	if c.timeout <= 0 {
 		return errorf(ErrInvalidConfig, "the timeout must be greater than 0, not %v", c.timeout)
+	}
+	if text := strings.ToLower(strings.TrimSpace(os.Getenv("MILLPOND_DIRECT"))); c.isDirect == nil {
+		c.isDirect = new(slices.Contains([]string{"", "1", "true", "yes", "on"}, text))
+		if !*c.isDirect && !slices.Contains([]string{"0", "false", "no", "off"}, text) {
+			return errorf(ErrInvalidConfig, "MILLPOND_DIRECT: %q is neither 1 nor 0", text)
+		}
 	}
 	if path := os.Getenv("MILLPOND_CA"); c.tls == nil && path != "" {
 		c.tls = &tls.Config{RootCAs: x509.NewCertPool()}

@@ -19,18 +19,18 @@ import (
 const (
 	ticketBytes = 16
 	offerBytes  = 2 + 2*ticketBytes // a port, a ticket and a receipt
-	directPause = 30 * time.Second  // no stream moves to a port for so long after a connection to it has failed
+	directPause = 30 * time.Second  // no stream moves to a port for so long after a failure there
 )
 
 var errTooLong = errors.New("a response is longer than any broker sends")
 
-// wish returns what asks a broker for a direct connection, or "". A proxy must not be bypassed: gRPC takes one
-// from the environment, and the broker notices others by the port (rule N5).
+// wish returns what asks a broker for a direct connection, or "". A proxy must not be bypassed: gRPC takes
+// one from the environment, and the broker notices others by the port (rule N5).
 func (c *Client) wish(address string) string {
 	_, port, _ := net.SplitHostPort(address)
 	proxy, err := httpproxy.FromEnvironment().ProxyFunc()(&url.URL{Scheme: "https", Host: address})
 	switch {
-	case !c.isDirect || proxy != nil || err != nil:
+	case !*c.isDirect || proxy != nil || err != nil:
 		return ""
 	case c.tls != nil:
 		return port + ",tls"

@@ -46,7 +46,8 @@ type stream struct {
 	isGreeted atomic.Bool  // the broker answers probes
 	isSilent  atomic.Bool  // its owner has given it up for that
 
-	// These are called by one goroutine at a time. heard tells of bytes that complete no response.
+	// These are called by one goroutine at a time. heard tells of bytes that complete no response, and a
+	// response is valid until deliver returns.
 	opened, heard func()
 	deliver       func(response []byte) error
 }
@@ -137,7 +138,7 @@ func (s *stream) exchange(ctx context.Context, call grpc.ClientStream, c *Client
 	}
 }
 
-// write sends the requests on the call, and after MOVED on the socket. If that fails, a reader gets the reason.
+// write sends the requests on the call, and after MOVED on the socket. A reader learns why that fails.
 func (s *stream) write(ctx context.Context, call grpc.ClientStream, connected <-chan net.Conn) {
 	var socket net.Conn
 	var frame []byte

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
+from tests.upgrade.cluster import UpgradedCluster, unpack
 
 ROOT = Path(__file__).parents[3]
 pytestmark = pytest.mark.timeout(400)  # the first run compiles gRPC
@@ -32,6 +33,23 @@ def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
             MILLPOND_TOKEN=cluster.admin_token,
             MILLPOND_TEST_PYTHON=sys.executable,
         )
+
+
+@pytest.mark.parametrize(
+    ("commit", "lacks"), [("aca6f84", "queues"), ("519d3508", "direct"), ("6b4fd346", "probes")]
+)
+def test_busy_streams_work_with_the_broker_of_an_earlier_release(tmp_path, commit, lacks):
+    if not unpack(commit, tmp_path):
+        pytest.skip(f"there is no commit {commit} here")
+    with UpgradedCluster(tmp_path, 1) as cluster:
+        output = run(
+            ["go", "test", "-race", "-count=1", "-v", "-run=WhileAllStreamsMove", "."],
+            ROOT / "client/go",
+            MILLPOND_BOOTSTRAP=cluster.bootstrap,
+            MILLPOND_TEST_PYTHON=sys.executable,
+            MILLPOND_TEST_LACKS=lacks,
+        )
+    assert "--- PASS" in output
 
 
 def test_the_program_of_the_manual_is_built_outside_the_checkout_as_the_page_says(tmp_path):

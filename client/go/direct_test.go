@@ -1,0 +1,330 @@
+package millpond
+
+import (
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"millpond.invalid/millpond/internal/pb"
+)
+
+const enough = 64 // messages; a broker offers the move after 16
+
+// tap is a direct connection that can drop what the broker says.
+type tap struct {
+	net.Conn
+	isDeaf   atomic.Bool
+	received atomic.Int64
+	sawPlain atomic.Bool
+}
+
+func (t *tap) Read(data []byte) (int, error) {
+	for {
+		if count, err := t.Conn.Read(data); err != nil || !t.isDeaf.Load() {
+			t.received.Add(int64(count))
+			return count, err
+		}
+	}
+}
+
+func (t *tap) Write(data []byte) (int, error) {
+	if strings.Contains(string(data), "secret") {
+		t.sawPlain.Store(true)
+	}
+	return t.Conn.Write(data)
+}
+
+// tapped returns the direct connections of the scene's client, as they are made.
+func (s *scene) tapped() chan *tap {
+	taps := make(chan *tap, 100)
+	s.dialDirect = func(ctx context.Context, network, address string) (net.Conn, error) {
+		socket, err := new(net.Dialer).DialContext(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		made := &tap{Conn: socket}
+		taps <- made
+		return made, nil
+	}
+	return taps
+}
+
+// movedLink returns the producer's stream if that is on a direct connection.
+func (s *scene) movedLink() *produceLink {
+	s.producer.mu.Lock()
+	defer s.producer.mu.Unlock()
+	for _, l := range s.producer.links {
+		if l.hasMoved.Load() {
+			return l
+		}
+	}
+	return nil
+}
+
+// sendUntilMoved returns how many records that took.
+func (s *scene) sendUntilMoved() (count int64) {
+	for ; s.movedLink() == nil; count++ {
+		s.send("secret")
+	}
+	return count
+}
+
+// Older releases take this test too. MILLPOND_TEST_LACKS names the oldest of "queues", "direct" and
+// "probes" that they lack.
+func TestRecordsOfAnySizeKeepTheirOrderWhileAllStreamsMove(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	taps, consumer, handled := s.tapped(), s.consumer(), make(chan string, 1)
+	stop := s.work(func(_ context.Context, m *Message) error {
+		handled <- string(m.Value)
+		return nil
+	})
+	lacks := os.Getenv("MILLPOND_TEST_LACKS")
+	canMove := lacks == "" || lacks == "probes"
+	var moved []*tap
+	isBusy := func() bool { // those of the consumer and the worker have carried records
+		for len(taps) > 0 {
+			moved = append(moved, <-taps)
+		}
+		return len(slices.DeleteFunc(slices.Clone(moved), func(it *tap) bool {
+			return it.received.Load() < 500_000
+		})) == 2
+	}
+	for n := 0; n < enough || (canMove && !(isBusy() && s.movedLink() != nil)); n++ {
+		values := []string{"secret", strings.Repeat("x", n%7*n%5*100_000), "last"}
+		s.send(values...)
+		equal(t, slices.Equal(s.read(consumer, 3), values), true)
+		for i := 0; i < len(values) && lacks != "queues"; i++ {
+			equal(t, next(s, handled) == values[i], true)
+		}
+	}
+	if lacks == "queues" {
+		s.is(stop(), ErrUnsupportedFormat)
+	} else {
+		s.ok(stop())
+	}
+	if !canMove {
+		equal(t, len(taps), 0)
+		return
+	}
+	equal(t, s.movedLink().isGreeted.Load(), lacks == "")
+	s.send("secret")
+	equal(t, slices.ContainsFunc(moved, func(it *tap) bool { return it.sawPlain.Load() }), s.tls == nil)
+}
+
+func TestADirectConnectionThatBreaksLosesAndDoublesNothing(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	other := must(Connect(s.ctx, "", WithDirect(false)))
+	defer other.Close()
+	taps, consumer := s.tapped(), must(other.NewConsumer(s.ctx, []string{s.name}))
+	var offset int64
+	for range 3 {
+		count := s.sendUntilMoved()
+		socket := next(s, taps)
+		socket.isDeaf.Store(true)
+		written := must(s.producer.Enqueue(s.ctx, s.record("written")))
+		equal(t, s.read(consumer, int(count)+1)[count], "written")
+		socket.Close()
+		s.send("later")
+		equal(t, must(written.Wait(s.ctx)).Offset, offset+count)
+		equal(t, s.read(consumer, 1), []string{"later"})
+		offset += count + 2
+		s.mu.Lock()
+		equal(t, len(s.directAgainAt), 1)
+		clear(s.directAgainAt)
+		s.mu.Unlock()
+	}
+}
+
+func TestASilentDirectConnectionIsLeftForGRPC(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	taps := s.tapped()
+	count := s.sendUntilMoved()
+	l, consumer := s.movedLink(), s.consumer(FromEnd())
+	hasMoved := func() bool {
+		consumer.mu.Lock()
+		defer consumer.mu.Unlock()
+		return slices.ContainsFunc(slices.Collect(maps.Values(consumer.links)), func(l *fetchLink) bool {
+			return l.hasMoved.Load()
+		})
+	}
+	for ; !hasMoved(); count++ {
+		s.send("early")
+		s.read(consumer, 1)
+	}
+	next(s, taps).isDeaf.Store(true)
+	next(s, taps).isDeaf.Store(true)
+	equal(t, must(s.producer.Send(s.ctx, s.record("late"))).Offset, count)
+	equal(t, l.probes.Load() > probesMax, true)
+	equal(t, s.read(consumer, 1), []string{"late"})
+	for range enough {
+		s.send("more")
+	}
+	equal(t, len(taps), 0)
+}
+
+func TestABrokerThatAnswersProbesKeepsItsDirectConnection(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.sendUntilMoved()
+	l, ticker := s.movedLink(), time.NewTicker(time.Millisecond)
+	defer ticker.Stop()
+	for n := 1; n <= 2*probesMax; n++ {
+		s.producer.mu.Lock()
+		l.expectAnswers(time.Now().Add(time.Duration(n) * probeInterval))
+		s.producer.mu.Unlock()
+		for l.probes.Load() > 0 {
+			next(s, ticker.C)
+		}
+	}
+	equal(t, l.isSilent.Load(), false)
+}
+
+func TestAStreamDoesNotWaitForAPortThatRefusesDropsOrIsSilent(t *testing.T) {
+	for name, dial := range map[string]func(context.Context) (net.Conn, error){
+		"refuses": func(context.Context) (net.Conn, error) { return nil, errors.New("refused") },
+		"drops": func(ctx context.Context) (net.Conn, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		},
+		"is silent": func(context.Context) (net.Conn, error) {
+			near, _ := net.Pipe()
+			return near, nil
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newScene(t, Topic{Partitions: 1})
+			var dials atomic.Int32
+			s.dialDirect = func(ctx context.Context, _, _ string) (net.Conn, error) {
+				dials.Add(1)
+				return dial(ctx)
+			}
+			for sent, after := int64(0), 0; after < 5; sent++ {
+				equal(t, must(s.producer.Send(s.ctx, s.record("a"))).Offset, sent)
+				after += int(dials.Load())
+			}
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			equal(t, len(s.directAgainAt) == 0 || name == "refuses", true) // the attempt is still under way
+			equal(t, dials.Load(), int32(1))
+		})
+	}
+}
+
+func TestAStreamThroughAProxyStaysThere(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	taps, v := s.tapped(), *s.view.Load()
+	broker := v.leader(idOf(v.topics[s.name], 0))
+	listener, address := must(net.Listen("tcp", "127.0.0.1:0")), v.brokers[broker].Address
+	defer listener.Close()
+	go func() {
+		near, far := must(listener.Accept()), must(net.Dial("tcp", address))
+		var copies sync.WaitGroup
+		for _, ends := range [][2]net.Conn{{near, far}, {far, near}} {
+			copies.Go(func() {
+				io.Copy(ends[0], ends[1])
+				ends[0].Close()
+			})
+		}
+		copies.Wait()
+	}()
+	v.brokers = map[uint32]*pb.Broker{broker: {Address: listener.Addr().String()}}
+	pongs := make(chan uint64, 1)
+	l := openLink[pb.FetchRequest](&s.producer.linkOwner, &v, broker, pb.FetchService_Fetch_FullMethodName,
+		func(response *pb.FetchResponse) { pongs <- response.Pong }, func(*Error) {})
+	for n := uint64(1); n <= enough; n++ {
+		l.send(&pb.FetchRequest{Ping: n})
+		equal(t, next(s, pongs), n)
+	}
+	equal(t, len(taps), 0)
+}
+
+func TestARevokedTokenEndsAStreamThatHasMoved(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	token := s.python(`client.admin.add_rule(topic, "write", "topic:" + topic)`,
+		`print(client.admin.create_token(topic))`)
+	client := must(Connect(s.ctx, "", WithToken(token), WithLogger(s.log)))
+	defer client.Close()
+	s.producer = must(client.NewProducer())
+	s.sendUntilMoved()
+	s.python(`client.admin.revoke_token("` + token + `")`)
+	var err error
+	for err == nil {
+		_, err = s.producer.Send(s.ctx, s.record("a"))
+	}
+	s.is(err, ErrUnauthenticated)
+}
+
+func TestNoDirectConnectionIsAskedForAgainstTheEnvironment(t *testing.T) {
+	wish := func(direct, proxy string) (string, error) {
+		t.Setenv("MILLPOND_DIRECT", direct)
+		t.Setenv("HTTPS_PROXY", proxy)
+		c := &Client{timeout: time.Second}
+		if err := c.configure("broker.invalid:7070"); err != nil {
+			return "", err
+		}
+		return c.wish("broker.invalid:7070"), nil
+	}
+	for _, name := range []string{"MILLPOND_CA", "https_proxy", "NO_PROXY", "no_proxy"} {
+		t.Setenv(name, "")
+	}
+	equal(t, must(wish("", "")), "7070")
+	equal(t, must(wish("0", "")), "")
+	equal(t, must(wish("1", "http://proxy.invalid:3128")), "")
+	equal(t, errors.Is(errOf(wish("maybe", "")), ErrInvalidConfig), true)
+}
+
+// scriptedCall has these responses, and then ends.
+type scriptedCall struct {
+	grpc.ClientStream
+	responses []string
+}
+
+func (c *scriptedCall) Trailer() metadata.MD { return nil }
+
+func (c *scriptedCall) RecvMsg(into any) error {
+	if len(c.responses) == 0 {
+		return io.EOF
+	}
+	*into.(*[]byte), c.responses = []byte(c.responses[0]), c.responses[1:]
+	return nil
+}
+
+func TestPiecesAreJoinedAndUnknownNoticesSkipped(t *testing.T) {
+	var got []string
+	ctx, cancel := context.WithCancel(t.Context())
+	s := &stream{cancel: cancel, opened: func() {}, heard: func() {}}
+	s.deliver = func(response []byte) error {
+		got = append(got, string(response))
+		return nil
+	}
+	s.exchange(ctx, &scriptedCall{responses: []string{
+		"\x00parta", "\x00partb", "\x00lastc", "\x00new", "\x00offer", "d", "\x00parte", "\x00lastf",
+	}}, nil, "")
+	equal(t, got, []string{"abc", "d", "ef"})
+}
+
+func TestAWrongReceiptAndAnOverlongFrameAreRefused(t *testing.T) {
+	answering := func(answer []byte) net.Conn {
+		near, far := net.Pipe()
+		t.Cleanup(func() { far.Close() })
+		go io.Copy(io.Discard, far)
+		go far.Write(answer)
+		return near
+	}
+	m, receipt := &move{offer: make([]byte, offerBytes)}, append([]byte{0, 0, 0, 16}, make([]byte, 16)...)
+	equal(t, errOf(m.greet(answering(slices.Clone(receipt)), "", nil)), nil)
+	receipt[19] = 1
+	equal(t, errOf(m.greet(answering(receipt), "", nil)) != nil, true)
+	equal(t, new(stream).readFrames(answering(big.AppendUint32(nil, messageBytesMax+1))), errTooLong)
+}
