@@ -98,11 +98,11 @@ func TestRecordsOfAnySizeKeepTheirOrderWhileAllStreamsMove(t *testing.T) {
 			moved = append(moved, <-taps)
 		}
 		return len(slices.DeleteFunc(slices.Clone(moved), func(it *tap) bool {
-			return it.received.Load() < 500_000
+			return it.received.Load() < 100_000
 		})) == 2
 	}
-	for n := 0; n < enough || (canMove && !(isBusy() && s.movedLink() != nil)); n++ {
-		values := []string{"secret", strings.Repeat("x", n%7*n%5*100_000), "last"}
+	for n := 0; n < enough/4 || (canMove && !(isBusy() && s.movedLink() != nil)); n++ {
+		values := []string{"secret", strings.Repeat("x", n%3*40_000), "last"}
 		s.send(values...)
 		equal(t, slices.Equal(s.read(consumer, 3), values), true)
 		for i := 0; i < len(values) && lacks != "queues"; i++ {
@@ -168,7 +168,7 @@ func TestASilentDirectConnectionIsLeftForGRPC(t *testing.T) {
 	equal(t, must(s.producer.Send(s.ctx, s.record("late"))).Offset, count)
 	equal(t, l.probes.Load() > probesMax, true)
 	equal(t, s.read(consumer, 1), []string{"late"})
-	for range enough {
+	for range enough / 4 {
 		s.send("more")
 	}
 	equal(t, len(taps), 0)

@@ -121,7 +121,8 @@ func TestARefusedRecordDoesNotTakeItsNeighboursAlong(t *testing.T) {
 
 func TestAFullQueueFillsTheBufferAndTheProducerGoesOnAfterGivingUp(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
-	s.python("client.admin.alter_queue(topic, topic, depth=2)")
+	s.python("client.admin.alter_queue(topic, topic, depth=2)",
+		"client.admin.purge(topic, topic)") // the depth holds once the leader has loaded the queue
 	s.send("a", "b")
 	producer := must(s.NewProducer(BufferBytes(30), DeliveryTimeout(2*time.Second)))
 	delivery := must(producer.Enqueue(s.ctx, s.record("late")))
