@@ -1,4 +1,4 @@
-"""Streams move to direct connections without losing order, and stay on gRPC where they cannot."""
+"""Streams move to direct connections without losing order, and stay on gRPC where they cannot (rule N5)."""
 
 import asyncio
 import gc

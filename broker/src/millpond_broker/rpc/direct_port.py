@@ -1,4 +1,4 @@
-"""The port to which clients move their busy streams; `millpond._streams` describes how.
+"""The port to which clients move their busy streams (rule N5).
 
 It serves nothing by itself. A connection must present a ticket that an open gRPC call has offered.
 """
