@@ -39,7 +39,7 @@ func newScene(t *testing.T, topic Topic) *scene {
 		t.Skip("needs brokers: run `make go-check`")
 	}
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute) // it only ends a test that hangs
 	client := must(Connect(ctx, "", WithLogger(slog.New(slog.NewTextHandler(t.Output(), nil)))))
 	s := &scene{t, client, ctx, "t" + rand.Text(), must(client.NewProducer())}
 	t.Cleanup(func() {

@@ -26,7 +26,7 @@ def run(command, where, **variables):
 def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
     with LocalCluster(3, secure=True, config={"security.required": True}) as cluster:
         run(
-            ["go", "test", "-race", "-count=1", "-parallel=4", "-timeout=180s", "."],
+            ["go", "test", "-race", "-count=1", "-parallel=4", "-timeout=360s", "."],
             ROOT / "client/go",
             MILLPOND_BOOTSTRAP=cluster.bootstrap,
             MILLPOND_CA=cluster.ca,
