@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 
 	"millpond.invalid/millpond/internal/pb"
@@ -61,14 +63,19 @@ func (s *scene) tapped() chan *tap {
 	return taps
 }
 
-// movedLink returns the producer's stream if that is on a direct connection.
-func (s *scene) movedLink() *produceLink {
+func (s *scene) produceLink() *produceLink {
 	s.producer.mu.Lock()
 	defer s.producer.mu.Unlock()
 	for _, l := range s.producer.links {
-		if l.hasMoved.Load() {
-			return l
-		}
+		return l
+	}
+	return nil
+}
+
+// movedLink returns the producer's stream if that is on a direct connection.
+func (s *scene) movedLink() *produceLink {
+	if l := s.produceLink(); l != nil && l.hasMoved.Load() {
+		return l
 	}
 	return nil
 }
@@ -118,7 +125,7 @@ func TestRecordsOfAnySizeKeepTheirOrderWhileAllStreamsMove(t *testing.T) {
 		equal(t, len(taps), 0)
 		return
 	}
-	equal(t, s.movedLink().isGreeted.Load(), lacks == "")
+	equal(t, s.movedLink().knowsSigns.Load(), lacks == "")
 	s.send("secret")
 	equal(t, slices.ContainsFunc(moved, func(it *tap) bool { return it.sawPlain.Load() }), s.tls == nil)
 }
@@ -166,7 +173,7 @@ func TestASilentDirectConnectionIsLeftForGRPC(t *testing.T) {
 	next(s, taps).isDeaf.Store(true)
 	next(s, taps).isDeaf.Store(true)
 	equal(t, must(s.producer.Send(s.ctx, s.record("late"))).Offset, count)
-	equal(t, l.probes.Load() > probesMax, true)
+	equal(t, l.misses.Load() > probesMax, true)
 	equal(t, s.read(consumer, 1), []string{"late"})
 	for range enough / 4 {
 		s.send("more")
@@ -174,20 +181,48 @@ func TestASilentDirectConnectionIsLeftForGRPC(t *testing.T) {
 	equal(t, len(taps), 0)
 }
 
-func TestABrokerThatAnswersProbesKeepsItsDirectConnection(t *testing.T) {
-	s := newScene(t, Topic{Partitions: 1})
-	s.sendUntilMoved()
-	l, ticker := s.movedLink(), time.NewTicker(time.Millisecond)
-	defer ticker.Stop()
-	for n := 1; n <= 2*probesMax; n++ {
-		s.producer.mu.Lock()
-		l.expectAnswers(time.Now().Add(time.Duration(n) * probeInterval))
-		s.producer.mu.Unlock()
-		for l.probes.Load() > 0 {
-			next(s, ticker.C)
+// A broker that waits for its disk says nothing else either.
+func TestABrokerThatAnswersProbesKeepsItsStream(t *testing.T) {
+	for name, isDirect := range map[string]bool{"direct": true, "gRPC": false} {
+		t.Run(name, func(t *testing.T) {
+			s := newScene(t, Topic{Partitions: 1})
+			*s.isDirect = isDirect
+			if s.send("a"); isDirect {
+				s.sendUntilMoved()
+			}
+			l, ticks := s.produceLink(), time.Tick(time.Millisecond)
+			for passed := probeInterval; passed < 2*linkSilence; passed += probeInterval {
+				s.producer.mu.Lock()
+				l.expectAnswers(time.Now().Add(passed))
+				s.producer.mu.Unlock()
+				for l.misses.Load() > 0 {
+					next(s, ticks)
+				}
+				equal(t, l.isSilent.Load(), false)
+			}
+		})
+	}
+}
+
+func TestAProcessThatStoodStillKeepsItsStreamsUntilTheyAreSilent(t *testing.T) {
+	type anyLink = link[pb.FetchRequest, pb.FetchResponse]
+	ping := func(l *anyLink, now time.Time) { l.pingIfDue(now) }
+	for _, each := range []struct {
+		look                 func(*anyLink, time.Time)
+		hasMoved, knowsSigns bool
+		survived             int
+	}{
+		{(*anyLink).expectAnswers, true, true, 6}, {(*anyLink).expectAnswers, true, false, 40},
+		{(*anyLink).expectAnswers, false, true, 40}, {ping, true, true, 4}, {ping, false, true, 10},
+	} {
+		l, now := &anyLink{stream: stream{cancel: func() {}}}, time.Now()
+		l.hasMoved.Store(each.hasMoved)
+		l.knowsSigns.Store(each.knowsSigns)
+		for n := range each.survived + 1 {
+			each.look(l, now.Add(time.Duration(n)*time.Hour))
+			equal(t, l.isSilent.Load(), n == each.survived)
 		}
 	}
-	equal(t, l.isSilent.Load(), false)
 }
 
 func TestAStreamDoesNotWaitForAPortThatRefusesDropsOrIsSilent(t *testing.T) {
@@ -288,6 +323,12 @@ func TestNoDirectConnectionIsAskedForAgainstTheEnvironment(t *testing.T) {
 type scriptedCall struct {
 	grpc.ClientStream
 	responses []string
+	sent      []int // the sizes of the messages
+}
+
+func (c *scriptedCall) SendMsg(message any) error {
+	c.sent = append(c.sent, len(message.([]byte)))
+	return nil
 }
 
 func (c *scriptedCall) Trailer() metadata.MD { return nil }
@@ -303,7 +344,7 @@ func (c *scriptedCall) RecvMsg(into any) error {
 func TestPiecesAreJoinedAndUnknownNoticesSkipped(t *testing.T) {
 	var got []string
 	ctx, cancel := context.WithCancel(t.Context())
-	s := &stream{cancel: cancel, opened: func() {}, heard: func() {}}
+	s := &stream{cancel: cancel, opened: func() {}}
 	s.deliver = func(response []byte) error {
 		got = append(got, string(response))
 		return nil
@@ -312,6 +353,49 @@ func TestPiecesAreJoinedAndUnknownNoticesSkipped(t *testing.T) {
 		"\x00parta", "\x00partb", "\x00lastc", "\x00new", "\x00offer", "d", "\x00parte", "\x00lastf",
 	}}, nil, "")
 	equal(t, got, []string{"abc", "d", "ef"})
+}
+
+func TestALargeRequestGoesInPiecesUntilTheLinkIsFast(t *testing.T) {
+	s, call, request := new(stream), new(scriptedCall), make([]byte, pieceBytes+1)
+	equal(t, s.writePieces(call, request), nil)
+	s.knowsSigns.Store(true)
+	equal(t, s.writePieces(call, request), nil)
+	s.isFast.Store(true)
+	equal(t, s.writePieces(call, request), nil)
+	equal(t, call.sent, []int{len(request), 5 + pieceBytes, 5 + 1, len(request)})
+	for gap, want := range map[time.Duration]bool{7 * time.Millisecond: true, 8 * time.Millisecond: false} {
+		sample, now, isFast := linkSample{}, time.Now(), false
+		for n := range 100 {
+			isFast = isFast || sample.isFast(now.Add(time.Duration(n)*gap))
+		}
+		equal(t, isFast, want)
+	}
+}
+
+// On a slow link, a whole message would look like silence.
+func TestNoStreamBeginsWithAWholeLargeMessage(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	v, value := s.view.Load(), strings.Repeat("x", 10*pieceBytes)
+	address, security := v.brokers[v.leader(idOf(v.topics[s.name], 0))].Address, insecure.NewCredentials()
+	if s.tls != nil {
+		security = credentials.NewTLS(s.tls)
+	}
+	narrow := must(grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(security),
+		grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(2*pieceBytes)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(2*pieceBytes))))
+	s.mu.Lock()
+	*s.isDirect, s.connections["replaced"], s.connections[address] = false, s.connections[address], narrow
+	maps.DeleteFunc(s.connections, func(_ string, it *grpc.ClientConn) bool { return it == nil })
+	s.mu.Unlock()
+	s.send(value)
+	equal(t, s.read(s.consumer(), 1)[0] == value, true)
+	handled := make(chan bool, 1)
+	stop := s.work(func(_ context.Context, m *Message) error {
+		handled <- string(m.Value) == value
+		return nil
+	})
+	equal(t, next(s, handled), true)
+	s.ok(stop())
 }
 
 func TestAWrongReceiptAndAnOverlongFrameAreRefused(t *testing.T) {

@@ -16,7 +16,7 @@ const (
 	linkSilence   = 20 * time.Second // twice the time for which a slow follower can hold up a write (rule 9)
 	directSilence = 8 * time.Second  // of pings on a direct connection, where each byte shows
 	probeInterval = 500 * time.Millisecond
-	probesMax     = 6 // they are counted, not timed, so a process that stood still has missed only one
+	probesMax     = 6 // on a direct connection
 	unsentMax     = 1024
 )
 
@@ -25,8 +25,7 @@ type link[Request, Response any] struct {
 	stream
 	broker   uint32
 	isOpen   bool
-	heardAt  time.Time
-	pingedAt time.Time // or probed
+	lookedAt time.Time // for signs of life
 }
 
 // linkOwner is what the links of a producer, consumer or worker share.
@@ -74,8 +73,9 @@ func (o *linkOwner) end() {
 func openLink[Request, Response any](o *linkOwner, v *view, broker uint32, method string,
 	receive func(*Response), ended func(*Error)) *link[Request, Response] {
 	ctx, cancel := context.WithCancel(o.ctx)
-	l := &link[Request, Response]{broker: broker, heardAt: time.Now()}
-	l.cancel, l.unsent, l.probe = cancel, make(chan proto.Message, unsentMax), make(signal, 1)
+	l := &link[Request, Response]{broker: broker}
+	l.cancel, l.unsent = cancel, make(chan proto.Message, unsentMax)
+	l.notices, l.verdict = make(chan string, 1), make(signal, 1)
 	locked := func(change func()) {
 		o.mu.Lock()
 		defer o.wake.raise()
@@ -83,19 +83,11 @@ func openLink[Request, Response any](o *linkOwner, v *view, broker uint32, metho
 		change()
 	}
 	l.opened = func() { locked(func() { l.isOpen = true }) }
-	l.heard = func() {
-		o.mu.Lock()
-		defer o.mu.Unlock()
-		l.heardAt = time.Now()
-	}
 	l.deliver = func(data []byte) error {
 		response := new(Response)
 		err := proto.Unmarshal(data, any(response).(proto.Message))
 		if err == nil {
-			locked(func() {
-				l.heardAt = time.Now()
-				receive(response)
-			})
+			locked(func() { receive(response) })
 		}
 		return err
 	}
@@ -125,31 +117,39 @@ func (l *link[Request, Response]) giveUp() {
 	l.cancel()
 }
 
-// expectAnswers ends a stream without pings whose broker is silent while answers are due (rule N4).
-func (l *link[Request, Response]) expectAnswers(now time.Time) {
-	silence := now.Sub(l.heardAt)
-	if l.hasMoved.Load() && l.isGreeted.Load() && min(silence, now.Sub(l.pingedAt)) >= probeInterval {
-		l.pingedAt = now
-		l.probes.Add(1)
-		l.probe.raise()
+// isDue says whether an interval has passed since the last look for signs of life. It then ends a stream that
+// has had none for too long. Looks are counted, not timed, so a process that stood still has missed only one.
+func (l *link[Request, Response]) isDue(now time.Time, interval, patience time.Duration) bool {
+	if now.Sub(l.lookedAt) < interval {
+		return false
 	}
-	if silence > linkSilence || l.probes.Load() > probesMax {
+	l.lookedAt = now
+	if time.Duration(l.misses.Add(1))*interval > patience {
 		l.giveUp()
+	}
+	return true
+}
+
+// expectAnswers watches a stream without pings while answers are due (rule N4).
+func (l *link[Request, Response]) expectAnswers(now time.Time) {
+	patience, canProbe := linkSilence, l.knowsSigns.Load()
+	if canProbe && l.hasMoved.Load() {
+		patience = probesMax * probeInterval
+	}
+	if l.isDue(now, probeInterval, patience) && canProbe {
+		l.tell(noticeProbe)
 	}
 }
 
 // pingIfDue returns the number of a ping to send, or 0. It ends a stream whose broker does not answer.
 func (l *link[Request, Response]) pingIfDue(now time.Time) uint64 {
-	if now.Sub(l.pingedAt) < pingInterval {
+	patience := linkSilence
+	if l.hasMoved.Load() {
+		patience = directSilence
+	}
+	if !l.isDue(now, pingInterval, patience) {
 		return 0
 	}
-	if now.Sub(l.pingedAt) > 2*pingInterval { // this process stood still, or the stream is new
-		l.heardAt = now
-	} else if silence := now.Sub(l.heardAt); silence > linkSilence ||
-		(silence > directSilence && l.hasMoved.Load()) {
-		l.giveUp()
-	}
-	l.pingedAt = now
 	return uint64(now.UnixMilli())
 }
 

@@ -181,11 +181,11 @@ func (m *member) attend() *Error {
 
 func (m *member) checkLink() *Error {
 	v := m.client.view.Load()
+	if m.link.isDue(time.Now(), probeInterval, answerTimeout); m.link.isSilent.Load() {
+		return errorf(ErrClusterUnavailable, "the coordinator of group %q is silent", m.group)
+	}
 	if m.linkError != nil {
 		return m.linkError
-	}
-	if time.Since(m.link.heardAt) > answerTimeout {
-		return errorf(ErrClusterUnavailable, "the coordinator of group %q is silent", m.group)
 	}
 	if topic := v.topics["__groups"]; topic != nil {
 		if leader := v.leader(idOf(topic, v.shard(m.group))); leader != 0 && leader != m.link.broker {

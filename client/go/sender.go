@@ -90,7 +90,7 @@ func (p *Producer) step(v *view, now time.Time) time.Duration {
 	}
 	for _, l := range p.links {
 		if l.flush(); l.isOpen && len(l.sent) == 0 {
-			l.heardAt = now
+			l.lookedAt = now
 		} else {
 			l.expectAnswers(now)
 		}

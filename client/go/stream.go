@@ -14,8 +14,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
-
-	"millpond.invalid/millpond/internal/pb"
 )
 
 // A notice begins with a zero byte, as no protobuf message does (rules N4 and N5).
@@ -25,9 +23,9 @@ const (
 	noticeEnd       = "\x00end"
 	noticeProbe     = "\x00probe"
 	noticeAlive     = "\x00alive"
-	noticeReceiving = "\x00receiving"
 	noticePiece     = "\x00part"
 	noticeLastPiece = "\x00last"
+	noticeFast      = "\x00fast"
 )
 
 const (
@@ -38,31 +36,30 @@ const (
 // stream carries the messages of one call: on gRPC, and after the broker's offer on a direct connection (rule
 // N5). It knows nothing of what they mean.
 type stream struct {
-	cancel    context.CancelFunc
-	unsent    chan proto.Message // nil closes this side
-	probe     signal
-	probes    atomic.Int32 // since the last sign of life
-	hasMoved  atomic.Bool  // the responses come on the socket
-	isGreeted atomic.Bool  // the broker answers probes
-	isSilent  atomic.Bool  // its owner has given it up for that
+	cancel     context.CancelFunc
+	unsent     chan proto.Message // nil closes this side
+	notices    chan string
+	verdict    signal       // isFast has become true
+	misses     atomic.Int32 // how often its owner has looked for a sign of life since the last one
+	hasMoved   atomic.Bool  // the responses come on the socket
+	knowsSigns atomic.Bool  // the broker takes probes and pieces
+	isFast     atomic.Bool  // it wants no more pieces
+	isSilent   atomic.Bool  // its owner has given it up for that
 
-	// These are called by one goroutine at a time. heard tells of bytes that complete no response, and a
-	// response is valid until deliver returns.
-	opened, heard func()
-	deliver       func(response []byte) error
+	// These are called by one goroutine at a time. A response is valid until deliver returns.
+	opened  func()
+	deliver func(response []byte) error
 }
+
+// heard notes a sign of life, which any bytes from the broker are (rule N4).
+func (s *stream) heard() { s.misses.Store(0) }
 
 // rawCodec lets notices pass among the messages.
 type rawCodec struct{}
 
 func (rawCodec) Name() string { return "proto" }
 
-func (rawCodec) Marshal(v any) ([]byte, error) {
-	if notice, is := v.(string); is {
-		return []byte(notice), nil
-	}
-	return proto.Marshal(v.(proto.Message))
-}
+func (rawCodec) Marshal(v any) ([]byte, error) { return v.([]byte), nil }
 
 func (rawCodec) Unmarshal(data []byte, v any) error {
 	*v.(*[]byte) = data
@@ -77,11 +74,10 @@ func (s *stream) run(ctx context.Context, c *Client, v *view, broker uint32, met
 		return asError(err)
 	}
 	address := v.brokers[broker].Address
+	s.knowsSigns.Store(v.featureLevel >= piecesLevel)
+	ctx = metadata.AppendToOutgoingContext(ctx, "millpond-signs", "1")
 	if wish := c.wish(address); wish != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "millpond-direct", wish)
-		if method == pb.ProduceService_Produce_FullMethodName { // the others have pings of their own
-			ctx = metadata.AppendToOutgoingContext(ctx, "millpond-signs", "1")
-		}
 	}
 	both := &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
 	call, err := connection.NewStream(ctx, both, method, grpc.ForceCodec(rawCodec{}))
@@ -100,6 +96,7 @@ func (s *stream) exchange(ctx context.Context, call grpc.ClientStream, c *Client
 	goroutines.Go(func() { s.write(ctx, call, m.connected) })
 	s.opened()
 	var pieces []byte
+	var sample linkSample
 	for {
 		var message []byte
 		var err error
@@ -112,19 +109,24 @@ func (s *stream) exchange(ctx context.Context, call grpc.ClientStream, c *Client
 			}
 			return errorOfCall(err, call.Trailer())
 		}
+		s.heard()
 		switch has := func(notice string) bool { return bytes.HasPrefix(message, []byte(notice)) }; {
 		case s.hasMoved.Load(): // only the status follows
 		case !has("\x00"):
 			err = s.deliver(message)
 		case has(noticePiece) && len(pieces) < messageBytesMax:
-			pieces = append(pieces, message[len(noticePiece):]...)
-			s.heard()
+			if pieces = append(pieces, message[len(noticePiece):]...); sample.isFast(time.Now()) {
+				s.tell(noticeFast)
+			}
 		case has(noticePiece):
 			err = errTooLong
 		case has(noticeLastPiece):
 			err, pieces = s.deliver(append(pieces, message[len(noticeLastPiece):]...)), nil
 		case has(noticeAlive):
-			s.isGreeted.Store(true)
+			s.knowsSigns.Store(true)
+		case has(noticeFast):
+			s.isFast.Store(true)
+			s.verdict.raise()
 		case has(noticeOffer) && m.offer == nil && len(message) >= len(noticeOffer)+offerBytes:
 			m.offer = message[len(noticeOffer):]
 			goroutines.Go(func() { m.run(ctx, c, address, s) })
@@ -147,10 +149,12 @@ func (s *stream) write(ctx context.Context, call grpc.ClientStream, connected <-
 		case <-ctx.Done():
 			return
 		case socket = <-connected:
-			err = call.SendMsg(noticeMoved)
-		case <-s.probe:
+			err = call.SendMsg([]byte(noticeMoved))
+		case notice := <-s.notices:
 			if socket != nil {
-				err = writeFrame(socket, []byte(noticeProbe))
+				err = writeFrame(socket, []byte(notice))
+			} else {
+				err = call.SendMsg([]byte(notice))
 			}
 		case request := <-s.unsent:
 			switch {
@@ -161,11 +165,16 @@ func (s *stream) write(ctx context.Context, call grpc.ClientStream, connected <-
 				_ = call.CloseSend() // it never fails
 				return
 			case socket == nil:
-				err = call.SendMsg(request)
+				var data []byte
+				if data, err = proto.Marshal(request); err != nil {
+					s.cancel()
+					return
+				}
+				err = s.writePieces(call, data)
 			default:
 				frame, err = proto.MarshalOptions{}.MarshalAppend(append(frame[:0], 0, 0, 0, 0), request)
 				if err != nil {
-					s.cancel() // as gRPC does
+					s.cancel()
 					return
 				}
 				big.PutUint32(frame, uint32(len(frame)-4))
@@ -174,6 +183,14 @@ func (s *stream) write(ctx context.Context, call grpc.ClientStream, connected <-
 				}
 			}
 		}
+	}
+}
+
+// tell queues a notice, unless the writer is held up. Each kind is repeated while it matters.
+func (s *stream) tell(notice string) {
+	select {
+	case s.notices <- notice:
+	default:
 	}
 }
 
@@ -201,18 +218,14 @@ func (s *stream) readFrames(socket net.Conn) error {
 			if err != nil {
 				return err
 			}
-			if rest = rest[count:]; len(rest) > 0 {
-				s.heard()
-			}
-			s.probes.Store(0)
+			rest = rest[count:]
+			s.heard()
 		}
 		switch {
 		case size == 0 || frame[0] != 0:
 			if err := s.deliver(frame); err != nil {
 				return err
 			}
-		case string(frame) == noticeReceiving:
-			s.heard()
 		case string(frame) == noticeEnd:
 			return nil
 		}

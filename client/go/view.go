@@ -23,6 +23,7 @@ type view struct {
 	clusterID, tenant string
 	version           int64
 	batchBytesMax     int
+	featureLevel      uint32
 	brokers           map[uint32]*pb.Broker
 	topics            map[string]*pb.Topic // by name
 	byID              map[string]*pb.Topic
@@ -40,8 +41,9 @@ func (v *view) updated(update *pb.MetadataUpdate) *view {
 	changed := update.Changed
 	next := &view{
 		clusterID: hex.EncodeToString(changed.ClusterId), tenant: changed.Tenant, version: changed.Version,
-		batchBytesMax: int(changed.BatchBytesMax), brokers: map[uint32]*pb.Broker{},
-		topics: map[string]*pb.Topic{}, byID: map[string]*pb.Topic{}, outdated: make(chan struct{}),
+		batchBytesMax: int(changed.BatchBytesMax), featureLevel: changed.FeatureLevel,
+		brokers: map[uint32]*pb.Broker{}, topics: map[string]*pb.Topic{}, byID: map[string]*pb.Topic{},
+		outdated: make(chan struct{}),
 	}
 	for _, broker := range changed.Brokers {
 		next.brokers[broker.Id] = broker

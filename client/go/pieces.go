@@ -1,0 +1,52 @@
+package millpond
+
+import (
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+// gRPC shows only whole messages, so on a slow link a large one would look like silence. It goes in pieces
+// until its receiver has found the link fast (rule N4).
+const (
+	piecesLevel  = 11 // from this feature level on, all brokers take pieces and probes
+	pieceBytes   = 32 << 10
+	samplePieces = 16 // a link is fast if so many follow the first within sampleTime
+	sampleTime   = 125 * time.Millisecond
+	verdictWait  = 20 * time.Millisecond
+)
+
+// writePieces sends a request on the call.
+func (s *stream) writePieces(call grpc.ClientStream, data []byte) error {
+	count := 0
+	for len(data) > pieceBytes && s.knowsSigns.Load() && !s.isFast.Load() {
+		if err := call.SendMsg(slices.Concat([]byte(noticePiece), data[:pieceBytes])); err != nil {
+			return err
+		}
+		if data, count = data[pieceBytes:], count+1; count == samplePieces+1 {
+			select { // or megabytes of pieces, which cost the broker time, would be out before its verdict
+			case <-s.verdict:
+			case <-time.After(verdictWait):
+			}
+		}
+	}
+	if count > 0 {
+		data = slices.Concat([]byte(noticeLastPiece), data)
+	}
+	return call.SendMsg(data)
+}
+
+// linkSample measures how quickly pieces arrive.
+type linkSample struct {
+	since  time.Time
+	pieces int
+}
+
+// isFast counts a piece.
+func (l *linkSample) isFast(now time.Time) bool {
+	if l.pieces++; now.Sub(l.since) > sampleTime {
+		*l = linkSample{since: now}
+	}
+	return l.pieces == samplePieces
+}
