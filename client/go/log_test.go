@@ -39,6 +39,20 @@ func TestTopicsAreCreatedListedAndDeleted(t *testing.T) {
 	s.is(errOf(s.producer.Send(s.ctx, s.record("a"))), ErrUnknownTopic)
 }
 
+func TestAProducerFollowsATopicThatIsAlteredOrMadeAnew(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	large := s.record(strings.Repeat("a", 2000))
+	s.ok(errOf(s.producer.Send(s.ctx, large)))
+	s.python("client.admin.alter_topic(topic, partitions=2, config={'record_bytes_max': 1024})")
+	s.ok(s.catchUp(s.ctx))
+	s.is(errOf(s.producer.Enqueue(s.ctx, large)), ErrRecordTooLarge)
+	equal(t, must(s.producer.Send(s.ctx, s.record("a"), ToPartition(1))).Partition, 1)
+	s.ok(s.DeleteTopic(s.ctx, s.name))
+	s.ok(s.CreateTopic(s.ctx, Topic{Name: s.name, Partitions: 1}))
+	equal(t, must(s.producer.Send(s.ctx, large)), Ack{Topic: s.name})
+	s.is(errOf(s.producer.Send(s.ctx, large, ToPartition(1))), ErrUnknownPartition)
+}
+
 func TestWrongCredentialsAndOptionsAreRefused(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	s.is(errOf(Connect(s.ctx, "", WithToken("wrong"))), ErrUnauthenticated)
