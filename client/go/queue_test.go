@@ -190,9 +190,31 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	s.ok(app.Start())
 	defer app.Wait()
 	defer app.Process.Signal(syscall.SIGTERM)
-	for ticks := time.Tick(tick); errors.Is(errOf(tasks.find(s.ctx, "add")), ErrUnknownTask); {
+	dead := s.deadJob("the worker was lost")
+	for ticks := time.Tick(5 * tick); errors.Is(errOf(tasks.find(s.ctx, "add")), ErrUnknownTask); {
 		next(s, ticks)
 	}
+	// Result notices a lost job only after keyWait, so these two wait beside the others.
+	crashed, cancelled := make(chan error, 1), make(chan error, 1)
+	go func() { crashed <- dead.Result(s.ctx, nil) }()
+	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
+	go func() { cancelled <- lost.Result(s.ctx, nil) }()
+	isScheduled := func() {
+		state, _, err := lost.lookInQueue(s.ctx, lost.call)
+		s.ok(err)
+		equal(t, state, "")
+	}
+	isScheduled()
+	behind := *s.view.Load() // as if the watched broker had not yet told of the first scheduled message
+	behind.topics, behind.version, behind.outdated = maps.Clone(behind.topics), 0, make(chan struct{})
+	delete(behind.topics, "__scheduled")
+	s.view.Store(&behind)
+	isScheduled()
+	s.python(
+		"with client.producer() as producer:",
+		" assert producer.cancel('tasks.shop.queue-default', '"+lost.ID+"')",
+	)
+
 	for _, options := range [][]SendOption{nil, {After(100 * time.Millisecond), AtPriority(High)}} {
 		for _, task := range []string{"add", "shop.add_in_turns"} {
 			var sum int
@@ -211,25 +233,7 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1, "c": 1})), ErrInvalidArguments)
 	s.is(errOf(tasks.Enqueue(s.ctx, "once", nil)), ErrInvalidRequest)
 
-	crashed := make(chan error, 1)
-	go func(job *Job) { crashed <- job.Result(s.ctx, nil) }(s.deadJob("the worker was lost"))
-	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
-	isScheduled := func() {
-		state, _, err := lost.lookInQueue(s.ctx, lost.call)
-		s.ok(err)
-		equal(t, state, "")
-	}
-	isScheduled()
-	behind := *s.view.Load() // as if the watched broker had not yet told of the first scheduled message
-	behind.topics, behind.version, behind.outdated = maps.Clone(behind.topics), 0, make(chan struct{})
-	delete(behind.topics, "__scheduled")
-	s.view.Store(&behind)
-	isScheduled()
-	s.python(
-		"with client.producer() as producer:",
-		" assert producer.cancel('tasks.shop.queue-default', '"+lost.ID+"')",
-	)
-	s.is(lost.Result(s.ctx, nil), ErrJobFailed)
+	s.is(next(s, cancelled), ErrJobFailed)
 	facts := asError(next(s, crashed)).Facts
 	equal(t, []string{facts["type"], facts["message"]}, []string{"DeadLetter", "the worker was lost"})
 }
