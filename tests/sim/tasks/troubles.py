@@ -161,7 +161,8 @@ class Run(steps.Run):
             status = self.statuses[job]
             journal = self.journal(status.call)
             for step in (it for it in journal.steps.values() if it.state == "waiting"):
-                is_waiting = status.is_suspended and not self.is_purged
+                is_told = any(it[:2] == (job, step.name) for it in self.verdicts) and not journal.generation
+                is_waiting = status.is_suspended and (is_told or not self.is_purged)
                 if is_waiting and step.name in journal.signals:
                     raise Broken(WOKEN, job, step.name)
                 is_cancelled = status.phase == "cancelled" and step.batch and not self.is_purged

@@ -442,12 +442,54 @@ def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond
     assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)
 
 
-def test_a_repeated_signal_wakes_a_job_whose_queue_was_purged(app, millpond_tasks):
+def purge(app):
+    while (message := app.session.port.take()) is not None:
+        message.ack()
+
+
+def test_a_purge_expires_a_signalled_job_as_any_that_is_queued_and_a_retry_has_the_signal(
+    app, millpond_tasks
+):
     job = app.task(lambda: current().wait("number")).enqueue()
     millpond_tasks.drain()
     job.signal("number", 7)
-    app.session.port.take().ack()
-    assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)
+    assert job.info().state == "queued", "no worker was needed for that"
+    millpond_tasks.advance(60)
+    purge(app)
+    assert (job.info().state, job.retry(), job.result(timeout=60)) == ("expired", "queued", 7)
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_job_wakes_if_the_sender_of_its_signal_dies(app, millpond_tasks, is_purged):
+    job, port = app.task(lambda: current().wait("number")).enqueue(), app.session.port
+    millpond_tasks.drain()
+
+    async def dies(writes):
+        del port.put
+        await port.put(writes)
+        raise SystemError
+
+    port.put = dies
+    with pytest.raises(SystemError):
+        job.signal("number", 7)
+    if is_purged:  # the sender has had no answer, so it comes again
+        millpond_tasks.advance(60)
+        purge(app)
+        assert job.signal("number", 7)
+    assert job.result(timeout=60) == 7
+
+
+def test_a_signal_costs_one_pass_and_no_search_and_leaves_no_timer(app, millpond_tasks, monkeypatch):
+    passes, port = [], app.session.port
+    job = app.task(lambda: (passes.append(1), current().wait("first"), current().wait("second"))).enqueue()
+    millpond_tasks.drain()
+    monkeypatch.setattr(type(app.session.jobs), "look", None)
+    for _ in range(3):
+        app.job(job.id).signal("first")
+        millpond_tasks.drain()
+        millpond_tasks.advance(60)
+        millpond_tasks.drain()
+    assert (len(passes), sum(it.place == "scheduled" for it in port.messages.values())) == (2, 1)
 
 
 def test_a_slow_retry_from_a_step_drops_nothing_of_a_job_that_has_gone_on(app, millpond_tasks):

@@ -42,11 +42,13 @@ class Wake(Struct, frozen=True):
     lane: str
     run: str
     entry: Entry | None
+    timer: str = ""
+    """The key of the job's scheduled message, which the sender replaces but may not take back."""
 
 
-def wake_of(job: Call, token: str, due_ms: int, entry: Entry | None = None) -> Call:
+def wake_of(job: Call, token: str, due_ms: int, entry: Entry | None = None, *, timer: str = "") -> Call:
     """Return the errand for a `Wake`."""
-    content = Wake(job.id, job.lane, run_of(job), entry)
+    content = Wake(job.id, job.lane, run_of(job), entry, timer)
     return errand_of("wake", token, replace(job, enqueued_ms=due_ms, due_ms=due_ms), content)
 
 

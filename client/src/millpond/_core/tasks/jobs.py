@@ -46,7 +46,8 @@ class Jobs(Enqueueing, Waking):
             is_calling = step.state == "waiting" and step.batch
             if is_calling and (record := await read_record(self.port, id_of_named_batch(step.batch))):
                 await cancel_batch(self, record)
-        await journal.keep(self.port, ttl_ms)
+        ended_ms = self.port.now_ms() - (status.finished_ms or 0)  # a repeat need not write them again
+        await journal.keep(self.port, ttl_ms, unless_ms=(ttl_ms - ended_ms, ttl_ms))
 
     async def secure_end(self, call: Call, *, has_steps: bool = False) -> None:
         """Also make sure that a worker follows up on the end of a job that may have children."""

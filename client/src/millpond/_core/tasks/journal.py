@@ -170,13 +170,13 @@ class Journal:
         self.seen_ms = now_ms if stored.value == value else self.seen_ms
         return stored.value == value
 
-    async def keep(self, port: Port, ttl_ms: int, *, if_less_than_ms: int | None = None) -> None:
-        """Let all slots last for this long, or only those that would last less than `if_less_than_ms`."""
+    async def keep(self, port: Port, ttl_ms: int, *, unless_ms: tuple[float, float]) -> None:
+        """Let the slots last for this long, except those whose time left is between these two."""
         now_ms = port.now_ms()
         writes = [
             Put(slot_key(self.run, number), encode(replace(slot, until_ms=now_ms + ttl_ms)), version, ttl_ms)
             for number, (slot, version) in enumerate(self.slots)
-            if if_less_than_ms is None or slot.until_ms - now_ms < if_less_than_ms
+            if not unless_ms[0] <= slot.until_ms - now_ms <= unless_ms[1]
         ]
         for start in range(0, len(writes), READ_SLOTS[1]):
             await port.put(writes[start : start + READ_SLOTS[1]])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -66,7 +67,7 @@ class Pass:
     async def load(self, jobs: Jobs) -> None:
         if not self.is_loaded:
             await self.journal.read(jobs.port)
-            await self.journal.keep(jobs.port, KEPT_MS, if_less_than_ms=KEPT_MS // 2)
+            await self.journal.keep(jobs.port, KEPT_MS, unless_ms=(KEPT_MS // 2, math.inf))
             self.is_loaded, self._stored_names = True, len(self.journal.steps)
 
     def may_have_rival(self, now_ms: int) -> bool:
