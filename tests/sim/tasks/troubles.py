@@ -23,6 +23,7 @@ from tests.sim.tasks.world import Sleep, World
 
 WOKEN = "no job waits for a signal that it has"
 ORPHANS = "a cancelled job leaves no child running"
+CANCELS = "no job stays half cancelled"
 SIGNAL_NAMES = ("approved", "last")
 
 
@@ -160,6 +161,8 @@ class Run(steps.Run):
         for job in self.jobs:
             status = self.statuses[job]
             journal = self.journal(status.call)
+            if status.cancel_ms is not None and status.call.pause and not (status.is_final or self.is_purged):
+                raise Broken(CANCELS, job)
             for step in (it for it in journal.steps.values() if it.state == "waiting"):
                 is_told = any(it[:2] == (job, step.name) for it in self.verdicts) and not journal.generation
                 is_waiting = status.is_suspended and (is_told or not self.is_purged)

@@ -426,6 +426,23 @@ def test_a_worker_completes_the_cancellation_of_a_caller_that_died(app, millpond
     assert [it.info().state for it in (*app.batch(job.info().steps[0].batch), job)] == ["cancelled"] * 2
 
 
+def test_a_worker_cancels_for_a_caller_that_stalls_and_then_dies(app, millpond_tasks):
+    job, port = app.task(lambda: current().wait("never")).enqueue(), app.session.port
+    millpond_tasks.drain()
+
+    async def stalls_and_dies(writes):
+        del port.put
+        port.clock.now_ms += 60_000
+        await port.work(lambda: False)
+        await port.put(writes)
+        raise SystemError
+
+    port.put = stalls_and_dies
+    with pytest.raises(SystemError):
+        job.cancel()
+    assert job.info().state == "cancelled"
+
+
 def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond_tasks):
     job = app.task(lambda: current().wait("number")).enqueue()
     millpond_tasks.drain()

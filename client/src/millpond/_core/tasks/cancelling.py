@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -35,12 +34,18 @@ class Cancelling(Looking):
                 await note_edit(self.port, call, Latest(latest.order, job))
             if view.status.is_final:
                 return view
-            await self.secure_end(call, has_steps=view.status.has_steps)
-            known = await self.change(call, await self.read(job), partial(_cancelling, now_ms=now_ms))
-            if known.status is not None and known.status.call.token == call.token:
-                if not known.status.is_final:
+            known = await self.read(job)
+            status = known.status or Status(call)
+            if status.call.token != call.token:
+                continue
+            if not status.is_final:
+                await self.secure_end(call, cancels=known.version if status.has_steps else None)
+                known = await self.write(wish := cancelling(status, now_ms), known.version)
+                if known.status != wish:
+                    continue
+                if not wish.is_final:
                     await self._withdraw(call, known)
-                return await self.look(job, call.lane)
+            return await self.look(job, call.lane)
         raise too_many_conflicts()
 
     async def cancel_many(
@@ -56,11 +61,11 @@ class Cancelling(Looking):
         for call, (known, version) in zip(calls, map(known_of, stored), strict=True):
             status = known or Status(call)
             if status.phase == "open" and status.call.token == call.token and (known or call.claim is None):
-                wishes.append((_cancelling(status, now_ms), version))
+                wishes.append((cancelling(status, now_ms), version))
         await self.port.together(
             [
-                self.secure_end(it.call, has_steps=it.has_steps)
-                for it, _ in wishes
+                self.secure_end(it.call, cancels=version if it.has_steps else None)
+                for it, version in wishes
                 if it.call.member or it.has_steps
             ]
         )
@@ -142,7 +147,8 @@ class Cancelling(Looking):
         raise too_many_conflicts()
 
 
-def _cancelling(status: Status, now_ms: int) -> Status:
+def cancelling(status: Status, now_ms: int) -> Status:
+    """Return a status with the wish to cancel its job."""
     if status.phase == "held":  # it has no message
         return cancelled(status, now_ms, may_have_run=False)
     return replace(status, cancel_ms=now_ms)

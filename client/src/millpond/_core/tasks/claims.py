@@ -238,7 +238,7 @@ class Claims:
                 return
         raise too_many_conflicts()
 
-    async def secure_end(self, call: Call, *, has_steps: bool = False) -> None:
+    async def secure_end(self, call: Call, *, cancels: int | None = None) -> None:
         """Make sure that a batch learns of a member's end, although the member's message is about to go."""
         if call.member is not None and call.member.collects:
             await self._remind(call, REMINDER_MS)

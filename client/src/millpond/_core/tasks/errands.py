@@ -44,11 +44,21 @@ class Wake(Struct, frozen=True):
     entry: Entry | None
     timer: str = ""
     """The key of the job's scheduled message, which the sender replaces but may not take back."""
+    cancels: int | None = None
+    """The version of the status on which the sender cancels the job."""
 
 
-def wake_of(job: Call, token: str, due_ms: int, entry: Entry | None = None, *, timer: str = "") -> Call:
+def wake_of(
+    job: Call,
+    token: str,
+    due_ms: int,
+    entry: Entry | None = None,
+    *,
+    timer: str = "",
+    cancels: int | None = None,
+) -> Call:
     """Return the errand for a `Wake`."""
-    content = Wake(job.id, job.lane, run_of(job), entry, timer)
+    content = Wake(job.id, job.lane, run_of(job), entry, timer, cancels)
     return errand_of("wake", token, replace(job, enqueued_ms=due_ms, due_ms=due_ms), content)
 
 

@@ -49,8 +49,11 @@ class Jobs(Enqueueing, Waking):
         ended_ms = self.port.now_ms() - (status.finished_ms or 0)  # a repeat need not write them again
         await journal.keep(self.port, ttl_ms, unless_ms=(ttl_ms - ended_ms, ttl_ms))
 
-    async def secure_end(self, call: Call, *, has_steps: bool = False) -> None:
-        """Also make sure that a worker follows up on the end of a job that may have children."""
+    async def secure_end(self, call: Call, *, cancels: int | None = None) -> None:
+        """Also make sure that a worker follows up on the end of a job that may have children. With `cancels`,
+        it takes the caller's next step too, however late the caller is with that.
+        """
         await super().secure_end(call)
-        if call.is_resumed or has_steps:
-            await self.send([wake_of(call, self.port.new_id(), self.port.now_ms() + REMINDER_MS)])
+        if call.is_resumed or cancels is not None:
+            due_ms = self.port.now_ms() + REMINDER_MS
+            await self.send([wake_of(call, self.port.new_id(), due_ms, cancels=cancels)])

@@ -18,7 +18,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import ID_CHARACTERS_MAX, VALUE_BYTES_MAX, Call, Claim, Pause, is_id
-from millpond._core.tasks.cancelling import Cancelling
+from millpond._core.tasks.cancelling import Cancelling, cancelling
 from millpond._core.tasks.claims import REMINDER_MS, Known
 from millpond._core.tasks.errands import Wake, wake_of
 from millpond._core.tasks.journal import (
@@ -136,7 +136,9 @@ class Waking(Cancelling):
     async def handle_wake(self, errand: Call) -> bool:
         """Do what an errand of `wake_of` asks for. Returns False if it has to come again."""
         wanted = _decode_wake(errand.arguments)
-        status, _ = known = await self.read(wanted.job)
+        status, version = known = await self.read(wanted.job)
+        if status is not None and version == wanted.cancels:
+            status, _ = known = await self.write(cancelling(status, self.port.now_ms()), version)
         if status is not None and not status.is_final and (wanted.entry is None or status.cancel_ms):
             with suppress(UnknownJob):  # looking ends a job whose canceller has died
                 await self.look(wanted.job, wanted.lane)
