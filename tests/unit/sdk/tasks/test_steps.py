@@ -443,6 +443,29 @@ def test_a_worker_cancels_for_a_caller_that_stalls_and_then_dies(app, millpond_t
     assert job.info().state == "cancelled"
 
 
+def test_a_child_that_is_sent_after_its_parent_was_cancelled_runs_only_if_it_is_retried(app, millpond_tasks):
+    ran, port = [], app.session.port
+    child = app.task(name="child")(lambda: ran.append("child"))
+    job = app.task(lambda: current().call("child", child.later())).enqueue()
+
+    async def append(messages):
+        if b'"task":"child"' not in messages[0].value:
+            return await real(messages)
+        del port.append
+        port.messages["default", job.id].nack(0, "its lease is over")
+        assert await job.acancel() == "cancelled"
+        await real(messages)
+        raise SystemError  # the worker dies
+
+    real, port.append = port.append, append
+    millpond_tasks.drain()
+    (sent,) = app.batch(job.info().steps[0].batch)
+    assert (sent.info().state, ran) == ("cancelled", [])
+    sent.retry()
+    sent.result()
+    assert ran == ["child"]
+
+
 def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond_tasks):
     job = app.task(lambda: current().wait("number")).enqueue()
     millpond_tasks.drain()

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
+from millpond._core.tasks.batches import read_record
 from millpond._core.tasks.call import NULL, Call, Pause, TaskInfo
 from millpond._core.tasks.claims import UNKNOWN, Known, known_of
 from millpond._core.tasks.edits import decode_edit
@@ -142,7 +143,7 @@ class Attempts:
                     0.0, "a later attempt has begun"
                 )  # if the lease is valid, the queue has lost count
                 return None
-            elif status.cancel_ms is not None:
+            elif status.cancel_ms is not None or await self._is_batch_cancelled(call, lease):
                 await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
             elif has_expired(call, now_ms) and not lease.is_redriven:
                 await jobs.write(status.ended("expired", now_ms), known.version)
@@ -156,6 +157,14 @@ class Attempts:
             else:
                 return known
         raise too_many_conflicts()
+
+    async def _is_batch_cancelled(self, call: Call, lease: Lease) -> bool:
+        """A member may be sent after its batch was cancelled, by somebody who dies before taking it back."""
+        is_first = call.claim is not None and not (call.claim.is_retry or lease.is_redriven)
+        if call.member is None or not (call.is_fixed and is_first):
+            return False
+        record = await read_record(self._port, call.member.batch)
+        return record is not None and record.is_cancelled
 
     async def count_of(self, call: Call, delivery: int, attempt: int) -> int:
         """Return which try an attempt is, if the count starts again at each new result of a step."""
