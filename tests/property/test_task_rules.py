@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.tasks import steps, troubles
-from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS
+from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS, TROUBLE_MUTANTS
 from tests.sim.tasks.run import run
 
 pytestmark = pytest.mark.simulated
@@ -37,7 +37,8 @@ def test_jobs_with_steps_survive_failures_cancels_retries_and_purges():
     assert [(seed, broken) for seed in range(80) if (broken := troubles.report_of(seed).broken)] == []
 
 
-@pytest.mark.parametrize("name", STEP_MUTANTS)
+@pytest.mark.parametrize("name", STEP_MUTANTS | TROUBLE_MUTANTS)
 def test_a_planted_bug_in_steps_breaks_its_invariant(name):
-    with STEP_MUTANTS[name].planted():
-        assert any(steps.report_of(seed).broken[:1] == (STEP_MUTANTS[name].invariant,) for seed in range(600))
+    story, mutant = steps if name in STEP_MUTANTS else troubles, (STEP_MUTANTS | TROUBLE_MUTANTS)[name]
+    with mutant.planted():
+        assert any(story.report_of(seed).broken[:1] == (mutant.invariant,) for seed in range(600))

@@ -13,7 +13,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Journal
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
-from tests.sim.tasks import judge, steps
+from tests.sim.tasks import judge, steps, troubles
 
 
 class Mutant(NamedTuple):
@@ -64,9 +64,19 @@ STEP_MUTANTS = {
         steps.ENDS, Jobs.wake, "(await self.write(status, version)).status == status", "True"
     ),
     "a job that runs is woken": Mutant(steps.OVERLAP, Jobs.wake, "status.is_suspended", "status.call.pause"),
-    "a successor takes no slot": Mutant(steps.ONCE, Pass.fence, "if self.needs_fence", "if False"),
-    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> fresh_ms", "> 10**12"),
+    "a successor takes no slot": Mutant(steps.ONCE, Pass._take_over, "if self.needs_fence", "if False"),
+    "a successor stores at once": Mutant(steps.ONCE, Pass._until_alone, "> 0", "> 10**12"),
+    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> FRESH_MS", "> 10**12"),
     "a signal overrides its timeout": Mutant(
         steps.SIGNALS, Journal.takes, ' and (known is None or known.state != "timed_out")', ""
+    ),
+}
+TROUBLE_MUTANTS = {
+    "a job is taken to know every signal": Mutant(troubles.WOKEN, Jobs.wake, ">= slots", ">= 0"),
+    "no worker completes a cancellation": Mutant(
+        troubles.CANCELS, Jobs.handle_wake, "await self._withdraw(status.call, known)", "pass"
+    ),
+    "children outlive a cancelled job": Mutant(
+        troubles.ORPHANS, Jobs._close_journal, '== "cancelled"', "is None"
     ),
 }

@@ -6,7 +6,7 @@ The bodies drive the real `Pass`, as `tasks._steps` does, and all else is a work
 from __future__ import annotations
 
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, partial
 
 from msgspec import Raw, json
 
@@ -27,8 +27,6 @@ from tests.sim.tasks.world import Lease, Process, Sleep, World
 FAULTS_MS = 60_000
 CALM_MS = 900_000
 """Far less than the longest pause, so that a lost wake-up shows."""
-RACE_MS = 20_000
-"""A worker that has lost its lease may begin a step that was stored a moment ago, but not this long ago."""
 ENDS = "all jobs end"
 ONCE = "no stored step runs again"
 SIGNALS = "a signal counts if, and only if, its sender is told so"
@@ -60,7 +58,7 @@ class Run:
     def __init__(self, world):
         self.world, self.random, world.watch = world, world.random, self.watch
         self.workers, self.jobs, self.statuses = [], [], {}
-        self.stored, self.lost, self.verdicts, self.passing = {}, set(), {}, {}
+        self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
         self.computing, self.superseded = {}, set()
         """By step, the passes that have begun its function, and when; and those that must lose."""
 
@@ -78,7 +76,7 @@ class Run:
         elif key.startswith("step:"):
             done = (it["name"] for it in json.decode(value)["entries"] if it["state"] == "done")
             for name in done:
-                self.stored.setdefault((key.split(":")[1], name), self.world.clock.now_ms)
+                self.stored.add((key.split(":")[1], name))
 
     # --- workers ----------------------------------------------------------------------------------------
 
@@ -148,7 +146,7 @@ class Run:
         finally:
             leases.remove(lease)
         try:
-            await patiently(rules.finish)
+            await patiently(partial(rules.finish, suspends=ending.pause is not None))
         except Overtaken:
             return Ending("snooze")
         return ending._replace(has_steps=True)
@@ -159,11 +157,14 @@ class Run:
         if (known := rules.begin(name, kind)) is not None and known.is_outcome:
             return
         if kind == "step":
+            await Sleep(self.random.choice([0, 0, 900]))  # the body's own code
+            if port.world.random.random() < 4 * port.world.fault_rate:  # as when a proxy cuts its stream
+                lease.end("nack", 0.0, "lost")
+                await Sleep(self.random.randrange(900))
             await patiently(rules.fence)
             if name not in rules.journal.steps:
-                at_ms = self.stored.get((rules.journal.run, name))
                 is_successor = lease.is_valid and lease.attempt > 1
-                if at_ms and (is_successor or self.world.clock.now_ms - at_ms > RACE_MS):
+                if (rules.journal.run, name) in self.stored:
                     raise Broken(ONCE, name)
                 others = self.computing.setdefault((rules.journal.run, name), {})
                 self.superseded |= {(it, name) for it, ms in others.items() if is_successor and ms < began_ms}

@@ -5,6 +5,7 @@ purge. When the faults are over, a person retries what has not been done, and gi
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from functools import partial
 
 from msgspec import Raw, json
 
@@ -18,7 +19,7 @@ from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken
 from tests.sim.tasks.run import Report
-from tests.sim.tasks.steps import CHILDREN, ENDS, FAULTS_MS, ONCE, RACE_MS, SIGNALS
+from tests.sim.tasks.steps import CHILDREN, ENDS, FAULTS_MS, ONCE, SIGNALS
 from tests.sim.tasks.world import Sleep, World
 
 WOKEN = "no job waits for a signal that it has"
@@ -30,7 +31,7 @@ SIGNAL_NAMES = ("approved", "last")
 class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
-        self.journals, self.outcomes = {}, {}
+        self.journals = {}
         self.is_purged = self.is_mended = False
 
     def journal(self, call):
@@ -43,10 +44,6 @@ class Run(steps.Run):
         _, run, number = key.split(":")
         if (journal := self.journals.get(run)) is not None and int(number) == len(journal.slots):
             journal._apply(json.decode(value, type=Slot), ABSENT, "")
-            before, now_ms = self.outcomes.get(run, {}), self.world.clock.now_ms
-            self.outcomes[run] = {
-                it.name: before.get(it.name, now_ms) for it in journal.steps.values() if it.is_outcome
-            }
 
     # --- bodies -----------------------------------------------------------------------------------------
 
@@ -66,7 +63,7 @@ class Run(steps.Run):
         try:
             await patiently(rules.load)
             ending = await self.story(rules, patiently, lease)
-            await patiently(rules.finish)
+            await patiently(partial(rules.finish, suspends=ending.pause is not None))
         except Overtaken:
             return Ending("snooze")
         return ending._replace(has_steps=True)
@@ -96,8 +93,7 @@ class Run(steps.Run):
             known = rules.journal.steps.get(name)
         if known is not None and known.is_outcome:
             return known.error is None
-        now_ms = self.world.clock.now_ms
-        if now_ms - self.outcomes.get(rules.journal.run, {}).get(name, now_ms) > RACE_MS:
+        if (stored := self.journal(rules._call).steps.get(name)) is not None and stored.is_outcome:
             raise Broken(ONCE, name)
         await port.pause(may_raise=False)
         await Sleep(self.random.choice([10, 10, 3000]))

@@ -18,7 +18,7 @@ LEASE_MS = 10_000
 CALLS = [
     name
     for name, it in vars(Port).items()
-    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "put_both", "outlook")
+    if inspect.iscoroutinefunction(it) and name not in ("sleep", "together", "page", "put_both", "outlook")
 ]
 
 
@@ -99,6 +99,9 @@ class Process:
 
     def new_id(self):
         return f"1{self.world.random.getrandbits(124):031x}"
+
+    async def sleep(self, seconds):
+        await Sleep(round(1000 * seconds))
 
     async def together(self, works):
         order = self.world.random.sample(range(len(works)), len(works))

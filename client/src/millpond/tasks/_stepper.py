@@ -141,7 +141,12 @@ class Stepper:
     def has_unstored(self) -> bool:
         """Whether the end of the pass needs a write."""
         is_writing = self.stop is None or self.stop.pause is not None
-        return is_writing and bool(self.rules.pending or self.rules.failures)
+        return is_writing and bool(
+            self.rules.pending or self.rules.failures or (self.stop and self.rules.needs_fence)
+        )
+
+    async def finish(self, jobs: Jobs) -> None:
+        await self.rules.finish(jobs, suspends=self.stop is not None)
 
     def hides_ending(self) -> bool:
         """Whether the pass is only suspended. If its steps have failed the job, raise that for the hooks."""

@@ -129,7 +129,7 @@ class _Passing:
         steps.leave(error)
         if steps.has_unstored:
             with suppress(Suspended):
-                steps.call(steps.rules.finish)
+                steps.call(steps.finish)
         return steps.hides_ending()
 
     async def __aenter__(self) -> None:
@@ -144,7 +144,7 @@ class _Passing:
         await steps.until_idle(0)
         if steps.has_unstored:
             with suppress(Suspended):
-                await steps.acall(steps.rules.finish)
+                await steps.acall(steps.finish)
         return steps.hides_ending()
 
 

@@ -466,6 +466,25 @@ def test_a_child_that_is_sent_after_its_parent_was_cancelled_runs_only_if_it_is_
     assert ran == ["child"]
 
 
+def test_a_first_delivery_that_begins_after_its_successor_runs_no_step(app, millpond_tasks):
+    ran, port = [], app.session.port
+
+    @app.task(retries=[0, 0])
+    def order() -> None:
+        if current().attempt == 1:  # its worker is paused, and nobody tells it of the lost lease
+            port.messages["default", job.id].nack(0, "its lease is over")
+            millpond_tasks.drain()
+        current().step("charge", charge)
+
+    def charge() -> None:
+        ran.append(current().attempt)
+        raise Snooze(60)
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    assert ran == [2]
+
+
 def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond_tasks):
     job = app.task(lambda: current().wait("number")).enqueue()
     millpond_tasks.drain()

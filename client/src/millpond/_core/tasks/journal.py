@@ -76,6 +76,8 @@ class Slot(Struct, frozen=True, omit_defaults=True):
     writer: str = ""
     """The pass that has written it; empty for a signal."""
     attempt: int = 0
+    message: str = ""
+    """Without entries: the key of the message whose earlier deliveries it ends."""
 
 
 class Overtaken(Exception):
@@ -156,9 +158,11 @@ class Journal:
             if await self._write(port, slot, may_not_lose=writer):
                 del left[:count]
 
-    async def fence(self, port: Port, writer: str) -> None:
+    async def fence(self, port: Port, writer: str, message: str) -> None:
         """Take the next slot, so that a pass which has lost its lease cannot store anything more."""
-        while not await self._write(port, Slot((), port.now_ms() + KEPT_MS, writer), may_not_lose=""):
+        while not await self._write(
+            port, Slot((), port.now_ms() + KEPT_MS, writer, 0, message), may_not_lose=""
+        ):
             await self.read(port)
 
     async def _write(self, port: Port, slot: Slot, *, may_not_lose: str) -> bool:

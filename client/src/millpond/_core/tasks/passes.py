@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.batches import change_record, enqueue_batch, jobs_in, plan, read_record
 from millpond._core.tasks.call import ID_CHARACTERS_MAX, Call, Pause, encode, is_id
-from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.claims import TOGETHER, Known, known_of
 from millpond._core.tasks.errands import wake_of
 from millpond._core.tasks.ids import id_of_named_batch
 from millpond._core.tasks.jobs import Jobs
@@ -38,7 +38,11 @@ RETRIED_MS: Final = 10_000
 """How often it looks at children that had all ended, if one was retried before the job saw that."""
 FENCES_MAX: Final = 20
 FRESH_MS: Final = 1000
-"""A pass that has not seen the journal's end for this long may have lost its lease, and looks again."""
+"""A pass begins a step only if it has seen the journal's end within this time. Its successor stores nothing
+for as long after its fence. So a pass that has lost its lease begins no step that is stored.
+"""
+LOOKS: Final = 3
+"""After this many looks that took longer, a pass takes the backend to be that slow."""
 
 
 class Pass:
@@ -63,10 +67,16 @@ class Pass:
         self._latest = ""
         self._new = 0
         self._stored_names = 0
+        self._alone_ms = 0
+        """From when no earlier pass begins a step."""
 
     async def load(self, jobs: Jobs) -> None:
         if not self.is_loaded:
             await self.journal.read(jobs.port)
+            if not self.needs_fence and any(
+                it.message == self._call.message_key for it, _ in self.journal.slots
+            ):
+                raise Overtaken  # before it has begun
             await self.journal.keep(jobs.port, KEPT_MS, unless_ms=(KEPT_MS // 2, math.inf))
             self.is_loaded, self._stored_names = True, len(self.journal.steps)
 
@@ -76,13 +86,23 @@ class Pass:
 
     async def fence(self, jobs: Jobs) -> None:
         """Call this before a step's function runs. Nobody tells a paused worker that it has a successor."""
-        if self.needs_fence:
-            await self.journal.fence(jobs.port, self._writer)
-            self.needs_fence = False
-        fresh_ms = FRESH_MS
-        while jobs.port.now_ms() - self.journal.seen_ms > fresh_ms:
+        await self._take_over(jobs)
+        looks = 0
+        while jobs.port.now_ms() - self.journal.seen_ms > FRESH_MS << looks // LOOKS:
             await self.journal.read(jobs.port, may_not_lose=self._writer)
-            fresh_ms *= 2  # the backend may be that slow
+            looks += 1
+
+    async def _take_over(self, jobs: Jobs) -> None:
+        if self.needs_fence:
+            await self.journal.fence(jobs.port, self._writer, self._call.message_key)
+            await self._mark(
+                jobs, await jobs.read(self._call.id)
+            )  # or an earlier pass could still suspend it
+            last = next((it for it, _ in self.journal.slots[-2::-1] if it.writer), None)
+            entries = last.entries if last is not None and last.attempt == self._attempt - 1 else ()
+            if not any(it.state == "tried" for it in entries):  # with which that attempt has ended
+                self._alone_ms = jobs.port.now_ms() + FRESH_MS
+            self.needs_fence = False
 
     def begin(self, name: str, kind: Kind) -> Entry | None:
         """Return what is stored about a step. Raises InvalidArguments if that is of another kind."""
@@ -118,13 +138,23 @@ class Pass:
         if self.journal.size_bytes + sum(len(it.value) for it in entries) > JOURNAL_BYTES_MAX:
             reason = f"the steps of a job can store {JOURNAL_BYTES_MAX >> 20} MiB in all; store references"
             raise InvalidRequest(reason=reason)
+        if entries:
+            await self._until_alone(jobs)
         await self.journal.append(jobs.port, entries, self._writer, self._attempt)
         del self.pending[: len(entries)]
 
-    async def finish(self, jobs: Jobs) -> None:
+    async def _until_alone(self, jobs: Jobs) -> None:
+        if (left_ms := min(FRESH_MS, self._alone_ms - jobs.port.now_ms())) > 0:
+            await jobs.port.sleep(left_ms / 1000)
+        self._alone_ms = 0
+
+    async def finish(self, jobs: Jobs, *, suspends: bool = False) -> None:
         """Store the rest when the body has ended. Its last failures are only for people to see."""
         while self.failures:
             self.pending.append(replace(self.failures.popitem()[1], state="tried"))
+        if suspends:  # the next pass has a new message, and knows of no rival
+            await self._take_over(jobs)
+            await self._until_alone(jobs)
         await self.flush(jobs)
 
     def pause(self) -> Pause:
@@ -206,9 +236,14 @@ class Pass:
         that has missed an earlier end starts no child.
         """
         status, _ = known = await jobs.read(self._call.id)
-        if status is None or not status.has_steps:
-            status, _ = await jobs.change(self._call, known, lambda it: replace(it, has_steps=True))
-        if status is not None and (status.is_final or status.cancel_ms is not None):
+        if status is None or not status.has_steps or status.is_final or status.cancel_ms is not None:
+            await self._mark(jobs, known)
+
+    async def _mark(self, jobs: Jobs, known: Known) -> None:
+        """Write the status anew. Raises Overtaken unless the job is still to run, and with this message."""
+        status, _ = await jobs.change(self._call, known, lambda it: replace(it, has_steps=True))
+        assert status is not None, "it was written, or another was found"
+        if status.is_final or status.cancel_ms is not None or status.call.token != self._call.token:
             raise Overtaken
 
     async def _begin_wait(self, jobs: Jobs, entry: Entry) -> Entry:

@@ -123,6 +123,9 @@ class Port(Protocol):
     def new_id(self) -> str:
         """An id that was never used."""
 
+    async def sleep(self, seconds: float, /) -> None:
+        """Let other processes get on."""
+
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines, side by side if possible, and return their results in order."""
 

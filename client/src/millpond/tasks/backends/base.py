@@ -71,6 +71,9 @@ class RealPort:
     def new_id(self) -> str:
         return session.new_id()
 
+    async def sleep(self, seconds: float, /) -> None:
+        await asyncio.sleep(seconds)
+
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         if len(works) == 1:
             return [await works[0]]

@@ -125,6 +125,9 @@ class MemoryPort:
     def new_id(self) -> str:
         return session.new_id()
 
+    async def sleep(self, _seconds: float, /) -> None:
+        pass  # there is no other process
+
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         try:
             return [await work for work in works]
