@@ -147,7 +147,7 @@ class Attempts:
                 await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
             elif has_expired(call, now_ms) and not lease.is_redriven:
                 await jobs.write(status.ended("expired", now_ms), known.version)
-            elif call.is_replaceable or call.is_resumed:
+            elif call.is_replaceable or call.is_resumed or status.has_steps:
                 holder = lease.is_redriven, lease.attempt, self._port.new_id()
                 known = await jobs.write(
                     begun := replace(status, has_begun=True, holder=holder), known.version
