@@ -708,3 +708,21 @@ def test_a_parent_finds_out_that_its_children_and_their_guards_are_gone(app, mil
             message.place = "settled"
     with pytest.raises(JobFailed, match="expired"):
         job.result(timeout=7200)
+
+
+def test_a_continuation_has_the_results_of_its_batch_however_long_it_sleeps(app, millpond_tasks):
+    @app.task(keep=1)
+    def double(number: int) -> int:
+        return 2 * number
+
+    @app.task
+    def total() -> int:
+        current().sleep("nap", timedelta(days=500))
+        assert current().batch().counts()["done"] == 130
+        return sum(current().batch().results())
+
+    assert double.enqueue_many([(1,)] * 130, then=total.later()).then.result() == 260
+    millpond_tasks.advance(days=31)
+    assert not [
+        key for key in app.session.port._keys if key.startswith(JOB) and app.session.port.stored(key).value
+    ]

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.batches import read_record
+from millpond._core.tasks.batches import keep_batch, read_record
 from millpond._core.tasks.call import NULL, Call, Pause, TaskInfo
 from millpond._core.tasks.claims import UNKNOWN, Known, known_of
 from millpond._core.tasks.edits import decode_edit
@@ -176,6 +176,8 @@ class Attempts:
 
     async def suspend(self, call: Call, lease: Lease, known: Known, pause: Pause) -> None:
         """Let a job wait in a step, and settle its message."""
+        if call.batch_size:
+            await keep_batch(self._port, call)
         await self._jobs.suspend(call, lease, known, pause)
 
     async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:

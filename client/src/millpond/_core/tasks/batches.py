@@ -21,8 +21,8 @@ from millpond._core.tasks.claims import TOGETHER, known_of
 from millpond._core.tasks.enqueueing import Enqueued, found_key
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.looking import call_in
-from millpond._core.tasks.members import COUNTED_MS
-from millpond._core.tasks.port import ABSENT, ROUNDS_MAX, Port, Stored, too_many_conflicts, update
+from millpond._core.tasks.members import COUNTED_MS, keep_members
+from millpond._core.tasks.port import ABSENT, ROUNDS_MAX, Port, Put, Stored, too_many_conflicts, update
 from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, Status
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, OperationTimeout, UnknownJob
 
@@ -33,6 +33,8 @@ SILENT_MS: Final = 60_000
 """A caller that has sent no part of its batch for this long counts as dead."""
 KNOWN_MS_MIN: Final = 86_400_000
 """The least time for which a batch can be looked up."""
+RENEWED_MS: Final = FAILED_MS // 3
+"""How often the results of a batch are renewed while its continuation waits in steps."""
 AT_ONCE: Final = 100
 """How many members are cancelled, or looked for in their queue, side by side."""
 PASSED_PER_JOB: Final = 200
@@ -149,6 +151,17 @@ async def change_record(
         return encode(change(record if value is None else _decode(value)))
 
     return _decode(await update(port, f"record:{record.id}", changed, stored, ttl_ms) or b"")
+
+
+async def keep_batch(port: Port, then: Call) -> None:
+    """Keep the results of a batch for its continuation, which calls this at least every RENEWED_MS."""
+    key = f"kept:{then.id}"
+    if port.now_ms() - then.enqueued_ms < RENEWED_MS or (await port.get([key]))[0].value is not None:
+        return
+    await keep_members(port, then.id, then.batch_size or 0)
+    if (record := await read_record(port, then.id)) is not None:
+        await change_record(port, record, lambda it: replace(it, guarded_ms=port.now_ms()))
+    await port.put([Put(key, b"true", None, RENEWED_MS)])
 
 
 async def find_batch(port: Port, name: str) -> Record:

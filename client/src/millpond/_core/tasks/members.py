@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, Member, encode
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
+from millpond._core.tasks.status import JOB, decode_status, kept_ms
 
 CHUNK: Final = 128
 """The members in one key. A member that finishes alone rewrites about 3 KB."""
@@ -90,6 +91,18 @@ async def member_ids(port: Port, batch: str, size: int) -> list[str]:
     """Return the ids of the members that have finished, in the order in which they were enqueued."""
     chunks = await port.get([_chunk_key(batch, number) for number in range(ceil(size / CHUNK))])
     return [job for chunk in chunks for _, job in sorted(_members_in(chunk).items())]
+
+
+async def keep_members(port: Port, batch: str, size: int) -> None:
+    """Let a batch's members and their statuses last as long as if they had just ended."""
+    for number in range(ceil(size / CHUNK)):
+        (chunk,) = await port.get([key := _chunk_key(batch, number)])
+        keys = [JOB + job for job in _members_in(chunk).values()]
+        writes = [Put(key, chunk.value, chunk.version, COUNTED_MS)] if chunk.value else []
+        for key, (value, version) in zip(keys, await port.get(keys), strict=True):
+            if value is not None:
+                writes.append(Put(key, value, version, kept_ms(decode_status(value), port.now_ms())))
+        await port.put(writes)
 
 
 async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, int]:

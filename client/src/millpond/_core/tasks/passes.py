@@ -31,7 +31,7 @@ from millpond._core.tasks.status import JOB, Status
 from millpond.wire.errors import InvalidArguments, InvalidRequest, UnknownJob
 
 LOOK_MS: Final = 10 * 86_400_000
-"""The longest pause. Each pass keeps the journal from expiring."""
+"""The longest pause. Each pass keeps the journal, and the results of a continuation's batch, from expiring."""
 CHILDREN_MS: Final = 3_600_000
 """How often a job looks at its children in any case: somebody may have cancelled what would wake it."""
 RETRIED_MS: Final = 10_000
