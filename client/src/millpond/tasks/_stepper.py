@@ -229,6 +229,10 @@ class Stepper:
                 if now() >= until and signal is None:  # another pass is sure to come
                     _log.warning("job %s cuts off a branch that is busy outside steps: %s", self._id, branch)
                     break
+                if now() >= until and signal is not None and busy_branch(job, takes_turns=True) is None:
+                    # It may wait for a branch that waits, and else has its turn in a later pass.
+                    self.rules.look_again(signal, self._session.now_ms())
+                    break
                 if now() >= until:
                     reason = (
                         f"the job cannot wait for the signal {signal!r}: its branch {branch} is still busy "

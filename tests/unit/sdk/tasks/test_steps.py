@@ -591,7 +591,7 @@ def test_the_handle_from_enqueue_signals_without_looking_into_queues(app, millpo
     assert job.result() == 7
 
 
-@pytest.mark.parametrize("way", ["event", "lock", "queue", "wait_for", "gather", "wait"])
+@pytest.mark.parametrize("way", ["event", "wait_for", "gather", "wait"])
 def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch, way):
     monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
 
@@ -599,8 +599,6 @@ def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch
         reply = asyncio.get_running_loop().create_future()
         await {
             "event": asyncio.Event().wait,
-            "lock": asyncio.Semaphore(0).acquire,
-            "queue": asyncio.Queue().get,
             "wait_for": lambda: asyncio.wait_for(reply, 60),
             "gather": lambda: asyncio.gather(reply),
             "wait": lambda: asyncio.wait([reply]),
@@ -616,6 +614,42 @@ def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch
     with pytest.raises(JobFailed, match=r"signal 'answer': its branch .*ask \(line .* into a step"):
         job.result(timeout=60)
     assert job.info().attempts == 2
+
+
+def test_branches_at_a_semaphore_of_their_job_wait_for_the_signal_of_its_holder(
+    app, millpond_tasks, monkeypatch
+):
+    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+
+    @app.task(retries=0)
+    async def in_turn() -> list[int]:
+        async def one(name):
+            async with turns:
+                return await current().await_signal(name)
+
+        turns = asyncio.Semaphore(1)
+        return await asyncio.gather(*map(one, "abc"))
+
+    job = in_turn.enqueue()
+    for number, name in enumerate("abc"):
+        millpond_tasks.drain()
+        job.signal(name, number)
+    assert job.result() == [0, 1, 2]
+
+
+def test_a_branch_at_a_pool_that_others_hold_asks_for_the_signal_in_a_later_pass(app, monkeypatch):
+    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+    free = iter([0, 0, 1, 1])
+
+    async def ask() -> None:
+        async with asyncio.Semaphore(next(free)):
+            await current().astep("ask", app.job(current().id).asignal, "answer", 7)
+
+    @app.task(retries=0)
+    async def asking() -> int:
+        return (await asyncio.gather(current().await_signal("answer"), ask()))[0]
+
+    assert asking.enqueue().result(timeout=60) == 7
 
 
 def test_waits_for_signals_are_not_held_up_by_each_other_or_by_what_a_step_has_left(app, millpond_tasks):

@@ -31,7 +31,7 @@ from millpond._core.tasks.status import JOB, Status
 from millpond.wire.errors import InvalidArguments, InvalidRequest, UnknownJob
 
 LOOK_MS: Final = 10 * 86_400_000
-"""The longest pause. Each pass keeps the journal, and the results of a continuation's batch, from expiring."""
+"""The longest pause. Each pass keeps the journal from expiring, and a continuation's results."""
 CHILDREN_MS: Final = 3_600_000
 """How often a job looks at its children in any case: somebody may have cancelled what would wake it."""
 RETRIED_MS: Final = 10_000
@@ -161,6 +161,11 @@ class Pass:
         """Return what the job waits for. Of several waits, it names the first."""
         waits = list(self.waits.values())
         return replace(waits[0], wake_ms=min(it.wake_ms for it in waits), seen=min(it.seen for it in waits))
+
+    def look_again(self, name: str, now_ms: int) -> None:
+        """End a wait's pause early: when the wait has lasted twice as long as now."""
+        pause, waited_ms = self.waits[name], now_ms - self.journal.steps[name].started_ms
+        self.waits[name] = replace(pause, wake_ms=min(pause.wake_ms, now_ms + max(FRESH_MS, waited_ms)))
 
     def new_message(self, name: str, due_ms: int) -> Pause:
         """Return a pause that no step has stored."""
