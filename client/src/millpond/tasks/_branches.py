@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 from collections.abc import Iterable, Iterator
 from contextvars import Context
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from millpond.tasks._raised import running_step
 
+REST: Final = 9
+"""A search through all tasks is followed by a pause of this many times its length."""
 _JOINS: Final = {
     "TaskGroup.__aexit__",
     "TaskGroup._aexit",
@@ -23,13 +27,47 @@ _TURNS: Final = {"Lock.acquire", "Semaphore.acquire", "Queue.get", "Queue.put", 
 """Where it may as well wait for another job, as at a pool of connections."""
 
 
-def busy_branch(job: object, *, takes_turns: bool) -> str | None:
-    """Name another task of this job that can run, or waits for a timer, a socket or a thread.
+class Busy(NamedTuple):
+    """Tasks of a job that can run, or wait for a timer, a socket or a thread. None if there is none."""
 
-    `takes_turns`: one that waits at a lock or a queue is taken to wait for the job's own tasks.
-    """
-    branches, joins = _branches_of(job), _JOINS | _TURNS if takes_turns else _JOINS
-    for task in branches - {asyncio.current_task()}:
+    branch: str | None
+    beside_turns: str | None
+    """One that is not at a lock or a queue, where it may wait for the job's own tasks."""
+
+
+class _Search:
+    """Looks through all tasks of a loop, once for all jobs that have asked since the last time."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[object, object, asyncio.Future[Busy]]] = []
+        self.rests_until = 0.0
+
+    def answer(self, loop: asyncio.AbstractEventLoop) -> None:
+        asked, self.asked, began = self.asked, [], time.thread_time()
+        branches = _branches_of(job for job, *_ in asked)
+        self.rests_until = loop.time() + REST * (time.thread_time() - began)
+        for job, task, answer in asked:
+            if not answer.done():
+                own = branches[id(job)]
+                busy = _busy_branch(own, task, _JOINS)
+                answer.set_result(Busy(busy, busy and _busy_branch(own, task, _JOINS | _TURNS)))
+
+
+_searches: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, _Search]()
+
+
+def busy_branches(job: object) -> asyncio.Future[Busy]:
+    """Name the other tasks of a job that are busy."""
+    loop = asyncio.get_running_loop()
+    search = _searches.setdefault(loop, _Search())
+    if not search.asked:
+        loop.call_at(search.rests_until, search.answer, loop)
+    search.asked.append((job, asyncio.current_task(), answer := loop.create_future()))
+    return answer
+
+
+def _busy_branch(branches: set[asyncio.Task[Any]], asker: object, joins: set[str]) -> str | None:
+    for task in branches - {asker}:
         frames, waiter = _frames_of(task), getattr(task, "_fut_waiter", None)
         if waiter is not None and not waiter.done():
             if any(it.f_code.co_qualname in joins for it in frames):
@@ -43,21 +81,22 @@ def busy_branch(job: object, *, takes_turns: bool) -> str | None:
 
 def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
     """Return the exceptions of ended branches that nobody has got yet, as in a `gather` that returns them."""
-    futures = [*failed, *(it for task in _branches_of(job) for it in _awaited_by(task))]
+    futures = [*failed, *(it for task in _branches_of([job])[id(job)] for it in _awaited_by(task))]
     unseen = [it for it in futures if it.done() and getattr(it, "_log_traceback", False)]
     return [error for it in unseen if (error := getattr(it, "_exception", None)) is not None]
 
 
-def _branches_of(job: object) -> set[asyncio.Task[Any]]:
-    """What a step's function has started, such as the reader of a connection, is no branch."""
-    found = set()
+def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
+    """By the `id` of each job. What a step's function has started, such as a connection's reader, is none."""
+    found = {id(job): set[asyncio.Task[Any]]() for job in jobs}
     for task in asyncio.all_tasks():
         # Python 3.11 lacks `get_context`.
         contexts = [task.get_context()] if hasattr(task, "get_context") else gc.get_referents(task)
         context = next((it for it in contexts if isinstance(it, Context)), Context())
         step = context.get(running_step)
-        if any(it is job for it in context.values()) and (step is None or step[0] is not job):
-            found.add(task)
+        for job in found.keys() & map(id, context.values()):
+            if step is None or id(step[0]) != job:
+                found[job].add(task)
     return found
 
 

@@ -213,7 +213,7 @@ class Stepper:
         """End the pass when no other branch gets on. It may be the one that asks for this one's signal."""
         import asyncio  # noqa: PLC0415 - as above
 
-        from millpond.tasks._branches import busy_branch  # noqa: PLC0415 - it loads asyncio
+        from millpond.tasks._branches import busy_branches  # noqa: PLC0415 - it loads asyncio
 
         now, patience_s = asyncio.get_running_loop().time, min(BRANCH_SECONDS, (time_limit or math.inf) / 4)
         self._suspending = self._suspending or asyncio.Lock()
@@ -223,13 +223,16 @@ class Stepper:
                 await self.until_idle()
                 if begun != self._begun:
                     begun, until = self._begun, now() + patience_s
+                busy = await busy_branches(job)
+                if begun != self._begun:
+                    continue
                 signal = next((it.name for it in self.rules.waits.values() if it.kind == "signal"), None)
-                if self.is_over or (branch := busy_branch(job, takes_turns=signal is None)) is None:
+                if self.is_over or (branch := busy.beside_turns if signal is None else busy.branch) is None:
                     break
                 if now() >= until and signal is None:  # another pass is sure to come
                     _log.warning("job %s cuts off a branch that is busy outside steps: %s", self._id, branch)
                     break
-                if now() >= until and signal is not None and busy_branch(job, takes_turns=True) is None:
+                if now() >= until and signal is not None and busy.beside_turns is None:
                     # It may wait for a branch that waits, and else has its turn in a later pass.
                     self.rules.look_again(signal, self._session.now_ms())
                     break

@@ -124,7 +124,7 @@ class _Passing:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        if (steps := self._job.stepper) is None or (error is not None and is_from_signal(error)):
+        if (steps := self._job.stepper) is None or _is_interrupt(error):
             return False
         steps.leave(error)
         if steps.has_unstored:
@@ -139,13 +139,17 @@ class _Passing:
         if (steps := self._job.stepper) is None:
             return False
         steps.leave(error)
-        if isinstance(error, asyncio.CancelledError | GeneratorExit) or (error and is_from_signal(error)):
+        if isinstance(error, asyncio.CancelledError | GeneratorExit) or _is_interrupt(error):
             return False
         await steps.until_idle(0)
         if steps.has_unstored:
             with suppress(Suspended):
                 await steps.acall(steps.finish)
         return steps.hides_ending()
+
+
+def _is_interrupt(error: BaseException | None) -> bool:
+    return error is not None and not isinstance(error, Suspended) and is_from_signal(error)
 
 
 def _after_steps(job: Current, ending: Ending) -> Ending:
