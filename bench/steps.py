@@ -216,9 +216,9 @@ async def _sleeping(app: App, other: App, count: int) -> None:
         finally:
             asleep += 1
 
-    async def rate_of(task: Any) -> float:
-        batch = await task.aenqueue_many([()] * 10_000)
-        return 10_000 / await seconds_of(batch.aresults(WAIT_SECONDS))
+    async def seconds_for(task: Any) -> float:
+        batch = await task.aenqueue_many([()] * 5000)
+        return await seconds_of(batch.aresults(WAIT_SECONDS))
 
     tasks = app.task(nothing), other.task(nothing)
     async with app.running(concurrency=500), other.running(concurrency=500):
@@ -232,8 +232,12 @@ async def _sleeping(app: App, other: App, count: int) -> None:
             f"{count:,} fell asleep at {count / (time.perf_counter() - began):,.0f}/s; MiB by tenths: {sizes}"
         )
         await asyncio.sleep(2)
-        ratios = [await rate_of(tasks[0]) / await rate_of(tasks[1]) for _ in range(5)]
-        print(f"other jobs run at {median(ratios):.2f} times their rate on a broker without sleepers")
+        seconds = [0.0, 0.0]
+        for turn in (0, 1, 1, 0) * 10:  # one pair differs by 15 % even without sleepers
+            seconds[turn] += await seconds_for(tasks[turn])
+        print(
+            f"other jobs run at {seconds[1] / seconds[0]:.2f} times their rate on a broker without sleepers"
+        )
 
 
 def sleeping(options: argparse.Namespace) -> None:
