@@ -21,6 +21,10 @@ def misbehave(how: str) -> None:
     raise KeyError(how)
 
 
+def count(word: str) -> int:
+    return current().step("count", len, word)
+
+
 def in_pool(app, function, monkeypatch, **options):
     monkeypatch.setenv("APP_OF_POOL", app.name)
     return app.task(run_in="process", **options)(function)
@@ -30,3 +34,4 @@ if "APP_OF_POOL" in os.environ:
     of_pool = App(os.environ["APP_OF_POOL"])
     of_pool.task(render)
     of_pool.task(misbehave)
+    of_pool.task(count)

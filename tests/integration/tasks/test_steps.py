@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from dataclasses import dataclass
 
 import pytest
 
 from millpond.errors import InvalidRequest
 from millpond.tasks import JobFailed, SignalTimeout, UnknownJob, current
+from tests.integration.tasks import bodies
 from tests.support.waiting import WAIT_SECONDS
 
 
@@ -130,3 +132,14 @@ def test_cancelling_a_parent_cancels_its_children_and_a_retry_can_go_back(world)
         assert each not in first
         each.signal("number", 21)
     assert job.result(WAIT_SECONDS) == 42
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+def test_a_pool_stores_steps_in_the_cluster_of_its_worker(real, monkeypatch):
+    task = bodies.in_pool(real.app, bodies.count, monkeypatch, retries=0)
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("MILLPOND_BOOTSTRAP", f"127.0.0.1:{other.getsockname()[1]}")
+        real.start(processes=1)
+        job = task.enqueue("four")
+        assert (job.result(WAIT_SECONDS), states(job)) == (4, [("count", "done")])

@@ -227,10 +227,22 @@ def importable(task: Task[Any, Any]) -> object:
     return found
 
 
-def start_process(app_name: str, task_name: str, _imported: object) -> None:
+def starter_of(app: App, tasks: list[Task[Any, Any]]) -> Callable[[], None]:
+    """Return what makes a process ready for these tasks. It connects as this one does, which may have its
+    cluster from the command line. Callbacks and tracing stay here.
+    """
+    imported = [*map(Called, app.initializers), *map(importable, tasks)]
+    options = {name: it for name, it in app.connect_options.items() if name not in ("on_stats", "tracing")}
+    return partial(_start_process, app.name, tasks[0].name, options, app.timeout, imported)
+
+
+def _start_process(
+    app_name: str, task_name: str, options: dict[str, Any], timeout: float, _imported: object
+) -> None:
     """Find the app, whose modules have been imported with the arguments, and begin its lifespans."""
     global _pool  # noqa: PLW0603 - one per process
     app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
+    app.connect_options, app.timeout = app.connect_options | options, timeout
     _pool = app, LoopUser(asyncio.new_event_loop())
     atexit.register(_pool[1].loop.close)
     atexit.register(enter_lifespans(*_pool).close)

@@ -144,12 +144,11 @@ class Dispatch:
             self._threads = await stack.enter_async_context(threads)
             in_process = [task for task in self._app.tasks.values() if task.settings.is_in_process]
             if in_process:
-                imported = [*map(body.Called, self._app.initializers), *map(body.importable, in_process)]
                 processes = Runner(
                     body.run_in_process,
                     concurrency=pool.processes,
                     run_in="process",
-                    on_start=partial(body.start_process, self._app.name, in_process[0].name, imported),
+                    on_start=body.starter_of(self._app, in_process),
                     max_jobs=pool.max_jobs,
                     max_memory=pool.max_memory,
                 )
