@@ -66,7 +66,7 @@ STEP_MUTANTS = {
     "a job that runs is woken": Mutant(steps.OVERLAP, Jobs.wake, "status.is_suspended", "status.call.pause"),
     "a successor takes no slot": Mutant(steps.ONCE, Pass._take_over, "if self.needs_fence", "if False"),
     "a successor stores at once": Mutant(steps.ONCE, Pass._until_alone, "> 0", "> 10**12"),
-    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> FRESH_MS", "> 10**12"),
+    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> self._fresh_ms", "> 10**12"),
     "a signal overrides its timeout": Mutant(
         steps.SIGNALS, Journal.takes, ' and (known is None or known.state != "timed_out")', ""
     ),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar
@@ -37,6 +36,12 @@ class Suspended(BaseException):
     """Ends a pass of a job. It is no failure, and catching it changes nothing."""
 
 
+def _is_no_suspension(record: logging.LogRecord) -> bool:
+    """The loop logs the exception of a branch that nobody has awaited, and error trackers report that."""
+    error = record.exc_info[1] if record.exc_info else None
+    return error is None or not all(isinstance(it, Suspended) for it in leaves_of(error))
+
+
 class Stop(NamedTuple):
     """Why a pass has ended early. `snooze` comes again after `seconds`, or when its `pause` is over."""
 
@@ -50,9 +55,18 @@ class Stepper:
     """The state of one pass in the process of its body."""
 
     def __init__(
-        self, session: Session, call: Call, attempt: int, delivery: int, is_cancelled: Callable[[], bool]
+        self,
+        session: Session,
+        call: Call,
+        attempt: int,
+        delivery: int,
+        is_cancelled: Callable[[], bool],
+        *,
+        limit_s: float,
     ) -> None:
-        self.rules = Pass(call, attempt, new_id(), has_rival=delivery > 0)
+        self.rules = Pass(call, attempt, new_id(), has_rival=delivery > 0, limit_s=limit_s)
+        logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
+        self._patience_s = min(BRANCH_SECONDS, limit_s / 4)
         self.stop: Stop | None = None
         self.is_over = False
         """Whether the body has ended. Branches that it has left behind begin no step."""
@@ -209,13 +223,13 @@ class Stepper:
                 await asyncio.sleep(0)
             self._spread |= new
 
-    async def suspend_when_idle(self, job: object, time_limit: float | None) -> NoReturn:
+    async def suspend_when_idle(self, job: object) -> NoReturn:
         """End the pass when no other branch gets on. It may be the one that asks for this one's signal."""
         import asyncio  # noqa: PLC0415 - as above
 
         from millpond.tasks._branches import busy_branches  # noqa: PLC0415 - it loads asyncio
 
-        now, patience_s = asyncio.get_running_loop().time, min(BRANCH_SECONDS, (time_limit or math.inf) / 4)
+        now, patience_s = asyncio.get_running_loop().time, self._patience_s
         self._suspending = self._suspending or asyncio.Lock()
         async with self._suspending:  # one branch looks for all
             begun, until = -1, 0.0

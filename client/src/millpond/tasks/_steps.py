@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
@@ -120,8 +121,15 @@ class Steps:
 
     def _started(self) -> Stepper:
         if self.stepper is None:
+            task = self._app.find_task(self._call.task)
+            limit_s = (task and task.settings.time_limit) or math.inf
             self.stepper = Stepper(
-                self._app.session, self._call, self.attempt, self.delivery, lambda: self.cancelled
+                self._app.session,
+                self._call,
+                self.attempt,
+                self.delivery,
+                lambda: self.cancelled,
+                limit_s=limit_s,
             )
         self.stepper.check()
         if (running := running_step.get()) is not None and running[0] is self:
@@ -302,8 +310,7 @@ class Steps:
             if (known := await steps.acall(rule)) is not None:
                 return known
         try:
-            task = self._app.find_task(self._call.task)
-            await steps.suspend_when_idle(self, None if task is None else task.settings.time_limit)
+            await steps.suspend_when_idle(self)
         finally:
             del steps.rules.waits[name]  # a branch that is cancelled waits no more
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 
@@ -760,3 +761,40 @@ def test_a_continuation_has_the_results_of_its_batch_however_long_it_sleeps(app,
     assert not [
         key for key in app.session.port._keys if key.startswith(JOB) and app.session.port.stored(key).value
     ]
+
+
+def test_asyncio_logs_no_suspension_of_a_branch_that_nobody_awaits(app, caplog):
+    async def nested() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(current().asleep("inner", 60))
+
+    async def broken() -> None:
+        raise KeyError("of the program")
+
+    @app.task
+    async def race() -> None:
+        branches = [asyncio.create_task(it) for it in (current().asleep("nap", 60), nested(), broken())]
+        await asyncio.wait(branches)
+
+    race.enqueue().result()
+    gc.collect()
+    assert {it.exc_info[0] for it in caplog.records if it.name == "asyncio"} == {KeyError}
+
+
+@pytest.mark.parametrize(("time_limit", "seconds"), [(0.8, 0.2), (60, 1)])
+def test_a_later_delivery_waits_for_an_earlier_one_within_its_time_limit(
+    app, monkeypatch, time_limit, seconds
+):
+    waits = []
+
+    async def sleep(_port, seconds):
+        waits.append(seconds)
+
+    @app.task(time_limit=time_limit, retries=[0])
+    def order() -> None:
+        assert current().attempt > 1
+        current().step("charge", int)
+
+    monkeypatch.setattr(type(app.session.port), "sleep", sleep)
+    order.enqueue().result()
+    assert waits == [seconds]

@@ -39,7 +39,8 @@ RETRIED_MS: Final = 10_000
 FENCES_MAX: Final = 20
 FRESH_MS: Final = 1000
 """A pass begins a step only if it has seen the journal's end within this time. Its successor stores nothing
-for as long after its fence. So a pass that has lost its lease begins no step that is stored.
+for as long after its fence. So a pass that has lost its lease begins no step that is stored. Since that
+wait is part of a pass, a quarter of the time limit counts if it is less.
 """
 LOOKS: Final = 3
 """After this many looks that took longer, a pass takes the backend to be that slow."""
@@ -50,8 +51,10 @@ class Pass:
     They raise Overtaken, and InvalidRequest at a bound.
     """
 
-    def __init__(self, call: Call, attempt: int, writer: str, *, has_rival: bool) -> None:
-        """`has_rival`: an earlier delivery may still be running."""
+    def __init__(
+        self, call: Call, attempt: int, writer: str, *, has_rival: bool, limit_s: float = math.inf
+    ) -> None:
+        """`has_rival`: an earlier delivery may still be running. `limit_s`: the task's time limit."""
         self.journal = Journal(call)
         self.is_loaded = False
         self.needs_fence = has_rival
@@ -67,6 +70,7 @@ class Pass:
         self._latest = ""
         self._new = 0
         self._stored_names = 0
+        self._fresh_ms = math.ceil(min(FRESH_MS, 1000 * limit_s / 4))
         self._alone_ms = 0
         """From when no earlier pass begins a step."""
 
@@ -82,13 +86,13 @@ class Pass:
 
     def may_have_rival(self, now_ms: int) -> bool:
         """Whether `fence` has anything to do."""
-        return self.needs_fence or now_ms - self.journal.seen_ms > FRESH_MS
+        return self.needs_fence or now_ms - self.journal.seen_ms > self._fresh_ms
 
     async def fence(self, jobs: Jobs) -> None:
         """Call this before a step's function runs. Nobody tells a paused worker that it has a successor."""
         await self._take_over(jobs)
         looks = 0
-        while jobs.port.now_ms() - self.journal.seen_ms > FRESH_MS << looks // LOOKS:
+        while jobs.port.now_ms() - self.journal.seen_ms > self._fresh_ms << looks // LOOKS:
             await self.journal.read(jobs.port, may_not_lose=self._writer)
             looks += 1
 
@@ -101,7 +105,7 @@ class Pass:
             last = next((it for it, _ in self.journal.slots[-2::-1] if it.writer), None)
             entries = last.entries if last is not None and last.attempt == self._attempt - 1 else ()
             if not any(it.state == "tried" for it in entries):  # with which that attempt has ended
-                self._alone_ms = jobs.port.now_ms() + FRESH_MS
+                self._alone_ms = jobs.port.now_ms() + self._fresh_ms
             self.needs_fence = False
 
     def begin(self, name: str, kind: Kind) -> Entry | None:
@@ -144,7 +148,7 @@ class Pass:
         del self.pending[: len(entries)]
 
     async def _until_alone(self, jobs: Jobs) -> None:
-        if (left_ms := min(FRESH_MS, self._alone_ms - jobs.port.now_ms())) > 0:
+        if (left_ms := min(self._fresh_ms, self._alone_ms - jobs.port.now_ms())) > 0:
             await jobs.port.sleep(left_ms / 1000)
         self._alone_ms = 0
 
