@@ -41,7 +41,7 @@ class Run(steps.Run):
         if not key.startswith("step:"):
             super().watch(key, value)
             return
-        _, run, number = key.split(":")
+        _, run, number, _ = key.split(":")
         if (journal := self.journals.get(run)) is not None and int(number) == len(journal.slots):
             journal._apply(json.decode(value, type=Slot), ABSENT, "")
 

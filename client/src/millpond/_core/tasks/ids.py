@@ -19,9 +19,9 @@ UNIQUE: Final = "unique:"
 _ENDS: Final = tuple(b"%02x" % number for number in range(256))
 
 
-def placed(start: str, partition: int) -> str:
-    """Add two digits to an id, which place the job's status in this partition."""
-    key = (JOB + start).encode()
+def placed(start: str, partition: int, prefix: str = JOB) -> str:
+    """Add two digits to an id, which place the job's status, or the key with this prefix, in a partition."""
+    key = (prefix + start).encode()
     for end in _ENDS:
         if partition_for(key + end, STATE_PARTITIONS) == partition:
             return start + end.decode()

@@ -15,6 +15,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, encode
+from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.port import Port, Put, Stored
 
 STEPS_MAX: Final = 10_000
@@ -98,8 +99,8 @@ def run_of(call: Call) -> str:
 
 
 def slot_key(run: str, number: int) -> str:
-    """Return the key of a slot."""
-    return f"step:{run}:{number}"
+    """Return the key of a slot. All of a job share a partition, so one batch reads or renews them."""
+    return placed(f"step:{run}:{number}:", int(run[:8], 16) % STATE_PARTITIONS, prefix="")
 
 
 async def read_slots(port: Port, run: str, start: int) -> list[tuple[Slot, Stored]]:
