@@ -486,6 +486,35 @@ def test_a_first_delivery_that_begins_after_its_successor_runs_no_step(app, mill
     assert ran == [2]
 
 
+@pytest.mark.parametrize("paused", ["before its steps", "in a step"])
+def test_a_worker_that_has_missed_a_cancel_and_a_retry_gives_way(app, millpond_tasks, paused):
+    ran, port = [], app.session.port
+
+    def pause(where):
+        if where == paused and not current().message.token:
+            message = port.messages["default", job.id]
+            message.nack(0, "its lease is over")
+            job.cancel()
+            job.retry()
+            message.is_cancelled = False  # nobody tells this worker
+            millpond_tasks.drain()
+
+    def charge() -> None:
+        if current().message.token:
+            raise Snooze(60)
+        pause("in a step")
+
+    @app.task
+    def order() -> None:
+        pause("before its steps")
+        current().step("charge", charge)
+        ran.append("the rest")
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    assert (ran, job.info().steps) == ([], ())
+
+
 def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond_tasks):
     job = app.task(lambda: current().wait("number")).enqueue()
     millpond_tasks.drain()

@@ -118,6 +118,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     planned_ms: int | None = None
     """If so, the `due_ms` of the first one."""
     pause: Pause | None = None
+    is_retried: bool = False
+    """Whether `retry` has sent it. A worker that was cut off may still run the job's last message."""
 
     @property
     def message_key(self) -> str:

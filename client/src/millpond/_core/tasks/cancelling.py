@@ -140,7 +140,7 @@ class Cancelling(Looking):
             if status.phase == "failed" and await self.port.redrive(call.lane, call.message_key):
                 return
             again = replace(call, due_ms=None, pause=None, expires_ms=None, former_due_ms=call.last_due_ms)
-            if await self._start(again, claim):
+            if await self._start(replace(again, is_retried=True), claim):
                 return
             if (await self.read(call.id)).version != version:  # somebody else has retried it
                 return

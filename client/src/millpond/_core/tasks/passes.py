@@ -57,7 +57,7 @@ class Pass:
         """`has_rival`: an earlier delivery may still be running. `limit_s`: the task's time limit."""
         self.journal = Journal(call)
         self.is_loaded = False
-        self.needs_fence = has_rival
+        self.needs_fence = has_rival or call.is_retried
         self.failures: dict[str, Entry] = {}
         """The failures in this pass that no later outcome has followed."""
         self.pending: list[Entry] = []
@@ -77,12 +77,18 @@ class Pass:
     async def load(self, jobs: Jobs) -> None:
         if not self.is_loaded:
             await self.journal.read(jobs.port)
-            if not self.needs_fence and any(
-                it.message == self._call.message_key for it, _ in self.journal.slots
-            ):
-                raise Overtaken  # before it has begun
+            if not self.needs_fence and await self._has_successor(jobs):
+                raise Overtaken
             await self.journal.keep(jobs.port, KEPT_MS, unless_ms=(KEPT_MS // 2, math.inf))
             self.is_loaded, self._stored_names = True, len(self.journal.steps)
+
+    async def _has_successor(self, jobs: Jobs) -> bool:
+        """Whether one of the fences that were there before this pass began was meant for it."""
+        fenced = {slot.message for slot, _ in self.journal.slots if not slot.entries}
+        if not fenced or self._call.message_key in fenced:
+            return bool(fenced)
+        status, _ = await jobs.read(self._call.id)
+        return status is not None and status.call.token != self._call.token
 
     def may_have_rival(self, now_ms: int) -> bool:
         """Whether `fence` has anything to do."""
@@ -99,9 +105,8 @@ class Pass:
     async def _take_over(self, jobs: Jobs) -> None:
         if self.needs_fence:
             await self.journal.fence(jobs.port, self._writer, self._call.message_key)
-            await self._mark(
-                jobs, await jobs.read(self._call.id)
-            )  # or an earlier pass could still suspend it
+            known = await jobs.read(self._call.id)
+            await self._mark(jobs, known)  # or an earlier pass could still suspend the job
             last = next((it for it, _ in self.journal.slots[-2::-1] if it.writer), None)
             entries = last.entries if last is not None and last.attempt == self._attempt - 1 else ()
             if not any(it.state == "tried" for it in entries):  # with which that attempt has ended

@@ -187,5 +187,6 @@ def _resumed(call: Call, due_ms: int, pause: Pause | None = None) -> Call:
         expires_ms=None,
         is_fixed=True,
         is_resumed=True,
+        is_retried=False,
         pause=pause,
     )
