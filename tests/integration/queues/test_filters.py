@@ -9,6 +9,7 @@ import pytest
 
 from millpond.errors import InvalidConfig, OperationTimeout, PartialDelivery, QueueFull, UnknownGroup
 from millpond.testing import LocalCluster
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 
@@ -21,6 +22,16 @@ async def send(client, topic, kinds, **options):
             keys=[b"k%d" % (at % 5) for at in range(len(kinds))],
             headers=[{"type": kind} for kind in kinds],
         )
+
+
+async def final_counts(admin, topic, group):
+    """Describe a queue once its filter has judged the whole backlog."""
+
+    async def described():
+        found = await admin.describe_queue(topic, group)
+        return None if found.unjudged else found
+
+    return await until(described)
 
 
 async def work(client, topic, group, **options):
@@ -52,9 +63,9 @@ async def test_each_queue_gets_and_counts_only_its_matches(client, millpond_topi
     ):
         group = f"{topic}-{name}"
         assert (await admin.alter_queue(topic, group, filter=text)).settings.filter == text
-        assert (await admin.describe_queue(topic, group)).ready == len(wanted)
+        assert (await final_counts(admin, topic, group)).ready == len(wanted)
         assert await work(client, topic, group, **options) == wanted
-        found = await admin.describe_queue(topic, group)
+        found = await final_counts(admin, topic, group)
         assert (found.ready, found.leased, found.dead, found.expired) == (0, 0, 0, 0)
 
 
@@ -83,7 +94,7 @@ async def test_a_changed_filter_holds_for_the_next_message(client, millpond_topi
             (message,) = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
             assert message.value == wanted
             await message.ack()
-            await admin.describe_queue(topic, group)  # the rest is judged
+            await final_counts(admin, topic, group)
     with pytest.raises(InvalidConfig, match="in place of key or header:NAME"):
         await admin.alter_queue(topic, group, filter="type = a")
 
@@ -99,7 +110,7 @@ async def test_transactions_and_redrives_go_with_a_filter(client, millpond_topic
                 raise ZeroDivisionError
         async with producer.transaction():
             await producer.send_many(topic, [b"1", b"2"], keys=[b"no", b"yes"])
-    assert (await admin.describe_queue(topic, group)).ready == 1
+    assert (await final_counts(admin, topic, group)).ready == 1
     async with client.worker(topic, group=group) as worker:
         (message,) = await worker.poll(timeout=WAIT_SECONDS)
         await message.reject("no")

@@ -10,6 +10,7 @@ settled-again   a job whose acknowledgement was confirmed gets no later lease
 over-rate       a key's jobs begin no faster than its rate, while no clock jumps
 unfair          with turns, a small key does not wait for a large one, while nothing fails
 filtered-out    a job that the queue's filter rejects is never begun
+miscounted      such a job counts as ready only as long as the count says that it is not final
 
 Slots are judged as in `jobs`, and a job that is never done is `job-lost`.
 """
@@ -135,6 +136,7 @@ class Flooder(Program):
 
     def __init__(self, stage: Stage, backlog: Backlog) -> None:
         self._backlog = backlog
+        self._matches_sent = 0
         super().__init__(stage, "flooder")
 
     async def once(self, client: Client) -> None:
@@ -143,6 +145,8 @@ class Flooder(Program):
             await client.admin.alter_queue(TOPIC, self._backlog.team.name, filter=FILTER)
         while not self._backlog.log.entries:
             outcomes.append(await self._send(client, KEYS))
+        if self._backlog.team.rejected_key:
+            await self._judge_count(client)
         await self.rest(2.5)
         outcomes.append(await self._send(client, KEYS[-3:]))
         self.stopping = True
@@ -151,6 +155,7 @@ class Flooder(Program):
 
     async def _send(self, client: Client, keys: list[bytes]) -> Told:
         act = self.model.act(self.name)
+        self._matches_sent += len(keys)
         if self._backlog.team.rejected_key:
             keys = [each for at, key in enumerate(keys) for each in (key, *[FOREIGN] * (at % 3))]
         values = [self.model.write(act, TOPIC).name for _ in keys]
@@ -164,6 +169,12 @@ class Flooder(Program):
             self.model.tell(act, Told.DONE)
         await self.back_off()
         return act.told
+
+    async def _judge_count(self, client: Client) -> None:
+        counted = await client.admin.describe_queue(TOPIC, self._backlog.team.name)
+        self.world.count("counts that are not final" if counted.unjudged else "final counts")
+        if counted.ready - counted.unjudged > self._matches_sent:
+            raise Anomaly("miscounted", f"{counted}, of {self._matches_sent} matches")
 
     async def _cancel(self, client: Client, entry: Entry) -> None:
         team, starts, act = self._backlog.team, self._backlog.starts, self.model.act(self.name)

@@ -49,6 +49,7 @@ from millpond_broker.core.queues.pending_changes import Step
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
 from millpond_broker.core.queues.placement.shelving import Shelving
+from millpond_broker.core.queues.sieve import Sieve
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
@@ -871,6 +872,12 @@ BACKLOGS: Final = (
         "a filter frees records without settling those that it rejects (rule Q21)",
         ("filtered-out",),
         ((LeaseTable, "_pass_over", _nothing),),
+        backlog_of("outage", filter=True),
+    ),
+    Mutant(
+        "a count that is called final includes what the filter rejects (rule Q21)",
+        ("miscounted",),
+        ((Sieve, "count", lambda *_: 0), (LeaseTable, "sift", _nothing)),
         backlog_of("outage", filter=True),
     ),
     Mutant(

@@ -78,7 +78,7 @@ are costly to load. The next worker starts a new one.
 VIEW_SECONDS: Final = 3.0
 """How long a reader of a queue waits for its dispatcher to load."""
 VERDICTS_SECONDS: Final = 0.5
-"""How long it then waits for the filter. What is still not judged counts as backlog."""
+"""How long it then waits for the filter. What is still not judged counts as `ready`, and as `unjudged`."""
 AWAITED_RECORDS_MAX: Final = 200_000
 """About what a filter judges in that time. A partition with more than its share of these, or than
 AWAITED_RECORDS_MIN if that is more, is not waited for: a reader of many would wait for each in turn.

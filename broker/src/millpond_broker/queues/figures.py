@@ -34,6 +34,7 @@ class QueueFigures:
     """One broker's share of a queue. `dead` is negative if it leads only the dead letters."""
 
     ready: int = 0
+    unjudged: int = 0
     leased: int = 0
     waiting: int = 0
     dead: int = 0
@@ -125,6 +126,7 @@ class QueueCensus:
     def _add(self, figures: QueueFigures, described: _Described, has_letters: bool) -> None:
         its = described.description
         figures.ready += its.ready
+        figures.unjudged += its.unjudged
         figures.leased += its.leased
         figures.waiting += its.waiting
         # Dead letters that were redriven are counted as what they are now.

@@ -53,6 +53,7 @@ class ActivityService:
                     topic=topic,
                     group=group,
                     ready=its.ready,
+                    unjudged=its.unjudged,
                     leased=its.leased,
                     waiting=its.waiting,
                     dead=its.dead,

@@ -155,6 +155,7 @@ class QueueService:
             begun=found.has_begun,
             dead_here=found.dead_here,
             trimmed=found.is_trimmed,
+            unjudged=found.unjudged,
         )
 
     async def _list(self, request: pb.ListWorkRequest) -> pb.ListWorkResponse:

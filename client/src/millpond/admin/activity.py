@@ -72,11 +72,13 @@ class QueueFigures:
     reason: str
     depth: int | None = None
     processes: tuple[str, ...] = ()
+    unjudged: int = 0
 
     @property
     def is_at_depth(self) -> bool:
         """Whether the queue has as many unsettled messages as it may have, and so refuses more."""
-        return self.depth is not None and self.ready + self.leased + self.waiting >= self.depth
+        unsettled = self.ready - self.unjudged + self.leased + self.waiting
+        return self.depth is not None and unsettled >= self.depth
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -257,6 +259,7 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any]) -> QueueFigures:
         topic=queue.topic,
         group=queue.group,
         ready=sum(each.ready for each in shares),
+        unjudged=sum(each.unjudged for each in shares),
         leased=sum(each.leased for each in shares),
         waiting=sum(each.waiting for each in shares),
         dead=max(0, dead),

@@ -76,6 +76,9 @@ class QueueDescription(AsDict):
     and dead messages so far. `members` lists the workers. `full` is the number of partitions that deliver no
     new messages, because 10,000 of their messages are with workers. With `depth` unsettled messages, the
     queue refuses more.
+
+    `unjudged` is how many of the `ready` messages the queue's filter may still reject, because the brokers
+    are still reading the backlog. `ready` is final when `unjudged` is 0.
     """
 
     topic: str
@@ -92,6 +95,7 @@ class QueueDescription(AsDict):
     members: tuple[QueueWorker, ...]
     full: int = 0
     depth: int | None = None
+    unjudged: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,6 +190,7 @@ class QueueContents(QueueAdmin):
             members=members,
             full=sum(answer.full for answer in found.values()),
             depth=queue.settings.depth,
+            unjudged=sum(answer.unjudged for answer in found.values()),
         )
 
     async def delete_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:

@@ -60,7 +60,7 @@ class TopicFigures(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class QueueFigures(_message.Message):
-    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters", "processes")
+    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters", "processes", "unjudged")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -81,6 +81,7 @@ class QueueFigures(_message.Message):
     DEAD_MAX_FIELD_NUMBER: _ClassVar[int]
     HAS_DELETED_LETTERS_FIELD_NUMBER: _ClassVar[int]
     PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    UNJUDGED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
     ready: int
@@ -94,7 +95,8 @@ class QueueFigures(_message.Message):
     dead_max: int
     has_deleted_letters: bool
     processes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ..., processes: _Optional[_Iterable[str]] = ...) -> None: ...
+    unjudged: int
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ..., processes: _Optional[_Iterable[str]] = ..., unjudged: _Optional[int] = ...) -> None: ...
 
 class GroupFigures(_message.Message):
     __slots__ = ("group", "topics", "stuck", "lag_records", "lag_ms")

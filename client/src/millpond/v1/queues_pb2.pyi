@@ -275,7 +275,7 @@ class DescribeWorkRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class DescribeWorkResponse(_message.Message):
-    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed")
+    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +296,7 @@ class DescribeWorkResponse(_message.Message):
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     DEAD_HERE_FIELD_NUMBER: _ClassVar[int]
     TRIMMED_FIELD_NUMBER: _ClassVar[int]
+    UNJUDGED_FIELD_NUMBER: _ClassVar[int]
     ready: int
     leased: int
     waiting: int
@@ -309,7 +310,8 @@ class DescribeWorkResponse(_message.Message):
     begun: bool
     dead_here: int
     trimmed: bool
-    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ...) -> None: ...
+    unjudged: int
+    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ...) -> None: ...
 
 class ConnectedWorker(_message.Message):
     __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate", "fair", "process")

@@ -75,6 +75,8 @@ class Description(NamedTuple):
     """The letters that wait to be posted; in a dead-letter topic, those of any group that are still there and
     that this group has not finished."""
     is_trimmed: bool = False
+    unjudged: int = 0
+    """How many of the `ready` records the queue's filter may still reject (rule Q21)."""
 
 
 class Listed(NamedTuple):
@@ -125,7 +127,7 @@ def describe(
             is_open.discard(*part)
     busy = _offsets_not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
-    free = (part for open_ in is_open for part in busy.missing(*open_))
+    free = [part for open_ in is_open for part in busy.missing(*open_)]
     shelved, blocked = progress.shelf.count_in(*counted), _judge_of(table).count_blocked(counted.end, now_ms)
     firsts = (table.first_accepted(at) for at, end in is_open if end - at > count_hidden(at, end))
     first_open = next(firsts, OFFSET_MAX)
@@ -151,7 +153,17 @@ def describe(
         has_begun=not table.is_new,
         dead_here=len(letters) if table.has_letters else sum(part.end - part.start for part in unfinished),
         is_trimmed=table.log_start > 0,
+        unjudged=min(ready, _count_unjudged(table, free, count_hidden)),
     )
+
+
+def _count_unjudged(table: LeaseTable, free: Iterable[Range], count_hidden: Callable[[int, int], int]) -> int:
+    """Count the records in the ranges `free` that the queue's filter may still take out of the backlog."""
+    if table.sieve is None:
+        return 0
+    undecided = table.sieve.undecided()
+    parts = (part for each in free for part in undecided.within(*each))
+    return sum(part.end - part.start - count_hidden(*part) for part in parts)
 
 
 def list_records(

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from millpond.wire.filters import Filter
-from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 
 CHUNK: Final = 4096
 """How many verdicts one integer has."""
@@ -97,6 +97,10 @@ class Sieve:
             for run in _REJECTED.finditer(f"{bits:b}"[::-1]):
                 yield Range(start + run.start(), start + run.end())
             start += length
+
+    def undecided(self) -> OffsetSet:
+        """Return the offsets that count as backlog now, although the filter may yet take them out of it."""
+        return OffsetSet([*self.doubtful, *self.unwanted, (self.end, OFFSET_MAX)])
 
     def first_accepted(self, start: int) -> int:
         """Skip the offsets from `start` on that are rejected and not settled, in logarithmic time."""

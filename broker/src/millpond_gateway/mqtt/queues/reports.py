@@ -21,6 +21,7 @@ EVERY_SECONDS: Final = 10.0
 GROUP_FIELDS: Final = (
     "group",
     "ready",
+    "unjudged",
     "leased",
     "waiting",
     "dead",

@@ -182,7 +182,13 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
         columns = "GROUP WORKER ADDRESS CONCURRENCY LEASED ORDER RETRIES RATE FAIR".split()
         print_table(columns, workers)
     for each in found:
-        if each.depth is not None and each.ready + each.leased + each.waiting >= each.depth:
+        if each.unjudged:
+            print(
+                f"\nREADY is not final for {each.group}: its filter has yet to judge "
+                f"{counted(each.unjudged, 'message')}."
+            )
+        unsettled = each.ready - each.unjudged + each.leased + each.waiting
+        if each.depth is not None and unsettled >= each.depth:
             print(f"\n{each.group} is full, and refuses new messages: its depth is {each.depth:,}.")
         if each.full:
             print(

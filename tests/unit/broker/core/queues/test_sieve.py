@@ -84,6 +84,24 @@ def test_only_matches_are_backlog_and_the_stored_state_stays_small():
     assert table.changes.progress.head == 9000
 
 
+def test_a_count_says_how_many_of_its_messages_the_filter_may_still_reject():
+    table = table_of(10)
+    assert (describe(table, 0).ready, describe(table, 0).unjudged) == (10, 10)
+    table.take_verdicts(0, [True, False, False, False])
+    assert (describe(table, 0).ready, describe(table, 0).unjudged) == (7, 6)
+    assert describe(table, 0, end=4).unjudged == 0
+    judge(table, lambda offset: offset == 9)
+    assert (describe(table, 0).ready, describe(table, 0).unjudged) == (2, 0)
+
+
+def test_a_new_leaders_count_is_not_final_while_a_worker_may_reclaim_rejected_records():
+    table = table_of(10, Progress(leased_to=8), epoch_start=10)
+    judge(table, lambda offset: offset % 2 == 1)
+    assert (describe(table, 0).ready, describe(table, 0).unjudged) == (9, 4)
+    table.tick(60, 0)
+    assert (describe(table, 0).ready, describe(table, 0).unjudged) == (5, 0)
+
+
 def test_nothing_is_leased_before_it_is_judged():
     table = table_of(10)
     table.connect("w", (), 0)

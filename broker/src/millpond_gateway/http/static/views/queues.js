@@ -2,7 +2,7 @@
 import { Action, api, Badge, count, duration, href, html, Page, PagedList, url, useRights } from "../frame/index.js";
 import { alarming } from "./states.js";
 
-export const isAtDepth = ({ ready, leased, waiting, depth }) => Boolean(depth) && ready + leased + waiting >= depth;
+export const isAtDepth = ({ ready, unjudged = 0, leased, waiting, depth }) => Boolean(depth) && ready - unjudged + leased + waiting >= depth;
 
 export const QueueState = ({ queue }) => html`<${Activity} queue=${queue} /> ${isAtDepth(queue) && html`<${Badge} tone="bad">full<//>`}`;
 
@@ -22,7 +22,7 @@ export function Pause({ queue: { topic, group, paused }, small }) {
 // The labels of the counts are those for messages, or for the jobs of tasks.
 export const countColumns = ([ready, leased, waiting, dead] = ["Queued", "With workers", "Put off", "Failed"]) => [
   { label: "Workers", number: true, cell: (row) => count(row.workers) },
-  { label: ready, number: true, cell: (row) => count(row.ready) },
+  { label: ready, number: true, cell: (row) => (row.unjudged ? `up to ${count(row.ready)}` : count(row.ready)) },
   { label: leased, number: true, cell: (row) => count(row.leased) },
   { label: waiting, number: true, cell: (row) => count(row.waiting) },
   { label: dead, number: true, cell: (row) => alarming(row.dead, count(row.dead)) },
