@@ -68,11 +68,11 @@ def test_a_listing_does_not_end_where_the_filter_has_got_to():
 def test_a_count_says_that_it_is_not_final_until_the_filter_has_read_the_backlog():
     async def story(world, client):
         await fill_a_slow_disk(world, client, 4)
-        counted = await client.admin.describe_queue("events", "g")
-        assert counted.ready > 4
-        assert counted.ready - counted.unjudged <= 4
-        (overview,) = (await client.admin.measure()).queues
-        assert overview.unjudged > 0
+        counted, overview = await asyncio.gather(
+            client.admin.describe_queue("events", "g"), client.admin.measure()
+        )
+        for each in counted, overview.queues[0]:
+            assert each.ready > 4 >= each.ready - each.unjudged
         async with asyncio.timeout(60):
             while counted.unjudged:
                 counted = await client.admin.describe_queue("events", "g")

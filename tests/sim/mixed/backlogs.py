@@ -145,8 +145,6 @@ class Flooder(Program):
             await client.admin.alter_queue(TOPIC, self._backlog.team.name, filter=FILTER)
         while not self._backlog.log.entries:
             outcomes.append(await self._send(client, KEYS))
-        if self._backlog.team.rejected_key:
-            await self._judge_count(client)
         await self.rest(2.5)
         outcomes.append(await self._send(client, KEYS[-3:]))
         self.stopping = True
@@ -167,13 +165,17 @@ class Flooder(Program):
             self.heard(error)
         else:
             self.model.tell(act, Told.DONE)
+        if self._backlog.team.rejected_key:
+            with suppress(MillpondError):
+                await self._judge_count(client)
         await self.back_off()
         return act.told
 
     async def _judge_count(self, client: Client) -> None:
         counted = await client.admin.describe_queue(TOPIC, self._backlog.team.name)
         self.world.count("counts that are not final" if counted.unjudged else "final counts")
-        if counted.ready - counted.unjudged > self._matches_sent:
+        judged = counted.ready - counted.unjudged + counted.leased + counted.waiting
+        if judged > self._matches_sent:
             raise Anomaly("miscounted", f"{counted}, of {self._matches_sent} matches")
 
     async def _cancel(self, client: Client, entry: Entry) -> None:

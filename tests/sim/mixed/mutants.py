@@ -40,7 +40,7 @@ from millpond_broker.core.keys import index
 from millpond_broker.core.keys.ages import Ages
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
-from millpond_broker.core.queues import cancelling, progress
+from millpond_broker.core.queues import cancelling, progress, sieve
 from millpond_broker.core.queues.events import PageStored
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -49,7 +49,6 @@ from millpond_broker.core.queues.pending_changes import Step
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
 from millpond_broker.core.queues.placement.shelving import Shelving
-from millpond_broker.core.queues.sieve import Sieve
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
@@ -877,7 +876,7 @@ BACKLOGS: Final = (
     Mutant(
         "a count that is called final includes what the filter rejects (rule Q21)",
         ("miscounted",),
-        ((Sieve, "count", lambda *_: 0), (LeaseTable, "sift", _nothing)),
+        ((sieve, "RANGES_MAX", 2), (LeaseTable, "hidden_counter", lambda _, count_hidden: count_hidden)),
         backlog_of("outage", filter=True),
     ),
     Mutant(
