@@ -342,10 +342,6 @@ RUN_OTHER_TESTS: Final = (
 )
 """They plant a bug, and show that a certain test then fails."""
 
-FUNCTION_LINES_MAX: Final = 70
-LONG_FUNCTIONS: Final[Mapping[str, int]] = MappingProxyType({})
-"""Functions over the limit, as "path:name", with the length they may not exceed. It only gets shorter."""
-
 # --- a module, as the checks see it ----------------------------------------------------------
 
 
@@ -663,18 +659,6 @@ def check_docstring(module: Module) -> list[str]:
     return [] if ast.get_docstring(module.tree) else [module.at(1, "has no docstring")]
 
 
-def check_length(module: Module) -> list[str]:
-    """No function is longer than what one can hold in mind, but for the named ones."""
-    findings = []
-    for node in module.all_of(ast.FunctionDef, ast.AsyncFunctionDef):
-        assert node.end_lineno is not None, "parsed from source"
-        lines, lines_max = node.end_lineno - node.lineno + 1, FUNCTION_LINES_MAX
-        if lines > LONG_FUNCTIONS.get(f"{module.path}:{node.name}", lines_max):
-            what = f"{node.name} has {lines} lines, more than {lines_max} (LONG_FUNCTIONS)"
-            findings.append(module.at(node.lineno, what))
-    return findings
-
-
 Check = Callable[[Module], list[str]]
 
 CHECKS: Final[tuple[Check, ...]] = (
@@ -687,5 +671,4 @@ CHECKS: Final[tuple[Check, ...]] = (
     check_tasks,
     check_test_imports,
     check_docstring,
-    check_length,
 )

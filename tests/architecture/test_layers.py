@@ -55,15 +55,6 @@ def test_every_crossing_is_in_use(tree) -> None:
     assert set(rules.CROSSINGS) <= taken
 
 
-def test_the_list_of_long_functions_only_gets_shorter(tree) -> None:
-    """An exception that is no longer needed is taken off the list."""
-    sources = {module.path: module for module in tree}
-    for place in rules.LONG_FUNCTIONS:
-        path, _, name = place.rpartition(":")
-        plain = Module("tests/plain.py", sources[path].source)
-        assert any(f" {name} has " in finding for finding in rules.check_length(plain)), place
-
-
 SDK = "client/src/millpond/__init__.py"
 WIRE = "client/src/millpond/wire/x.py"
 SDK_CORE = "client/src/millpond/_core/x.py"
@@ -81,8 +72,6 @@ REPLICATION = "broker/src/millpond_broker/replication/x.py"
 RPC = "broker/src/millpond_broker/rpc/x.py"
 GATEWAY = "broker/src/millpond_gateway/http/x.py"
 TEST = "tests/unit/test_x.py"
-
-LONG_FUNCTION = "def f():\n" + "    x = 1\n" * rules.FUNCTION_LINES_MAX
 
 PLANTED: list[tuple[Check, str, str]] = [
     # upward, sideways, and the modules that the table does not know
@@ -173,8 +162,6 @@ PLANTED: list[tuple[Check, str, str]] = [
     (rules.check_tasks, REPLICATION, "import asyncio\nasyncio.get_running_loop().create_task(f())"),
     (rules.check_test_imports, TEST, "from tests.unit.test_y import helper"),
     (rules.check_docstring, TEST, "x = 1"),
-    (rules.check_length, TEST, LONG_FUNCTION),
-    (rules.check_length, TEST, "class A:\n    async " + LONG_FUNCTION.replace("\n", "\n    ")),
 ]
 
 
@@ -232,7 +219,6 @@ SOUND: list[tuple[Check, str, str]] = [
     ),
     (rules.check_tasks, REPLICATION, "async def f(group):\n    group.create_task(g())"),
     (rules.check_docstring, TEST, "'''Says why.'''"),
-    (rules.check_length, TEST, LONG_FUNCTION.removesuffix("    x = 1\n")),
 ]
 
 

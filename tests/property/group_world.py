@@ -306,11 +306,13 @@ class World:
                 for partition in said.partitions:
                     member.revoked.pop(partition, None)
             case Commit():
-                if isinstance(reply, MillpondError):
-                    return
-                for partition, position in said.positions.items():
-                    if member.revoked.get(partition) == position.next_offset:
-                        member.revoked[partition] = None
+                if not isinstance(reply, MillpondError):
+                    self._note_commit(member, said.positions)
+
+    def _note_commit(self, member, positions):
+        for partition, position in positions.items():
+            if member.revoked.get(partition) == position.next_offset:
+                member.revoked[partition] = None
 
     def _stop(self, member, partitions):
         for partition in partitions:
