@@ -15,6 +15,7 @@ import pytest
 from hypothesis.internal.conjecture import providers
 
 from tests.support.clock import FakeClock, in_virtual_time
+from tests.support.forking.starts import FORKS
 from tests.support.marks import kinds_of, may_select
 from tests.support.seeds import IS_SEARCH
 
@@ -141,6 +142,21 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if not any(_is_in(item, path) for path in APART):
             group = next((path for path in TOGETHER if _is_in(item, path)), str(item.path))
             item.add_marker(pytest.mark.xdist_group(group))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fork the programs that a test or its fixtures start, unless it is about a new interpreter."""
+    if item.get_closest_marker("new_interpreter"):
+        return (yield)
+    is_about_programs = item.get_closest_marker("interpreter") is not None
+    uses_the_sdk = item.get_closest_marker("integration") is not None
+    with FORKS.in_use(also_programs_of_tests=uses_the_sdk and not is_about_programs):
+        return (yield)
+
+
+def pytest_unconfigure() -> None:
+    FORKS.close()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -11,8 +11,7 @@ from millpond.admin.queues import new_webhook_secret
 from millpond.errors import InvalidConfig
 from millpond_broker.core.queues import settings as in_broker
 from tests.contract.differences import expected
-from tests.support import quick
-from tests.support.cli import DEADLINE_SECONDS, Cli
+from tests.support.cli import Cli, run_command
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient
 
@@ -72,7 +71,7 @@ class ByCommand(BySdk):
                     words.append(f"--{flag}={','.join(map(str, value))}")
                 case _:
                     words.append(f"--{flag}={value}{'x' * (name == 'retries')}")
-        done = quick.run(words, b"", Cli(self.bootstrap).environment, DEADLINE_SECONDS)
+        done = run_command(words, Cli(self.bootstrap).environment)
         assert b"Traceback" not in done.stderr
         return done.returncode == 0
 

@@ -7,16 +7,30 @@ import os
 import subprocess
 import sys
 import uuid
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import PIPE
 from typing import Any
 
 import millpond.sync
-from tests.support import quick
 
 COMMAND = (sys.executable, "-m", "millpond")
 DEADLINE_SECONDS = 60
+
+
+def run_command(
+    words: Sequence[str], environment: Mapping[str, str], stdin: bytes = b""
+) -> subprocess.CompletedProcess[bytes]:
+    """Run the command to its end, and return its status and output."""
+    return subprocess.run(
+        [*COMMAND, *words],
+        input=stdin,
+        env=environment,
+        capture_output=True,
+        timeout=DEADLINE_SECONDS,
+        check=False,
+    )
 
 
 @dataclass(frozen=True)
@@ -32,7 +46,7 @@ class Cli:
 
     def run(self, *words: str, stdin: bytes = b"", status: int = 0) -> subprocess.CompletedProcess[bytes]:
         """To its end, which is to be that status; and what it printed."""
-        done = quick.run(words, stdin, self.environment, DEADLINE_SECONDS)
+        done = run_command(words, self.environment, stdin)
         assert done.returncode == status, (done.returncode, done.stdout[-2000:], done.stderr[-2000:])
         assert b"Traceback" not in done.stderr
         return done

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.forking.starts import FORKS
+
 
 def descriptors() -> dict[str, str]:
     """What this process has open, by the number of the descriptor."""
@@ -17,7 +19,7 @@ def descriptors() -> dict[str, str]:
             found[entry.name] = str(entry.readlink())
         except FileNotFoundError:  # the descriptor of this very listing
             continue
-    return found
+    return {number: path for number, path in found.items() if int(number) not in FORKS.descriptors}
 
 
 def _children() -> set[str]:
@@ -27,7 +29,7 @@ def _children() -> set[str]:
             found |= set((task / "children").read_text().split())
         except FileNotFoundError:  # a thread that has ended meanwhile, of a library that other tests use
             continue
-    return found
+    return {pid for pid in found if int(pid) not in FORKS.pids}
 
 
 @contextmanager
@@ -35,7 +37,8 @@ def nothing_left_behind() -> Iterator[None]:
     """Fail if the block leaves more of them than it found."""
     threads, opened, children = set(threading.enumerate()), descriptors(), _children()
     yield
-    gc.collect()  # a queue that a simulated crash took was never closed: its thread ends when it goes
+    if not (set(threading.enumerate()) <= threads and descriptors().keys() <= opened.keys()):
+        gc.collect()  # a queue that a simulated crash took was never closed: its thread ends when it goes
     for thread in set(threading.enumerate()) - threads:
         thread.join(10 if thread.name == "millpond-calls" else 0)
     assert set(threading.enumerate()) <= threads

@@ -17,7 +17,7 @@ from millpond.testing import LocalCluster
 from millpond_broker.groups.lag import label_of
 from tests.integration.kafka.members import Member, coordinator_of
 from tests.integration.kafka.raw import RawClient
-from tests.support import quick
+from tests.support.cli import Cli, run_command
 from tests.support.gateway import running
 from tests.support.waiting import block_until
 
@@ -28,7 +28,7 @@ NAMES = (
 
 
 def command(cluster, *words):
-    done = quick.run([*words[:2], "-b", cluster.bootstrap, *words[2:]], b"", {}, 60)
+    done = run_command(words, Cli(cluster.bootstrap).environment)
     assert done.returncode == 0, done.stderr
     return done.stdout.decode()
 

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from tests.integration.security.secured import ADMINISTRATOR, Secured, secured
-from tests.support import quick
+from tests.support.cli import run_command
 
 
 async def run(cluster: Secured, *words: str, status: int = 0) -> str:
@@ -18,7 +18,7 @@ async def run(cluster: Secured, *words: str, status: int = 0) -> str:
         "MILLPOND_BOOTSTRAP": cluster.served.address,
         "MILLPOND_TOKEN": cluster.tokens[ADMINISTRATOR],
     }
-    done = await asyncio.to_thread(quick.run, words, b"", environment, 60)
+    done = await asyncio.to_thread(run_command, words, environment)
     output = (done.stdout + done.stderr).decode()
     assert done.returncode == status, output
     return output
