@@ -30,18 +30,26 @@ PROJECT ?= millpond
 PORT ?= 7070
 CLUSTER = --project '$(PROJECT)' --compose '$(COMPOSE)' --port $(PORT)
 
-# Most of the integration tests wait: four workers keep two cores busy. tests/conftest.py says which tests stay
-# together, and which begin first. pyproject.toml describes the marks by which the targets select tests.
+# Tests with real brokers often wait, so more workers than cores are busy. tests/conftest.py says which tests stay
+# together, and which begin first. Each run records the time of each test for `make times`.
 WORKERS ?= 4
-PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
-AROUND := $(addprefix tests/integration/,backup celery cli gateway greenlets kafka systems testing)
-# Status 5 means that PYTEST_ARGS select none of them.
-ALONE = $(BIN)/python -m pytest -m alone $(PYTEST_ARGS)$(if $(PYTEST_ARGS), || [ $$? -eq 5 ])
+TIMED = --junit-xml=build/times/$@$(patsubst .venv%,%,$(notdir $(VENV)))$(1).xml
+SIDE_BY_SIDE = --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest $(call TIMED) $(SIDE_BY_SIDE)
+PYTEST_IN_TURN = $(BIN)/python -m pytest --quiet $(call TIMED)
+
+# Each test belongs to one of these selections, or has the mark `foreign` and a target of its own.
+# pyproject.toml describes the marks.
+NO_PROOF := not simulated and not real and not planted
+EVERY_DAY := $(NO_PROOF) and not integration and not foreign or everyday
+INTEGRATION := $(NO_PROOF) and integration and not everyday and not foreign
+PROOFS := real and not foreign
+SIMULATIONS := simulated and not planted
 
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
-# Checks use these versions, so that they can be repeated. `install-check` tries the lowest and the newest.
+# Checks use these versions, so that they can be repeated. `install-check` and `installations-check` try the lowest and the newest.
 PINNED ?= --constraint constraints.txt
 # uv sets up the environments of the checks, in a tenth of pip's time. Like pip, it trusts the system's certificates.
 UV_HOME := $(CURDIR)/.tools/uv
@@ -67,8 +75,8 @@ GO_MODULE := millpond.invalid/millpond
 GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys metadata offsets produce queues schedules)
 
 .DELETE_ON_ERROR:
-.PHONY: bench-steps jaeger-check
-.PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-large sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-go bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
+# Each target that `make help` lists is a command, not a file.
+.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\#\# / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium
 
 ##@ Every day
 
@@ -91,14 +99,17 @@ check-types: $(VENV)/.installed-dev
 check-architecture: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest --quiet tests/architecture
 
-test: check-style ## all that check does, all unit and contract tests, and the broker and the SDK together
+test: check-style ## all that check does, unit and contract tests, and real brokers for each feature
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
 check-tests: $(VENV)/.installed-dev
-	$(PYTEST) -m 'not simulated and not real and not browser' $(addprefix --ignore=,$(AROUND)) $(PYTEST_ARGS)
+	$(PYTEST) -m '$(EVERY_DAY)' $(PYTEST_ARGS)
 
-pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
+pytest: $(VENV)/.installed-dev ## any tests: PYTEST_ARGS="tests/unit -k name"
 	$(PYTEST) $(PYTEST_ARGS)
+
+times: $(VENV)/.installed-dev ## the slowest files and tests of the latest runs
+	@$(BIN)/python -m tests.times
 
 docs: $(VENV)/.installed-dev ## regenerate the reference from the code, and build the manual into site/; a broken link fails it
 	$(BIN)/python docs/configuration.py
@@ -117,28 +128,83 @@ up: ## three brokers in containers, healthy, on 127.0.0.1:7070 …; PORT=n other
 down: ## stop them; their data stay, but with VOLUMES=1
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
-##@ Further tests, which CI runs too
+##@ The other tests, which `.ci/run` runs once
 
-test-around: $(VENV)/.installed-dev ## what is built on the SDK, against real brokers: gateways, commands, backups, Celery, other systems
-	$(PYTEST) -m 'not simulated and not real and not browser' $(AROUND) $(PYTEST_ARGS)
+integration: $(VENV)/.installed-dev ## the other tests with real brokers
+	$(PYTEST) -m '$(INTEGRATION)' $(PYTEST_ARGS)
 
-proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
-	$(PYTEST) -m 'simulated or real and not alone' $(PYTEST_ARGS)
-	$(ALONE)
+# Status 5 means that PYTEST_ARGS select none of the tests that run alone.
+proofs: $(VENV)/.installed-dev ## real clusters under faults, and the manual's programs
+	$(PYTEST) -m '$(PROOFS) and not alone' $(PYTEST_ARGS)
+	$(BIN)/python -m pytest $(call TIMED,-alone) -m alone $(PYTEST_ARGS)$(if $(PYTEST_ARGS), || [ $$? -eq 5 ])
 
-proofs-simulated: $(VENV)/.installed-dev ## only the proofs that need no real brokers
-	$(PYTEST) -m simulated $(PYTEST_ARGS)
+simulations: $(VENV)/.installed-dev ## simulated clusters, crashes at every step, and searches through many cases
+	$(PYTEST) -m '$(SIMULATIONS)' $(PYTEST_ARGS)
 
-proofs-real: $(VENV)/.installed-dev ## only the others
-	$(PYTEST) -m 'real and not alone' $(PYTEST_ARGS)
-	$(ALONE)
+# Builds a wheel into a temporary directory. `try NAME` then enters a new directory there.
+IN_A_NEW_PLACE = set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
+	python=$$('$(PYTHON)' -c 'import sys; print(sys.executable)'); \
+	try() { echo "== $$1"; mkdir "$$where/$$1"; cd "$$where/$$1"; }; \
+	$(UV) build --python "$$python" --wheel --out-dir "$$where"; wheel=$$(echo "$$where"/*.whl)
+
+install-check: .tools/uv/.installed ## the main job outside the checkout, from a wheel that pip installs
+	@$(IN_A_NEW_PLACE); \
+	try pip; "$$python" -m venv venv; \
+	venv/bin/python $(PIP_INSTALL) --only-binary :all: --no-binary pysyncobj "$$wheel[all]"; \
+	venv/bin/python $(MAIN_JOB)
+
+proto-check: $(PROTO_VENV)/.installed $(VENV)/.installed-dev ## the committed stubs are the generated ones
+	$(PYTEST_IN_TURN) tests/architecture/test_proto.py -m foreign
+
+workflow-check: .tools/actionlint/.installed ## the workflow for GitHub and the scripts in .ci, by actionlint and ShellCheck
+	PATH="$(CURDIR)/.tools/actionlint/bin:$$PATH"; actionlint .github/workflows/*.yml && shellcheck .ci/*
+
+deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart, the alerts and the settings for proxies, by the programs that read them; upgrades and drains on Kubernetes' control plane
+	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
+	@$(MAKE) --no-print-directory .tools/.proxies || echo "NOT TESTED behind nginx and HAProxy, which cannot be had here"
+	PATH="$(CURDIR)/.tools/bin:$$PATH" $(PYTEST_IN_TURN) tests/deploy
+
+kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/avro/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
+	@for kit in go node python; do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
+		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
+	KAFKA_JARS='$(CURDIR)/.kafka' $(PYTEST_IN_TURN) tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
+
+go-check: $(VENV)/.installed-dev .tools/go/.staticcheck ## the Go client: vet, staticcheck, its tests with the race detector on real brokers, and beside the SDK under GO_KILLS=n kills
+	@wrong=$$(gofmt -l client/go bench/go); [ -z "$$wrong" ] || { echo "gofmt would change $$wrong" >&2; exit 1; }
+	cd client/go && go vet -race ./... && GOFLAGS=-race '$(CURDIR)/.tools/go/staticcheck' ./...
+	GO_CHECK=1 GO_KILLS=$(GO_KILLS) $(BIN)/python -m pytest --quiet $(call TIMED) -rP --numprocesses 2 --dist loadfile tests/integration/go $(PYTEST_ARGS)
+
+mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gateway beside a real Mosquitto, and with its clients, its bridges and MQTT.js
+	@if $(MAKE) --no-print-directory .mqtt/node/.installed; then export MQTT_JS='$(CURDIR)/.mqtt/node/node_modules'; \
+		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
+	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(PYTEST_IN_TURN) \
+		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
+
+django-check: $(VENV)/.installed-databases .tools/postgresql/.installed .tools/mysql/.installed ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
+	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(PYTEST_IN_TURN) tests/integration/databases $(PYTEST_ARGS)
+
+celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
+celery-check: .venv-celery-NEWEST/.ready .tools/redis/.installed ## programs on the newest Celery do the same as with a real Redis
+	.venv-celery-NEWEST/bin/python -m pytest --quiet $(call TIMED) tests/integration/celery/test_like_redis.py $(PYTEST_ARGS)
+
+console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
+	$(PYTEST_IN_TURN) tests/integration/console $(PYTEST_ARGS)
+
+##@ The matrix, which `.ci/run full` adds
+
+planted-bugs: $(VENV)/.installed-dev ## the simulations find each bug that is planted in the product
+	$(PYTEST) -m planted $(PYTEST_ARGS)
 
 test-python: $(VENV)/.installed-test ## what another Python can change: PYTHON=python3.13 VENV=.venv-3.13
-	$(PYTEST) -m 'interpreter and not portable' $(PYTEST_ARGS)
+	$(PYTEST) -m 'interpreter and not portable and not simulated and not planted and not foreign' $(PYTEST_ARGS)
 
-check-systems: $(VENV)/.installed-dev ## types as on macOS, and the client's as on Windows: a name that a system lacks is an error
+check-systems: $(VENV)/.installed-dev ## macOS and Windows, as far as types and simulations of them tell
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent client/src
+	$(PYTEST_IN_TURN) tests/integration/systems $(PYTEST_ARGS)
+
+old-celery-check: .venv-celery-OLDEST/.ready ## all tests of Celery on its oldest release
+	.venv-celery-OLDEST/bin/python -m pytest --quiet $(call TIMED) $(SIDE_BY_SIDE) tests/integration/celery -k 'not judge' $(PYTEST_ARGS)
 
 # On Alpine and older macOS, `all` lacks `kafka`: see deploy/extras.py. pysyncobj has no wheel at all, and is only Python.
 wheel-check: .tools/uv/.installed ## no compiler is needed: each dependency has a wheel for each system, on the oldest and the newest Python
@@ -150,23 +216,17 @@ wheel-check: .tools/uv/.installed ## no compiler is needed: each dependency has 
 				--python-platform $${system%@*} --only-binary :all: --no-binary pysyncobj,millpond >/dev/null || { echo "on $$system" >&2; exit 1; }; \
 		done; echo "there are wheels for Python $$version"; done
 
-install-check: wheel-check ## the main job outside the checkout: from a wheel with pip, on the lowest dependencies with uv, from git with uvx
-	@set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
-	python=$$('$(PYTHON)' -c 'import sys; print(sys.executable)'); \
-	try() { echo "== $$1"; mkdir "$$where/$$1"; cd "$$where/$$1"; }; \
-	$(UV) build --python "$$python" --wheel --out-dir "$$where"; wheel=$$(echo "$$where"/*.whl); \
-	try pip; "$$python" -m venv venv; \
-	venv/bin/python $(PIP_INSTALL) --only-binary :all: --no-binary pysyncobj "$$wheel[all]"; \
-	venv/bin/python $(MAIN_JOB); \
+installations-check: wheel-check ## the main job on the lowest dependencies with uv, and from git with uvx
+	@$(IN_A_NEW_PLACE); \
 	try lowest; $(UV) venv --python "$$python" venv; \
 	$(UV) pip install --python venv --resolution lowest-direct --requirements '$(CURDIR)/pyproject.toml' --extra all --extra test; \
 	$(UV) pip install --python venv --no-deps "$$wheel"; \
 	venv/bin/python $(MAIN_JOB); \
 	(cd '$(CURDIR)' && "$$where/lowest/venv/bin/python" -m pytest --quiet $(ON_THE_LOWEST)); \
+	if [ ! -e '$(CURDIR)/.git' ]; then echo "NOT TESTED from git: this copy has no history"; exit; fi; \
 	try uvx; $(UV) tool run --python "$$python" --from 'millpond[all] @ git+file://$(CURDIR)' python $(MAIN_JOB)
 
-proto-check: proto $(VENV)/.installed-dev ## the committed stubs are the generated ones and load on both ends of the range
-	git diff --exit-code -- $(STUBS)
+protobuf-check: $(VENV)/.installed-dev ## the stubs load on both ends of the supported range of protobuf
 	@for wanted in '$(PROTOBUF_OLDEST)' '$(PROTOBUF_NEWEST)'; do \
 		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
 		PYTHONPATH="$$where" $(BIN)/python -W error -c 'import importlib, pkgutil, google.protobuf as p, millpond.v1 as v, millpond_broker.v1 as b; \
@@ -182,45 +242,9 @@ grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio
 	@for wanted in '$(GRPCIO_OLDEST)' '$(GRPCIO_NEWEST)'; do \
 		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
 		PYTHONPATH="$$where" $(BIN)/python -c 'import grpc; print("grpcio", grpc.__version__)' && \
-		PYTHONPATH="$$where" $(BIN)/python -m pytest --quiet tests/architecture/test_grpc_options.py; \
+		PYTHONPATH="$$where" $(PYTEST_IN_TURN) tests/architecture/test_grpc_options.py; \
 		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
 	done
-
-deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart, the alerts and the settings for proxies, by the programs that read them; upgrades and drains on Kubernetes' control plane
-	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
-	@$(MAKE) --no-print-directory .tools/.proxies || echo "NOT TESTED behind nginx and HAProxy, which cannot be had here"
-	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
-
-kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/avro/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
-	@for kit in go node python; do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
-		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
-	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
-
-go-check: $(VENV)/.installed-dev .tools/go/.staticcheck ## the Go client: vet, staticcheck, its tests with the race detector on real brokers, and beside the SDK under GO_KILLS=n kills
-	@wrong=$$(gofmt -l client/go bench/go); [ -z "$$wrong" ] || { echo "gofmt would change $$wrong" >&2; exit 1; }
-	cd client/go && go vet -race ./... && GOFLAGS=-race '$(CURDIR)/.tools/go/staticcheck' ./...
-	GO_CHECK=1 GO_KILLS=$(GO_KILLS) $(BIN)/python -m pytest --quiet -rP --numprocesses 2 --dist loadfile tests/integration/go $(PYTEST_ARGS)
-
-mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gateway beside a real Mosquitto, and with its clients, its bridges and MQTT.js
-	@if $(MAKE) --no-print-directory .mqtt/node/.installed; then export MQTT_JS='$(CURDIR)/.mqtt/node/node_modules'; \
-		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
-	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(BIN)/python -m pytest --quiet \
-		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
-
-jaeger-check: $(VENV)/.installed-dev .tools/jaeger/jaeger ## the manual's recipe with a real Jaeger, which takes minutes to build; it needs Go
-	JAEGER='$(CURDIR)/.tools/jaeger/jaeger' $(BIN)/python -m pytest --quiet tests/integration/monitoring/test_jaeger.py
-
-django-check: $(VENV)/.installed-databases .tools/postgresql/.installed .tools/mysql/.installed ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
-	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
-
-# `test-around` and `proofs` run the other tests on the newest Celery.
-celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
-celery-check: .venv-celery-OLDEST/.ready .venv-celery-NEWEST/.ready .tools/redis/.installed ## all tests of Celery on its oldest release, and programs beside a real Redis on its newest
-	.venv-celery-OLDEST/bin/python -m pytest --quiet --numprocesses $(WORKERS) --dist loadfile tests/integration/celery -k 'not judge' $(PYTEST_ARGS)
-	.venv-celery-NEWEST/bin/python -m pytest --quiet tests/integration/celery/test_like_redis.py $(PYTEST_ARGS)
-
-console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
-	$(BIN)/python -m pytest --quiet tests/integration/console $(PYTEST_ARGS)
 
 ##@ Long searches for faults
 
@@ -277,6 +301,9 @@ soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once
 
 stalled: $(VENV)/.installed-dev ## all tests on a machine that stands still now and then (root, control groups)
 	$(BIN)/python -m tests.stalled $(PYTEST) $(PYTEST_ARGS)
+
+jaeger-check: $(VENV)/.installed-dev .tools/jaeger/jaeger ## the manual's recipe with a real Jaeger, which takes minutes to build; it needs Go
+	JAEGER='$(CURDIR)/.tools/jaeger/jaeger' $(PYTEST_IN_TURN) tests/integration/monitoring/test_jaeger.py
 
 wine-check: $(VENV)/.installed-dev .wine/.installed ## the SDK and the commands in a Python for Windows, against a broker here: needs Wine and micromamba
 	$(WINE) WINDOWS_PYTHON='$(CURDIR)/.wine/python/python.exe' $(BIN)/python -m pytest --quiet tests/integration/systems/test_windows.py $(PYTEST_ARGS)

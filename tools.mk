@@ -57,6 +57,10 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
 	@touch $@
 
+.tools/actionlint/.installed:
+	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge actionlint shellcheck
+	@touch $@
+
 .tools/jaeger/jaeger:
 	rm -rf $(@D) && mkdir -p $(@D) && cd $(@D) && go mod init jaeger \
 		&& go get -tool github.com/jaegertracing/jaeger/cmd/jaeger@v1.75.0 \
@@ -79,11 +83,11 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	GOBIN='$(CURDIR)/.peers' go install github.com/nats-io/nats-server/v2@v2.11.4
 	@touch $@
 
-# Redis and RabbitMQ: this machine's own, or else those of conda-forge.
 .peers/temporal/.installed:
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge temporalio-cli
 	@touch $@
 
+# Redis and RabbitMQ: this machine's own, or else those of conda-forge.
 .peers/.servers:
 	@mkdir -p .peers
 	@missing=$$(for server in redis-server rabbitmq-server; do command -v $$server >/dev/null || echo $$server; done); \

@@ -67,6 +67,8 @@ APART = ("tests/property", "tests/unit/harness/sim")
 """Their tests share nothing, so each goes to the next free worker. Those of other files share brokers, and
 stay together.
 """
+SIMULATION_SECONDS_MAX = 1200
+"""`.ci/run` gives simulations only the processor time that other tests leave."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -125,9 +127,11 @@ def pytest_pycollect_makeitem(collector: pytest.Module, name: str, obj: object) 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Give a test the marks of the folders above it."""
+    """Give a test the marks of the folders above it, and a simulation its time limit."""
     for kind in kinds_of(item.path.parent):
         item.add_marker(kind)
+    if item.get_closest_marker("simulated"):
+        item.add_marker(pytest.mark.timeout(SIMULATION_SECONDS_MAX), append=False)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.marks import KINDS, PROOFS, kinds_of, may_select
+from tests.support.marks import KINDS, OF_SINGLE_TESTS, kinds_of, may_select
 
 TESTS = Path(__file__).parents[1]
 
 
-def test_only_files_and_folders_have_a_kind_other_than_a_proof():
+def test_the_other_kinds_are_only_given_to_files_and_folders():
     """A mark on a single test would not be seen before its file is imported, and no target would run it."""
     for path in TESTS.rglob("test_*.py"):
         named = KINDS.intersection(re.findall(r"mark\.(\w+)", path.read_text(encoding="utf-8")))
-        assert path == Path(__file__) or named <= kinds_of(path) | PROOFS, path
+        assert path == Path(__file__) or named <= kinds_of(path) | OF_SINGLE_TESTS, path
 
 
 @pytest.mark.parametrize(

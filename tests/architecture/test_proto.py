@@ -38,11 +38,11 @@ def test_every_source_has_its_stubs() -> None:
     assert sources == stubs
 
 
+@pytest.mark.foreign
 @pytest.mark.skipif(
-    not (GENERATOR.parent.parent / ".installed").exists(), reason="`make proto` was not run here"
+    not (GENERATOR.parent.parent / ".installed").exists(), reason="no generator: make proto-check"
 )
 def test_the_stubs_are_those_of_the_sources(tmp_path: Path) -> None:
-    """Where the generator is at hand; `make proto-check` holds it everywhere."""
     sources = sorted(path.relative_to(SOURCES).as_posix() for path in SOURCES.rglob("*.proto"))
     generate = ["-m", "grpc_tools.protoc", "--proto_path=.", f"--python_out={tmp_path}"]
     subprocess.run(

@@ -18,6 +18,8 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.support.served_broker import Served, serving
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:

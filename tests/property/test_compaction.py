@@ -125,6 +125,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.planted
 def test_planted_bugs_are_found_by_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """The seeds above are worth something, and so is the pass that is interrupted at each step."""
     mutant = MUTANTS[name]

@@ -38,6 +38,7 @@ def a_producer_goes_on_after_a_time_out(holder):
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
+@pytest.mark.planted
 def test_a_planted_bug_is_noticed(place, name, bug, monkeypatch) -> None:
     monkeypatch.setattr(place, name, bug)
     with pytest.raises(AssertionError):

@@ -109,6 +109,7 @@ BUGS = [
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.instead.__name__)
+@pytest.mark.planted
 def test_a_planted_bug_is_found_by_name(bug, monkeypatch):
     monkeypatch.setattr(bug.owner, bug.name, bug.instead)
     with pytest.raises(Violation, match=bug.named):

@@ -195,6 +195,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.planted
 def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     patches, hunt = MUTANTS[name]
     for modules, function, mutant in patches:

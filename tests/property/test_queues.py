@@ -147,6 +147,7 @@ BUGS = [
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: getattr(bug.instead, "__name__", bug.name))
+@pytest.mark.planted
 def test_a_planted_bug_is_found_by_name(bug, monkeypatch):
     monkeypatch.setattr(bug.owner, bug.name, bug.instead)
     if bug.name == "_decide_store":

@@ -45,6 +45,7 @@ def test_the_library_as_it_is_loses_what_it_acknowledged(seed: int) -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.guard)
+@pytest.mark.planted
 def test_a_guard_that_is_gone_is_missed(mutant: Mutant) -> None:
     """Another seed that shows it: python -m tests.sim.raft --mutant GUARD."""
     assert mutant.run(mutant.found_by).anomaly == mutant.anomaly

@@ -124,6 +124,7 @@ BUGS = [
 @pytest.mark.parametrize(
     ("owner", "name", "instead", "named"), BUGS, ids=lambda part: getattr(part, "__name__", "")
 )
+@pytest.mark.planted
 def test_a_planted_bug_is_found_by_name(owner, name, instead, named, monkeypatch):
     monkeypatch.setattr(owner, name, instead)
     if name == "_decide_rewrite":

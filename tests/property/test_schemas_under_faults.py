@@ -46,6 +46,7 @@ _check = RecordChecks.check
         (RecordChecks, "check", _lets_through, "schema-unchecked"),
     ],
 )
+@pytest.mark.planted
 def test_a_planted_bug_is_noticed(monkeypatch, owner, name, planted, anomaly) -> None:
     monkeypatch.setattr(owner, name, planted)
     with pytest.raises(Anomaly, match=anomaly):

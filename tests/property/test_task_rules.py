@@ -22,6 +22,7 @@ def test_a_seed_gives_the_same_run_again():
 
 
 @pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.planted
 def test_a_planted_bug_breaks_its_invariant(name):
     with MUTANTS[name].planted():
         found = next((it for it in map(run, range(600)) if it.broken[:1] == (MUTANTS[name].invariant,)), None)
@@ -38,6 +39,7 @@ def test_jobs_with_steps_survive_failures_cancels_retries_and_purges():
 
 
 @pytest.mark.parametrize("name", STEP_MUTANTS | TROUBLE_MUTANTS)
+@pytest.mark.planted
 def test_a_planted_bug_in_steps_breaks_its_invariant(name):
     story, mutant = steps if name in STEP_MUTANTS else troubles, (STEP_MUTANTS | TROUBLE_MUTANTS)[name]
     with mutant.planted():

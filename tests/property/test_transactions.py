@@ -94,6 +94,7 @@ _take = TransactionMachine._claim_id
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
+@pytest.mark.planted
 def test_a_planted_bug_is_noticed(
     place: Any, name: Any, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

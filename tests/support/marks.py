@@ -12,10 +12,10 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-KINDS: Final = frozenset({"simulated", "real", "alone", "browser", "interpreter", "portable"})
+OF_SINGLE_TESTS: Final = frozenset({"everyday", "simulated", "planted", "real", "foreign"})
+"""The marks that a single test may have, as well as a file or folder."""
+KINDS: Final = OF_SINGLE_TESTS | {"integration", "alone", "interpreter", "portable"}
 """The marks that a `pytestmark` gives. `pyproject.toml` describes them."""
-PROOFS: Final = frozenset({"simulated", "real"})
-"""The kinds that a single test may have, too."""
 
 _STATEMENT: Final = re.compile(r"^pytestmark = (\[.*?\]$|[^\n]*)", re.MULTILINE | re.DOTALL)
 
@@ -42,11 +42,16 @@ def may_select(expression: str, path: Path) -> bool:
     )
 
 
+@cache
+def _text_of(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
+
+
 def _may_hold(term: str, path: Path) -> bool:
     kinds = kinds_of(path)
     match term.split():
         case [kind] if kind in KINDS:
-            return kind in kinds or (kind in PROOFS and f"mark.{kind}" in path.read_text(encoding="utf-8"))
+            return kind in kinds or (kind in OF_SINGLE_TESTS and f"mark.{kind}" in _text_of(path))
         case ["not", kind] if kind in KINDS:
             return kind not in kinds
     return True

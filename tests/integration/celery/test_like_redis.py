@@ -19,6 +19,8 @@ from tests.integration.celery.project import make_app
 from tests.integration.celery.receiving import receive
 from tests.support.waiting import WAIT_SECONDS, block_until
 
+pytestmark = pytest.mark.foreign
+
 SOLO = "--pool=solo", "--without-mingle", "--without-gossip"
 WITH_REDIS = [
     pytest.mark.skipif("REDIS_SERVER" not in os.environ, reason="make celery-check has a Redis"),

@@ -10,7 +10,7 @@ from millpond.testing import LocalCluster
 from tests.support.browser import CHROMIUM, Console, chromium
 from tests.support.gateway import Gateway, running
 
-pytestmark = pytest.mark.browser
+pytestmark = pytest.mark.foreign
 
 
 @pytest.fixture(scope="session")

@@ -8,6 +8,8 @@ import pytest
 from millpond.testing import LocalCluster
 from tests.support.waiting import WAIT_SECONDS
 
+pytestmark = pytest.mark.foreign
+
 
 @pytest.fixture(scope="session")
 def postgres():

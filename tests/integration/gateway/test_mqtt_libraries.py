@@ -14,6 +14,8 @@ from paho.mqtt.packettypes import PacketTypes
 from millpond.testing import LocalCluster
 from tests.integration.gateway.mqtt_devices import END_SECONDS, Device, Gateway, gateway, properties
 
+pytestmark = pytest.mark.foreign
+
 
 @pytest.fixture(scope="module")
 def mqtt(cluster: LocalCluster) -> Iterator[Gateway]:

@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+pytestmark = pytest.mark.foreign
+
 
 @pytest.fixture(autouse=True)
 def _only_with_go():

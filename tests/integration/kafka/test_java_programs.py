@@ -15,7 +15,10 @@ from tests.integration.kafka.deployment import deployed
 from tests.support.awake import awake
 
 JARS = os.environ.get("KAFKA_JARS")
-pytestmark = pytest.mark.skipif(JARS is None, reason="Flink and Streams are not installed: make kafka-check")
+pytestmark = [
+    pytest.mark.foreign,
+    pytest.mark.skipif(JARS is None, reason="Flink and Streams are not installed: make kafka-check"),
+]
 
 PROGRAMS = Path(__file__).with_name("programs") / "java"
 JAVA = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-Xmx512m")

@@ -5,11 +5,14 @@ import subprocess
 import textwrap
 from pathlib import Path
 
+import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, NewTopic
 
 from tests.integration.kafka.jvm import JAVA
 from tests.support.waiting import block_until
+
+pytestmark = pytest.mark.foreign
 
 PAGE = (Path(__file__).parents[3] / "docs/connect/kafka.md").read_text(encoding="utf-8")
 SETTINGS = {

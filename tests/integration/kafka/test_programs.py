@@ -28,6 +28,7 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 BUILT: Final = Path(os.environ.get("KAFKA_JARS", ""))
 SOURCES: Final = Path(__file__).with_name("programs")
 pytestmark = [
+    pytest.mark.foreign,
     pytest.mark.skipif("KAFKA_JARS" not in os.environ, reason="the programs are not built: make kafka-check"),
     pytest.mark.timeout(600),
 ]

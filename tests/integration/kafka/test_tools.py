@@ -16,7 +16,10 @@ from confluent_kafka import Producer
 from tests.integration.kafka.jvm import JARS, JAVA
 from tests.support.awake import awake
 
-pytestmark = pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka-check")
+pytestmark = [
+    pytest.mark.foreign,
+    pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka-check"),
+]
 
 TOOL_SECONDS: Final = 60
 

@@ -14,6 +14,8 @@ import pytest
 
 from tests.support.waiting import WAIT_SECONDS, block_until
 
+pytestmark = pytest.mark.foreign
+
 SHOP = """
 import sys, millpond.sync
 with millpond.sync.connect(sys.argv[1]) as client, client.producer() as producer:

@@ -19,7 +19,10 @@ from millpond_broker.schemas.checker.messages import ResolvedSchema
 from tests.support.avro import Generator
 
 JARS = os.environ.get("KAFKA_JARS")
-pytestmark = pytest.mark.skipif(JARS is None, reason="Avro for Java is not installed: make kafka-check")
+pytestmark = [
+    pytest.mark.foreign,
+    pytest.mark.skipif(JARS is None, reason="Avro for Java is not installed: make kafka-check"),
+]
 
 JAVA = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-Xmx128m")
 SEED = int(os.environ.get("SEED") or 1)

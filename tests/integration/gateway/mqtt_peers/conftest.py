@@ -15,6 +15,8 @@ from millpond.testing import LocalCluster
 from tests.support.gateway import running
 from tests.support.waiting import block_until
 
+pytestmark = pytest.mark.foreign
+
 
 @pytest.fixture(scope="module")
 def address(cluster: LocalCluster) -> Iterator[str]:

@@ -19,6 +19,8 @@ from tests.integration.kafka.differential.dialogue import Dialogue, Exchange
 from tests.integration.kafka.differential.steps import Steps
 from tests.support.gateway import running
 
+pytestmark = pytest.mark.foreign
+
 SEEDS = range(int(os.environ.get("KAFKA_SEEDS", "3")))
 SCENARIOS = (
     *(of_topics.cluster, of_topics.topics, of_topics.settings, of_topics.records, of_topics.idempotence),

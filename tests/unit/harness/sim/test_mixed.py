@@ -26,6 +26,7 @@ pytestmark = pytest.mark.timeout(SECONDS_MAX)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+@pytest.mark.planted
 def test_a_planted_bug_is_found_by_name(mutant: Mutant) -> None:
     seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
     assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)

@@ -1,0 +1,215 @@
+#!/usr/bin/env bash
+# What each part of `.ci/run` does. That script calls this one with the name of a part.
+set -euo pipefail
+
+# The machine's Python may be built without optimizations. conda-forge's takes a quarter less time.
+FASTER_PYTHON=$PWD/.tools/python-3.11/bin/python
+BETWEEN_PYTHONS=(3.12 3.13 3.14)
+NEWEST_PYTHON=3.15
+CONTAINERS=(PROJECT=millpond-ci PORT=27070)
+
+not_tested() { echo "NOT TESTED $*" | tee -a "$NOT_TESTED"; }
+
+# Install what the parts share, before any two of them run side by side.
+part_prepare() {
+    if make .tools/python-3.11/.installed; then
+        make PYTHON="$FASTER_PYTHON" .venv/.created
+    fi
+    make .venv/.installed-dev
+}
+
+# Print the path of that version of Python, or nothing if it cannot be had.
+# A program on the path may be a launcher without an interpreter, so each candidate is started.
+find_python() {
+    local candidate
+    make ".tools/python-$1/.installed" >&2 || true
+    for candidate in "$PWD/.tools/python-$1/bin/python" "python$1"; do
+        if "$candidate" -c '' 2>/dev/null; then
+            echo "$candidate"
+            return
+        fi
+    done
+}
+
+# --- every test, once ---------------------------------------------------------------------------------------------
+
+part_test() { make test; }
+
+part_simulations() { nice make simulations WORKERS=2; }
+
+part_integration() { make integration; }
+
+part_proofs() { make proofs WORKERS=3; } # three clusters keep two cores busy, and a fourth only starves them
+
+part_demo() { make demo; }
+
+part_install() { make install-check; }
+
+part_docs() { make docs proto-check; }
+
+part_celery() { make celery-check; }
+
+part_deploy() {
+    if make .tools/.installed; then
+        make deploy-check
+    else
+        not_tested "the Helm chart and the alerts: helm and promtool cannot be had here"
+    fi
+    if make .tools/actionlint/.installed; then
+        make workflow-check
+    else
+        not_tested "the workflow for GitHub: actionlint cannot be had here"
+    fi
+}
+
+part_kafka() {
+    local status=0
+    if ! command -v java >/dev/null || ! command -v mvn >/dev/null; then
+        not_tested "with Kafka's tools and other clients: there is no Java or no Maven here"
+    elif ! make .kafka/kcat/.installed; then
+        not_tested "with Kafka's tools and other clients: kcat cannot be had here"
+    else
+        timeout 300 make .kafka/.installed || status=$? # Maven is patient with a repository that does not answer
+        if [ "$status" -eq 124 ]; then
+            not_tested "with Kafka's tools and other clients: Maven's repository does not answer"
+            return
+        fi
+        [ "$status" -eq 0 ] || return "$status"
+        make kafka-check
+    fi
+}
+
+part_go() {
+    if command -v go >/dev/null && go -C client/go list -m >/dev/null; then
+        make go-check
+    else
+        not_tested "the Go client: there is no Go here of the version in client/go/go.mod"
+    fi
+}
+
+part_mqtt() {
+    if make .mqtt/mosquitto/.installed; then
+        make mqtt-check
+    else
+        not_tested "beside Mosquitto, nor with its clients and MQTT.js: Mosquitto cannot be had here"
+    fi
+}
+
+# Python 3.11 has Django 5.2 with the package django-tasks.
+part_django() {
+    if make .tools/postgresql/.installed .tools/mysql/.installed; then
+        make django-check
+    else
+        not_tested "with Django and SQLAlchemy: PostgreSQL or MySQL cannot be had here"
+    fi
+}
+
+part_console() {
+    if make chromium; then
+        make console-check
+    else
+        not_tested "the console: Chromium cannot be had here"
+    fi
+}
+
+# Whether a Docker engine runs, or can be started.
+has_docker() {
+    local maker=../shared/bin/docker-up
+    if ! docker info >/dev/null 2>&1 && [ -x "$maker" ]; then
+        "$maker" || true
+    fi
+    docker info >/dev/null 2>&1 || return 1
+    export MILLPOND_BUILD_NETWORK=host # a build may have no other way to the package index; it is harmless with one
+}
+
+remove_containers() { make down VOLUMES=1 "${CONTAINERS[@]}"; }
+
+part_containers() {
+    local bootstrap=127.0.0.1:27070,127.0.0.1:27080,127.0.0.1:27090
+    if ! has_docker; then
+        not_tested "in containers: no Docker engine here, nor can one be had"
+        return
+    fi
+    trap remove_containers EXIT
+    make up "${CONTAINERS[@]}"
+    .venv/bin/millpond topic create -b "$bootstrap" hello
+    echo "through three containers" | .venv/bin/millpond produce -b "$bootstrap" hello
+    .venv/bin/millpond consume -b "$bootstrap" hello --no-follow | grep -x "through three containers"
+}
+
+# --- the matrix ---------------------------------------------------------------------------------------------------
+
+part_planted_bugs() { nice make planted-bugs WORKERS=2; }
+
+part_systems() { make check-systems; }
+
+part_old_celery() { make old-celery-check; }
+
+part_libraries() { make protobuf-check grpc-check; }
+
+part_installations() { make installations-check; }
+
+part_release() {
+    has_docker || not_tested "the image of a release: no Docker engine here, nor can one be had"
+    make release
+}
+
+test_python() {
+    local python
+    python=$(find_python "$1")
+    if [ -n "$python" ]; then
+        make test-python PYTHON="$python" VENV=".venv-$1" "${@:2}"
+    else
+        not_tested "on Python $1: this machine has none, and conda-forge's cannot be had"
+    fi
+}
+
+# What a version between the oldest and the newest breaks is almost always broken on one of them, too.
+part_pythons() {
+    local version few="tests/unit/sdk/transport tests/unit/sdk/runtime tests/integration/sync/test_sync.py"
+    for version in "${BETWEEN_PYTHONS[@]}"; do
+        test_python "$version" WORKERS=0 PYTEST_ARGS="$few ${PYTEST_ARGS:-}"
+    done
+    test_python "$NEWEST_PYTHON"
+}
+
+# Django 6 has django.tasks, and needs Python 3.12.
+part_new_django() {
+    local python
+    python=$(find_python 3.12)
+    if [ -z "$python" ]; then
+        not_tested "with Django 6: this machine has no Python 3.12, and conda-forge's cannot be had"
+    elif ! make .tools/postgresql/.installed .tools/mysql/.installed; then
+        not_tested "with Django 6: PostgreSQL or MySQL cannot be had here"
+    else
+        make django-check PYTHON="$python" VENV=.venv-3.12 PYTEST_ARGS="-k 'not sqlalchemy' ${PYTEST_ARGS:-}"
+    fi
+}
+
+container_of() {
+    docker ps --quiet --filter label=com.docker.compose.project=millpond-ci --filter "label=com.docker.compose.service=$1"
+}
+
+# The brokers advertise names that only their own network knows.
+quickstart_through_one_port() (
+    make up "${CONTAINERS[@]}" NAMES=1 "$@"
+    if [ $# -gt 0 ]; then
+        MILLPOND_TOKEN=$(docker exec "$(container_of broker-1)" cat /var/lib/millpond/admin-token)
+        export MILLPOND_TOKEN MILLPOND_CA=$PWD/deploy/docker/secrets/certs/ca.crt
+    fi
+    .venv/bin/python -m tests.deploy.one_port 127.0.0.1:27070 "$(container_of broker-2)"
+    remove_containers
+)
+
+part_container_faults() {
+    if ! has_docker; then
+        not_tested "under faults in containers: no Docker engine here, nor can one be had"
+        return
+    fi
+    trap remove_containers EXIT
+    quickstart_through_one_port
+    quickstart_through_one_port SECURE=1
+    make chaos MINUTES=1 CHAOS_ARGS="--project millpond-ci --port 27070"
+}
+
+"part_${1//-/_}"

@@ -1,0 +1,5 @@
+"""macOS and Windows, as far as they can be imitated here: `make check-systems`."""
+
+import pytest
+
+pytestmark = pytest.mark.foreign
