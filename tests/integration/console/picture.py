@@ -1,4 +1,6 @@
-"""Takes the README's picture of the console, after a real cluster has had a small shop's traffic."""
+"""Takes the pictures of the console on a real cluster: a job with steps for the README, and for the manual
+the overview after a small shop's traffic.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +11,21 @@ import random
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import closing, contextmanager
+from datetime import timedelta
 from pathlib import Path
 
 from playwright.sync_api import expect
 
+from millpond.tasks import App, current
 from millpond.testing import LocalCluster
+from tests.integration.tasks.conftest import working as running_tasks
 from tests.support.browser import Console, chromium
 from tests.support.gateway import Gateway, running
+from tests.support.waiting import block_until
 
-PICTURE = Path(__file__).parents[3] / "docs/images/console.png"
+IMAGES = Path(__file__).parents[3] / "docs/images"
+DOWN_TO_THE_STEPS = {"x": 0, "y": 0, "width": 1280, "height": 420}
 QUEUES = {"emails": "mailer", "thumbnails": "resizer", "invoices": "accounting"}
 
 
@@ -59,23 +66,71 @@ def run_shop(gateway: Gateway, seconds: float) -> None:
         time.sleep(0.5)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=120, help="how long the traffic lasts")
-    seconds = parser.parse_args().seconds
-    logging.disable(logging.ERROR)  # the mails fail on purpose
-    with LocalCluster() as cluster, running(cluster.bootstrap) as gateway, ExitStack() as stack:
-        open_shop(gateway)
-        client = stack.enter_context(cluster.sync_client())
-        stack.enter_context(working(client, "emails", send_mail))
-        stack.enter_context(working(client, "thumbnails", lambda _message: None))
+@contextmanager
+def new_cluster() -> Iterator[tuple[LocalCluster, Gateway, Console]]:
+    """Each picture has its own, so that it shows no warnings of the other."""
+    with (
+        LocalCluster() as cluster,
+        running(cluster.bootstrap) as gateway,
+        chromium() as browser,
+        closing(Console(browser, gateway)) as console,
+    ):
+        yield cluster, gateway, console
+
+
+def take_overview(cluster: LocalCluster, gateway: Gateway, console: Console, seconds: float) -> None:
+    open_shop(gateway)
+    with (
+        cluster.sync_client() as client,
+        working(client, "emails", send_mail),
+        working(client, "thumbnails", lambda _message: None),
+    ):
         run_shop(gateway, seconds)
-        console = Console(stack.enter_context(chromium()), gateway)
         page = console.open("/")
         expect(page.locator("figure canvas")).to_have_count(4)
         expect(page.locator(".spinner")).to_have_count(0)
-        page.screenshot(path=PICTURE)
-        console.close()
+        page.screenshot(path=IMAGES / "console.png")
+
+
+def take_job(cluster: LocalCluster, console: Console) -> None:
+    """An order is charged, has another job reserve its goods, and waits for an approval."""
+    app = App("store", bootstrap=cluster.bootstrap, token=cluster.admin_token)
+
+    def charge(prices: list[int]) -> int:
+        return sum(prices)
+
+    @app.task(name="store.reserve")
+    def reserve(order: int) -> str:
+        return f"shelf {order % 10}"
+
+    @app.task(name="store.checkout")
+    def checkout(order: int, prices: list[int]) -> None:
+        job = current()
+        job.step("charge", charge, prices)
+        job.call("reserve", reserve.later(order))
+        job.sleep("cool off", 2)
+        job.wait("approved", str, timeout=timedelta(days=3, hours=1))
+
+    with closing(app), running_tasks(app):
+        job = checkout.using(id="order-17").enqueue(17, [1900, 3000])
+        block_until(lambda: job.info().waits_for == "signal")
+        page = console.open(f"/tasks/store/{job.id}")
+        expect(page.locator("main")).to_contain_text("It waits for the signal 'approved'")
+        expect(page.locator(".spinner")).to_have_count(0)
+        page.screenshot(path=IMAGES / "tasks.png", clip=DOWN_TO_THE_STEPS)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=120, help="how long the overview's traffic lasts")
+    parser.add_argument("--only-job", action="store_true", help="leave the picture of the overview as it is")
+    options = parser.parse_args()
+    logging.disable(logging.ERROR)  # the mails fail on purpose
+    if not options.only_job:
+        with new_cluster() as (cluster, gateway, console):
+            take_overview(cluster, gateway, console, options.seconds)
+    with new_cluster() as (cluster, _, console):
+        take_job(cluster, console)
 
 
 if __name__ == "__main__":
