@@ -2,7 +2,7 @@
 
 A ```python block is a whole program, and a ```text block right after it is its exact output. The programs of
 a page run in their order, in one directory and against one new cluster. A ```py block is a fragment, which is
-only compiled. The quickstart's commands run too.
+only compiled. The quickstart's commands run too, after the README's programs and on the same cluster.
 
 A program that begins with a comment such as `# shop.py` is saved under that name. A ```sh block with
 `millpond tasks run` starts a worker, which stays until the next such block or the end of the page.
@@ -25,9 +25,10 @@ from tests.integration.manual.quickstart import (
     run,
 )
 
-FOLLOWED_ELSEWHERE = {QUICKSTART.name, "web.md"}
+README = ROOT / "README.md"
+FOLLOWED_ELSEWHERE = {README.name, QUICKSTART.name, "web.md"}
 PAGES = [
-    ROOT / "README.md",
+    README,
     *sorted((ROOT / "docs/start").glob("*.md")),
     *sorted((ROOT / "docs/use").glob("*.md")),
 ]
@@ -40,9 +41,8 @@ PAGES = [
 )
 def test_the_programs_of_a_page_print_what_it_shows(page, tmp_path):
     with LocalCluster() as cluster, ExitStack() as workers:
-        for language, code, shown in blocks(page.read_text(), "python", "sh"):
-            if language == "python" or (page.name == "README.md" and code.startswith(WORKER)):
-                run(cluster, tmp_path, workers, (language, code, shown))
+        for block in blocks(page.read_text(), "python"):
+            run(cluster, tmp_path, workers, block)
 
 
 def test_the_fragments_are_python():
@@ -53,6 +53,17 @@ def test_the_fragments_are_python():
         compile(code, page.name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-def test_the_quickstart_can_be_followed_to_its_end(tmp_path):
-    with LocalCluster(brokers=3) as cluster:
+def test_a_reader_runs_the_programs_of_the_readme_twice_and_then_follows_the_quickstart(tmp_path):
+    text = README.read_text()
+    (worker,) = [block for block in blocks(text, "sh") if block[1].startswith(WORKER)]
+    tasks, caller, log = blocks(text, "python")
+    # The README's worker stays, as it would in its reader's terminal.
+    with LocalCluster(brokers=3) as cluster, ExitStack() as workers:
+        for block in (tasks, worker, caller, log, caller):
+            run(cluster, tmp_path, workers, block)
+
+        language, code, _ = log
+        first, second = run(cluster, tmp_path, workers, (language, code, None)).splitlines()
+        assert f"a second run prints only its own two records: `{first}` and `{second}`" in text
+
         follow_quickstart(cluster, tmp_path)
