@@ -111,7 +111,7 @@ def pool(messages: int = JOBS) -> Iterator[Row]:
 
 
 def drain_beside_earlier(messages: int = DRAINED) -> Iterator[Row]:
-    """`queue-drain` with today's brokers and client, as a multiple of that with those of commit 519d3508."""
+    """`queue-drain` with today's brokers and client, as a multiple of that with those of EARLIER."""
     program = f"import json; from bench import workers; print(json.dumps([*workers.drain({messages}, 1)]))"
 
     def drained(code: Path) -> dict[str, float]:

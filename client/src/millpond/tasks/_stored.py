@@ -19,7 +19,7 @@ async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: 
         part = list(group)
         calls = [each.call for each in part]
         if record is None:
-            if then is not None:  # 6b4fd346 has stored it
+            if then is not None:  # stored by an SDK of feature level 10, whose batches have no record
                 await jobs.hold(then)
             found += await jobs.enqueue_many(
                 calls, is_stored=is_stored, named={it.id for it in part if it.is_named}

@@ -134,7 +134,7 @@ def plan(
 
 
 async def read_record(port: Port, batch: str) -> Record | None:
-    """Return the record of a batch. Those that 6b4fd346 has enqueued have none."""
+    """Return the record of a batch. One from an SDK of feature level 10 has none."""
     (stored,) = await port.get([f"record:{batch}"])
     return None if stored.value is None else _decode(stored.value)
 

@@ -1,4 +1,4 @@
-"""Errands: messages that ask a worker for a step that the workers of 6b4fd346 do not know.
+"""Errands: messages that ask a worker for a step that the workers of feature level 10 do not know.
 
 Those would reject a new kind of message. So an errand travels as a tick of a task that no program has. They
 turn it into a job, and leave that for another release, as they do with any unknown task.

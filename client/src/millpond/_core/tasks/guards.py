@@ -109,7 +109,7 @@ class Guards:
         return None
 
     async def _watch(self, watch: Call) -> None:
-        """Count the members that have ended. Callers of 6b4fd346 send a list of them, and no guard."""
+        """Count the members that have ended. Callers of feature level 10 send a list, and no guard."""
         members, ended = _decode_watched(watch.arguments), list[Call]()
         for job, member in members:
             if not _counts(await self._status_of(job, None), collects=True):

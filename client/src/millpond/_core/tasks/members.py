@@ -70,8 +70,8 @@ async def first_uncounted(port: Port, batch: str, size: int) -> list[int]:
 
 
 def guards_of(then: Call, queue: str, now_ms: int) -> list[Call]:
-    """Return the two guards of a continuation. The workers of 6b4fd346 take them for reminders of another
-    batch, and so keep them until the continuation has ended.
+    """Return the two guards of a continuation. Workers of feature level 10 take them for reminders of
+    another batch, and so keep them until the continuation has ended.
     """
     key = f"guard-{then.id}"
     guard = Call(then.id, then.task, queue, NULL, now_ms, 0, "reminder", key, now_ms + GUARD_MS[0])

@@ -25,7 +25,7 @@ _TASKS: Final = "tasks"
 
 
 class _Earlier(Struct):
-    """What the workers of millpond up to 6b4fd346 store. Their newest release declares its schedules, which
+    """What the workers of feature level 10 store. Their newest release declares its schedules, which
     are `current`, and removes the other `schedules`.
     """
 

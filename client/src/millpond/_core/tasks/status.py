@@ -162,7 +162,7 @@ def opened(call: Call, before: Status | None) -> Status:
         return Status(call)
     attempts, errors = before.attempts, before.errors
     status = Status(call, "open", attempts, attempts, errors, is_adopted=before.is_adopted)
-    # Callers of 6b4fd346 know no steps, but their `debounce` spares a job that has begun.
+    # Callers of feature level 10 know no steps, but their `debounce` spares a job that has begun.
     return replace(status, has_steps=before.has_steps, has_begun=call.is_resumed)
 
 
