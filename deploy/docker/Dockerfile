@@ -15,7 +15,7 @@ RUN python3 -m venv --without-pip /opt/venv \
     && python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --only-binary :all: \
         --no-binary pysyncobj --requirement requirements.txt
 COPY pyproject.toml README.md LICENSE ./
-COPY deploy/extras.py deploy/
+COPY deploy/hooks.py deploy/
 COPY client client
 COPY broker broker
 RUN python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --no-deps .

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import millpond
-from deploy import extras
+from deploy import hooks
 
 ROOT = Path(__file__).parents[2]
 
@@ -163,9 +163,9 @@ def test_the_embedded_queue_loads_no_transport_no_raft_and_no_codec() -> None:
     ],
 )
 def test_all_has_the_kafka_gateway_only_where_that_needs_no_compiler(monkeypatch, platforms, has_kafka):
-    monkeypatch.setattr(extras, "platform_tags", lambda: platforms)
+    monkeypatch.setattr(hooks, "platform_tags", lambda: platforms)
     found = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["metadata"]["hooks"][
         "custom"
     ]
-    extras.Extras(str(ROOT), found).update(metadata := {})
+    hooks.Extras(str(ROOT), found).update(metadata := {})
     assert ("kafka" in metadata["optional-dependencies"]["all"][0]) is has_kafka
