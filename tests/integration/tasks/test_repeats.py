@@ -86,3 +86,17 @@ def test_an_edit_replaces_a_job_that_waits_for_its_retry(world):
     world.until_state(invert.using(id="a").enqueue(0), "retrying")
     job = invert.using(id="a", debounce=0.05).enqueue(2)
     assert (job.result(30), job.info().arguments) == (0.5, {"number": 2})
+
+
+@pytest.mark.parametrize("option", ["is_named", "is_stored"])
+def test_sending_removes_repeats_under_both_released_names_of_its_option(world, option):
+    app = world.app
+    prepared = app.task(lambda number: number).prepare(1)
+
+    def is_new(*, removes_repeats):
+        (job,) = app.session.call(app.sending([prepared], **{option: removes_repeats}))
+        return job.is_new
+
+    assert is_new(removes_repeats=True)
+    assert not is_new(removes_repeats=True)
+    assert is_new(removes_repeats=False)

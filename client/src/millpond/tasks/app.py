@@ -291,8 +291,11 @@ class App:
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
         return await self.session.acall(self.sending(list(prepared)))
 
-    def sending(self, prepared: Sequence[Prepared], *, is_stored: bool = True) -> Work[list[Job[Any]]]:
+    def sending(
+        self, prepared: Sequence[Prepared], *, is_stored: bool = True, is_named: bool = True
+    ) -> Work[list[Job[Any]]]:
         # The work of `send_many`. Without `is_stored` it is faster, and removes no repeats.
+        # `is_named` is another released name of the same option.
         for each in prepared:
             if each.app_name != self.name:
                 raise InvalidConfig(
@@ -300,7 +303,7 @@ class App:
                 )
 
         async def send(jobs: Jobs) -> list[Job[Any]]:
-            found = await send_prepared(jobs, prepared, is_stored=is_stored)
+            found = await send_prepared(jobs, prepared, is_stored=is_stored and is_named)
             pairs = zip(found, prepared, strict=True)
             return [job_of(self, each.call, job) for job, each in pairs]
 

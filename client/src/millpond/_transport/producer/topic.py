@@ -70,6 +70,11 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._creating = asyncio.Lock()
         self.catch_up()
 
+    @property
+    def outgoing(self) -> Pipeline:
+        # Another released name of `pipeline`.
+        return self.pipeline
+
     # --- the topic --------------------------------------------------------------------------------------
 
     def follow_view(self, view: ClusterView) -> None:
