@@ -2,6 +2,7 @@
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -16,9 +17,14 @@ PUBLIC = {
 }
 
 
+@cache
+def parsed(module):
+    return ast.parse(MODULES[module].read_text(encoding="utf-8"))
+
+
 def exported_by(module):
     """Its `__all__`, or else what it defines or imports `as` itself. Some cannot be imported here."""
-    body = ast.parse(MODULES[module].read_text(encoding="utf-8")).body
+    body = parsed(module).body
     for node in body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
             return sorted(ast.literal_eval(node.value))

@@ -13,6 +13,7 @@ import millpond
 from millpond import embedded, errors, tasks, testing
 from millpond.consumer import ConsumerOptions
 from millpond.producer import ProducerOptions
+from tests.architecture import members
 from tests.architecture.rules import EARLIER_NAMES, Module
 from tests.architecture.surface import MODULES, PUBLIC, ROOT, exported_by
 
@@ -97,6 +98,40 @@ def test_a_new_module_is_private_unless_the_manual_lists_it() -> None:
     plain = {name for name in MODULES if "._" not in name and not name.startswith(INTERNAL)}
     assert plain - RELEASED - PUBLIC.keys() == set()
     assert RELEASED - MODULES.keys() == set()
+
+
+def test_no_member_or_parameter_of_a_public_class_is_lost() -> None:
+    """To rename one, keep the released name working beside the new one."""
+    listed = members.listed()
+    now = {}
+    for path in listed:
+        if "." not in path.partition(":")[2]:
+            now |= members.surface_of(path)
+    assert sorted(listed.keys() - now.keys()) == []
+    broken = {name: members.broken_calls(listed[name], now[name]) for name in listed}
+    assert {name: parameters for name, parameters in broken.items() if parameters} == {}
+
+
+def test_a_new_member_of_a_public_class_is_private_or_listed() -> None:
+    new = sorted(members.found().keys() - members.listed().keys())
+    assert new == [], (
+        "If only our own code uses these, begin their names with `_`."
+        " If they are for users, document them and run `python -m tests.architecture.members`."
+    )
+
+
+@pytest.mark.parametrize(
+    ("now", "broken"),
+    [
+        ("topic key more * other timeout", []),
+        ("topic key timeout", []),
+        ("topic key * deadline", ["timeout"]),
+        ("key topic * timeout", ["topic", "key"]),
+        ("topic * key timeout", ["key"]),
+    ],
+)
+def test_a_parameter_is_lost_if_it_is_renamed_or_moved(now: str, broken: list[str]) -> None:
+    assert members.broken_calls(["topic", "key", "*", "timeout"], now.split()) == broken
 
 
 def test_no_public_module_is_in_a_circle_of_imports() -> None:
