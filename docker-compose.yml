@@ -12,6 +12,8 @@ x-broker: &broker
   build:
     context: .
     dockerfile: deploy/docker/Dockerfile
+    args:
+      MILLPOND_BUILD_VERSION: ${MILLPOND_BUILD_VERSION:-} # `make up` sets it
     network: ${MILLPOND_BUILD_NETWORK:-default}
   user: "10001:10001"
   read_only: true

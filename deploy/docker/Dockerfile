@@ -1,7 +1,10 @@
 # One broker. The compiler's world, pip included, stays in the first stage; the second has Python, one virtual
 # environment, and a user who may write to nothing but the data volume.
 #
-#   docker build --tag millpond --file deploy/docker/Dockerfile .
+# The build sees no .git, so it is told the version. Without that, the image says 0.1.0.dev0+unknown.
+#
+#   docker build --tag millpond --build-arg MILLPOND_BUILD_VERSION="$(python3 deploy/version.py)" \
+#       --file deploy/docker/Dockerfile .
 FROM python:3.13-slim AS requirements
 COPY pyproject.toml deploy/docker/requirements.py ./
 RUN python3 requirements.py > /requirements.txt
@@ -15,9 +18,10 @@ RUN python3 -m venv --without-pip /opt/venv \
     && python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --only-binary :all: \
         --no-binary pysyncobj --requirement requirements.txt
 COPY pyproject.toml README.md LICENSE ./
-COPY deploy/hooks.py deploy/
+COPY deploy/hooks.py deploy/version.py deploy/
 COPY client client
 COPY broker broker
+ARG MILLPOND_BUILD_VERSION
 RUN python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --no-deps .
 
 FROM python:3.13-slim
@@ -40,3 +44,8 @@ HEALTHCHECK --interval=5s --timeout=3s --start-period=2m --retries=3 \
     CMD ["python3", "-I", "-S", "/opt/millpond/ready.py"]
 ENTRYPOINT ["millpond"]
 CMD ["broker"]
+ARG MILLPOND_BUILD_VERSION
+LABEL org.opencontainers.image.title="millpond" \
+    org.opencontainers.image.licenses="Apache-2.0" \
+    org.opencontainers.image.source="" \
+    org.opencontainers.image.version="${MILLPOND_BUILD_VERSION}"

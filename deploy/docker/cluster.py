@@ -19,6 +19,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 IMAGE = "millpond:local"
+VERSION_VARIABLE = "MILLPOND_BUILD_VERSION"
 BROKERS = (1, 2, 3)
 PORT_STEP = 10
 HTTP_OFFSET = 2
@@ -58,7 +59,8 @@ class Cluster:
 
     def up(self) -> None:
         """Returns when all are healthy. Raises Failed."""
-        self._run("build", "broker-1")
+        version = _ask([sys.executable, "deploy/version.py"]).strip()
+        _call([*self._compose, "build", "broker-1"], self._environment() | {VERSION_VARIABLE: version})
         self._make("secret.py", "cluster")
         if self._is_encrypted:
             self._make("certificates.py", CERTIFICATES.name)

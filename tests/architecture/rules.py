@@ -171,6 +171,7 @@ class Crossing(NamedTuple):
 
 
 CROSSINGS: Final = (
+    Crossing("millpond_broker.app", "millpond.__version__", lazy=False, reason="one build has one version"),
     Crossing(
         "millpond.embedded",
         "millpond_broker.core",

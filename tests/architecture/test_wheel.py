@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-import millpond
 from deploy import hooks
 
 ROOT = Path(__file__).parents[2]
@@ -61,6 +60,11 @@ def run(program: Path, *arguments: str, status: int = 0) -> subprocess.Completed
     return done
 
 
+def version_in(wheel: Path) -> str:
+    """It differs from `millpond.__version__` once there is a commit after this environment was installed."""
+    return wheel.name.split("-")[1]
+
+
 def loaded_by(python: Path, statement: str) -> set[str]:
     """The modules that are loaded after a statement in a fresh process."""
     done = run(python, "-I", "-c", LOADED.format(statement=statement))
@@ -69,8 +73,8 @@ def loaded_by(python: Path, statement: str) -> set[str]:
 
 
 def foreign(modules: set[str]) -> set[str]:
-    """The top-level packages among them that are not the standard library's."""
-    standard = sys.stdlib_module_names | SITE_HOOKS | {"__main__"}
+    """The top-level packages among them that are neither the standard library's nor our version."""
+    standard = sys.stdlib_module_names | SITE_HOOKS | {"__main__", "_millpond_version"}
     return {name.partition(".")[0] for name in modules} - standard
 
 
@@ -84,8 +88,8 @@ def test_the_wheel_holds_all_packages_their_type_markers_and_the_licence(wheel: 
     for name in ("main.js", "vendor/preact/preact.umd.js", "vendor/preact/LICENSE"):
         assert f"millpond_gateway/http/static/{name}" in names
     top = {name.partition("/")[0] for name in names}
-    metadata = f"millpond-{millpond.__version__}.dist-info"
-    assert top == {"millpond", "millpond_broker", "millpond_gateway", metadata}
+    metadata = f"millpond-{version_in(wheel)}.dist-info"
+    assert top == {"millpond", "millpond_broker", "millpond_gateway", hooks.VERSION_MODULE, metadata}
     assert f"{metadata}/licenses/LICENSE" in names
 
 
@@ -109,10 +113,10 @@ def test_the_command_loads_the_standard_library_only(bare: Path) -> None:
     assert ours(modules) == {"millpond", *(f"millpond.{name}" for name in expected)}
 
 
-def test_the_command_answers_for_help_and_version(bare: Path) -> None:
+def test_the_command_answers_for_help_and_version(bare: Path, wheel: Path) -> None:
     for program, first in ((bare / "millpond", []), (bare / "python", ["-m", "millpond"])):
         assert run(program, *first, "--help").stdout.startswith("usage: millpond")
-        assert run(program, *first, "--version").stdout == f"millpond {millpond.__version__}\n"
+        assert run(program, *first, "--version").stdout == f"millpond {version_in(wheel)}\n"
 
 
 def test_a_command_that_is_not_there_is_one_line_and_a_usage_error(bare: Path) -> None:
@@ -167,5 +171,5 @@ def test_all_has_the_kafka_gateway_only_where_that_needs_no_compiler(monkeypatch
     found = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["metadata"]["hooks"][
         "custom"
     ]
-    hooks.Extras(str(ROOT), found).update(metadata := {})
+    hooks.Metadata(str(ROOT), found).update(metadata := {})
     assert ("kafka" in metadata["optional-dependencies"]["all"][0]) is has_kafka

@@ -19,10 +19,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond import __version__
 from millpond.wire._loading import loading
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
@@ -317,7 +317,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         data_dir=config.broker.data_dir,
         rack=config.broker.rack,
         peer_address=config.cluster.peer_address(config.broker.id),
-        version=version("millpond"),
+        version=__version__,
         limits=AdmissionLimits(
             batch_bytes_max=limits.batch_bytes_max, timestamp_ahead_ms_max=limits.timestamp_ahead_ms_max
         ),

@@ -31,7 +31,12 @@ if TYPE_CHECKING:
     from millpond.wire.keys import ABSENT
     from millpond.worker import Message, Worker
 
-__version__ = "0.1.0.dev0"
+try:
+    import _millpond_version  # the build writes it
+except ModuleNotFoundError:  # a source tree that is not installed
+    __version__: str = "0+unknown"
+else:
+    __version__ = _millpond_version.VERSION
 
 __all__ = [
     "ABSENT",
