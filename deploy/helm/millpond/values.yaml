@@ -1,8 +1,8 @@
 # docs/operate/kubernetes.md explains how to install, update and grow a cluster. values.schema.json checks this file.
 
 image:
-  repository: millpond # build it with deploy/docker/Dockerfile, and push it to your registry
-  tag: "" # by default, the chart's appVersion
+  repository: millpond # or your own, built with deploy/docker/Dockerfile
+  tag: "" # by default, the chart's appVersion, with _ for +
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
