@@ -72,14 +72,17 @@ def _turn(cluster: LocalCluster, code: Path, work: str, *arguments: object) -> t
 def _compare(brokers: int, record_bytes: int, parts: int, rounds: int) -> None:
     # Not at the top: a client has only its own version's SDK on its path.
     from bench.compare.systems.earlier import COMMIT  # noqa: PLC0415 - see above
-    from tests.upgrade.cluster import UpgradedCluster, unpack  # noqa: PLC0415 - see above
+    from tests.support.history import NoHistory, extract_source  # noqa: PLC0415 - see above
+    from tests.upgrade.cluster import UpgradedCluster  # noqa: PLC0415 - see above
 
     gigabytes = parts * (PART_BYTES // record_bytes) * record_bytes / 1e9
     found: dict[tuple[str, str, Path], list[float]] = defaultdict(list)
     with ExitStack() as stack:
         earlier = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=Path.cwd())))
-        if not unpack(COMMIT, earlier):
-            raise SystemExit(f"commit {COMMIT} is not in this clone")
+        try:
+            extract_source(COMMIT, earlier)
+        except NoHistory as missing:
+            raise SystemExit(f"SKIPPED: this comparison {missing}") from None
         clusters = {
             earlier: stack.enter_context(UpgradedCluster(earlier, brokers, earlier / "data")),
             ROOT: stack.enter_context(LocalCluster(brokers=brokers, data_dir=earlier / "today")),

@@ -21,6 +21,7 @@ from bench.compare import systems
 from bench.compare.client import times
 from bench.compare.settings import SYNC_MS, Setting
 from bench.compare.slow_disk import slowed
+from bench.compare.system import Skipped
 from bench.targets import two_digits
 
 PARTITIONS: Final = (12, 100, 1000)
@@ -67,7 +68,12 @@ def main() -> None:
             (place := Path(directory, name)).mkdir()
             with slowed(place, SYNC_MS) as disk:
                 (place / "in").mkdir()
-                bootstrap = systems.load(name).serve(place / "in", Setting(), stack).address["bootstrap"]
+                try:
+                    server = systems.load(name).serve(place / "in", Setting(), stack)
+                except Skipped as why:
+                    print(f"SKIPPED: {name} {why}")
+                    continue
+                bootstrap = server.address["bootstrap"]
                 asyncio.run(_create(bootstrap))
             brokers[name] = disk, bootstrap
         print(f"| ms for a send; median, p99 | {' | '.join(brokers)} |\n| --- | --- | --- |")

@@ -19,7 +19,7 @@ from typing import Any
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
-from tests.upgrade.cluster import ROOT, SOURCES, unpack
+from tests.support.history import ROOT, SOURCES, NoHistory, extract_source
 
 JOBS = 10_000
 PROCESSES = 2
@@ -121,7 +121,11 @@ def drain_beside_earlier(messages: int = DRAINED) -> Iterator[Row]:
 
     ratios: dict[str, list[float]] = {}
     with tempfile.TemporaryDirectory() as earlier:
-        assert unpack(EARLIER, Path(earlier)), "this clone lacks the commit"
+        try:
+            extract_source(EARLIER, Path(earlier))
+        except NoHistory as missing:
+            print(f"SKIPPED: queue-drain-then {missing}", file=sys.stderr)
+            return
         for _ in range(ROUNDS):
             before = drained(Path(earlier))
             for name, rate in drained(ROOT).items():

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 from datetime import UTC, datetime
+
+from deploy.version import version_of
 
 
 def print_result(result: str) -> None:
-    """Print the day, the commit and `result`. The commit is marked as dirty if the tree differs from it."""
-    git = ["git", "describe", "--always", "--dirty"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip() or "no-commit"
-    print(f"{datetime.now(UTC):%F} {commit} {result}")
+    """Print the day, the tree's version and `result`. The version names the commit, if that is known."""
+    print(f"{datetime.now(UTC):%F} {version_of()} {result}")

@@ -18,13 +18,15 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import millpond
 from millpond.client import Client
 from millpond.errors import InvalidConfig
 from tests.support.cluster import healed
+from tests.support.history import EARLIER_VERSION, RELEASED, ROOT, SOURCES, NoHistory, extract_source
 from tests.support.results import print_result
 from tests.upgrade.account import Account
 from tests.upgrade.client import PARTITIONS
-from tests.upgrade.cluster import FIRST, ROOT, SOURCES, UpgradedCluster, unpack
+from tests.upgrade.cluster import UpgradedCluster
 
 SHARED = ("write", "read")
 LATER = ("group", "send-jobs", "work")
@@ -151,6 +153,9 @@ async def upgrade(code: Path) -> Account:
                 await (cluster.go_back if back else cluster.upgrade)(broker)
                 await healed(client, elect=False)
                 await clients.progress()
+                shown = {each.id: each.version for each in await client.admin.brokers()}[broker + 1]
+                if shown != (EARLIER_VERSION if back else millpond.__version__):
+                    account.wrong.append(f"broker {broker + 1} is listed with version {shown}")
                 say(f"broker {broker + 1} {'went back' if back else 'was upgraded'}, and all went on")
 
             await step(0)
@@ -176,11 +181,16 @@ async def upgrade(code: Path) -> Account:
 def main() -> int:
     """0: clean."""
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade", description=__doc__)
-    parser.add_argument("--commit", default=FIRST, help="of the earlier version")
+    parser.add_argument("--commit", default=RELEASED[0], help="of the earlier version")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        if not unpack(options.commit, Path(directory)):
-            parser.error(f"there is no commit {options.commit} here")
+        try:
+            extract_source(options.commit, Path(directory))
+        except NoHistory as missing:
+            if options.commit not in RELEASED:
+                parser.error(str(missing))
+            print_result(f"upgrade FROM={options.commit} SKIPPED: it {missing}")
+            return 0
         account = asyncio.run(upgrade(Path(directory)))
     print("\n".join(("", *account.lines())))
     for each in account.wrong:

@@ -2,31 +2,15 @@
 
 from __future__ import annotations
 
-import io
-import subprocess
 import sys
-import tarfile
 from collections.abc import Mapping
 from pathlib import Path
 
 from millpond._local.process import COMMAND, BrokerProcess
 from millpond.testing import LocalCluster
+from tests.support.history import SOURCES
 
-ROOT = Path(__file__).parents[2]
-FIRST = "aca6f84"
-"""The oldest version that today's brokers work beside."""
-SOURCES = ("client/src", "broker/src")
 PROGRAM = "import sys; sys.path[:0] = {paths!r}; from millpond_broker.app import main; sys.exit(main())"
-
-
-def unpack(commit: str, directory: Path) -> bool:
-    """Write the source of a commit to a directory. False if there is no such commit here."""
-    archive = subprocess.run(["git", "archive", commit, *SOURCES], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        return False
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(directory, filter="data")
-    return True
 
 
 class UpgradedCluster(LocalCluster):

@@ -1,4 +1,4 @@
-"""A yardstick: the brokers and the SDK of this product's last release."""
+"""A yardstick: the brokers and the SDK of an earlier release of this product."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ from typing import Final
 from bench.compare.settings import Setting
 from bench.compare.system import Server, Skipped, System
 from bench.compare.systems.ours import Millpond
-from tests.upgrade.cluster import SOURCES, UpgradedCluster, unpack
+from tests.support.history import SOURCES, NoHistory, extract_source
+from tests.upgrade.cluster import UpgradedCluster
 
 COMMIT: Final = "6b4fd346"
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
-    if not unpack(COMMIT, directory):
-        raise Skipped(f"commit {COMMIT} is not in this clone")
+    try:
+        extract_source(COMMIT, directory)
+    except NoHistory as missing:
+        raise Skipped(str(missing)) from None
     cluster = stack.enter_context(UpgradedCluster(directory, setting.nodes, directory / "data"))
     return Server({"bootstrap": cluster.bootstrap}, COMMIT, [str(directory / source) for source in SOURCES])
 

@@ -10,15 +10,15 @@ import millpond
 from millpond._local.encryption import set_up_tls
 from millpond.errors import ClusterUnavailable
 from tests.support.cluster import healed
+from tests.support.history import RELEASED, extract_source
 from tests.support.load import Load
-from tests.upgrade.cluster import FIRST, UpgradedCluster, unpack
+from tests.upgrade.cluster import UpgradedCluster
 
 
 @pytest.fixture
 def first_version(tmp_path: Path) -> Path:
     """The source of that commit."""
-    if not unpack(FIRST, tmp_path):
-        pytest.skip(f"there is no commit {FIRST} here")
+    extract_source(RELEASED[0], tmp_path)
     return tmp_path
 
 

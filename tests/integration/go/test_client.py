@@ -9,9 +9,12 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.upgrade.cluster import UpgradedCluster, unpack
+from tests.support.history import RELEASED, extract_source
+from tests.upgrade.cluster import UpgradedCluster
 
 ROOT = Path(__file__).parents[3]
+LACKS = {"aca6f84": "queues", "519d3508": "direct", "6b4fd346": "probes"}
+"""The oldest feature that a release lacks, if it lacks any: see client/go/direct_test.go."""
 pytestmark = pytest.mark.timeout(400)  # the first run compiles gRPC
 
 
@@ -35,19 +38,16 @@ def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
         )
 
 
-@pytest.mark.parametrize(
-    ("commit", "lacks"), [("aca6f84", "queues"), ("519d3508", "direct"), ("6b4fd346", "probes")]
-)
-def test_busy_streams_work_with_the_broker_of_an_earlier_release(tmp_path, commit, lacks):
-    if not unpack(commit, tmp_path):
-        pytest.skip(f"there is no commit {commit} here")
+@pytest.mark.parametrize("commit", RELEASED)
+def test_busy_streams_work_with_the_broker_of_an_earlier_release(tmp_path, commit):
+    extract_source(commit, tmp_path)
     with UpgradedCluster(tmp_path, 1) as cluster:
         output = run(
             ["go", "test", "-race", "-count=1", "-v", "-run=WhileAllStreamsMove", "."],
             ROOT / "client/go",
             MILLPOND_BOOTSTRAP=cluster.bootstrap,
             MILLPOND_TEST_PYTHON=sys.executable,
-            MILLPOND_TEST_LACKS=lacks,
+            MILLPOND_TEST_LACKS=LACKS.get(commit, ""),
         )
     assert "--- PASS" in output
 

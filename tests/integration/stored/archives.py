@@ -11,9 +11,9 @@ from millpond.client import Client
 from tests.integration.stored.make import EXPECTED, archive
 
 
-def extracted(kind: str, level: int, to: Path) -> dict[str, Any]:
+def extracted(kind: str, version: str, to: Path) -> dict[str, Any]:
     """What has to be in it."""
-    with tarfile.open(archive(kind, level)) as files:
+    with tarfile.open(archive(kind, version)) as files:
         files.extractall(to, filter="data")
     return json.loads((to / EXPECTED).read_text(encoding="utf-8"))
 

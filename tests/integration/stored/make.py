@@ -1,13 +1,12 @@
 """Makes the data directories beside this file, each with the code of the version that it belongs to: `python
 -m tests.integration.stored.make`.
 
-Run it for each new version of a format, and never again for earlier ones: that a directory was made long ago
-is what it is good for. Those that exist stay as they are.
+Run it for each release and each new version of a format. Directories that exist stay as they are: that they
+were made long ago is what they are good for.
 """
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import subprocess
@@ -17,10 +16,11 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from tests.support.history import RELEASED, SOURCES, NoHistory, extract_source
+
 HERE: Final = Path(__file__).parent
-ROOT: Final = HERE.parents[2]
-VERSIONS: Final = {
-    2: "aca6f84",
+LEVELS: Final = {
+    2: RELEASED[0],
     3: "6069f6b",
     4: "00574bf",
     5: "c325af8",
@@ -32,16 +32,21 @@ VERSIONS: Final = {
     11: "49ae3d25",
 }
 """A commit with each feature level: the last one, where there is a later level."""
+VERSIONS: Final = {
+    **{str(level): commit for level, commit in LEVELS.items()},
+    **{release: release for release in RELEASED[1:]},
+}
+"""The commit for each name that archives have: a feature level, or a release."""
 KINDS: Final = ("broker", "queue")
 """Those that there is one of for each version. There is one `up`, of the first."""
 EXPECTED: Final = "expected.json"
 
 
-def make(kind: str, level: int, code: Path) -> None:
+def make(kind: str, version: str, code: Path) -> None:
     """One directory, with what has to be found in it."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name) / "data"
-        paths = os.pathsep.join(str(code / source) for source in ("client/src", "broker/src"))
+        paths = os.pathsep.join(str(code / source) for source in SOURCES)
         done = subprocess.run(
             [sys.executable, "-P", HERE / "fill.py", kind, directory],
             env={**os.environ, "PYTHONPATH": paths},
@@ -50,7 +55,7 @@ def make(kind: str, level: int, code: Path) -> None:
         )
         assert done.returncode == 0, done.stderr.decode()
         (directory / EXPECTED).write_text(json.dumps(json.loads(done.stdout), indent=1), encoding="utf-8")
-        with tarfile.open(archive(kind, level), "w:xz") as files:
+        with tarfile.open(archive(kind, version), "w:xz") as files:
             files.add(directory, ".", filter=_plain)
 
 
@@ -63,27 +68,26 @@ def _plain(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return entry
 
 
-def archive(kind: str, level: int) -> Path:
+def archive(kind: str, version: str) -> Path:
     """Where it is."""
-    return HERE / f"{kind}-{level}.tar.xz"
+    return HERE / f"{kind}-{version}.tar.xz"
 
 
 def main() -> None:
-    for level, commit in VERSIONS.items():
-        kinds = (*KINDS, "up") if level == min(VERSIONS) else KINDS
-        missing = [kind for kind in kinds if not archive(kind, level).exists()]
+    for version, commit in VERSIONS.items():
+        kinds = (*KINDS, "up") if commit == RELEASED[0] else KINDS
+        missing = [kind for kind in kinds if not archive(kind, version).exists()]
         if not missing:
             continue
-        source = subprocess.run(
-            ["git", "archive", commit, "client/src", "broker/src"], cwd=ROOT, capture_output=True, check=True
-        )
         with tempfile.TemporaryDirectory() as code:
-            with tarfile.open(fileobj=io.BytesIO(source.stdout)) as files:
-                files.extractall(code, filter="data")
+            extract_source(commit, Path(code))
             for kind in missing:
-                make(kind, level, Path(code))
-                print(archive(kind, level).name, archive(kind, level).stat().st_size, "bytes")
+                make(kind, version, Path(code))
+                print(archive(kind, version).name, archive(kind, version).stat().st_size, "bytes")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except NoHistory as missing:
+        sys.exit(f"SKIPPED: an archive {missing}")

@@ -17,10 +17,10 @@ from tests.support.served_broker import serving
 async def test_a_broker_has_all_that_earlier_ones_stored(tmp_path: Path) -> None:
     """Side by side, because workers wait some seconds for those that the brokers had."""
     # Unpacking blocks the loop, which all brokers and clients here share.
-    contents = {level: extracted("broker", level, tmp_path / str(level)) for level in VERSIONS}
+    contents = {version: extracted("broker", version, tmp_path / version) for version in VERSIONS}
 
-    async def opened(level: int) -> None:
-        home, expected = tmp_path / str(level), contents[level]
+    async def opened(version: str) -> None:
+        home, expected = tmp_path / version, contents[version]
         async with (
             serving(home / "broker-1" / "data") as broker,
             millpond.connect(broker.address, timeout=30.0) as client,
@@ -28,13 +28,13 @@ async def test_a_broker_has_all_that_earlier_ones_stored(tmp_path: Path) -> None
             await check(client, expected)
 
     async with asyncio.TaskGroup() as tasks:
-        for level in VERSIONS:
-            tasks.create_task(opened(level), name=f"level {level}")
+        for version in VERSIONS:
+            tasks.create_task(opened(version), name=version)
 
 
-@pytest.mark.parametrize("level", VERSIONS)
-def test_an_embedded_queue_has_all_that_an_earlier_one_stored(tmp_path: Path, level: int) -> None:
-    expected = extracted("queue", level, tmp_path)
+@pytest.mark.parametrize("version", VERSIONS)
+def test_an_embedded_queue_has_all_that_an_earlier_one_stored(tmp_path: Path, version: str) -> None:
+    expected = extracted("queue", version, tmp_path)
     (tmp_path / EXPECTED).unlink()
     with embedded.open(tmp_path) as queue:
         found = [

@@ -9,6 +9,7 @@ from collections import Counter
 
 from tests.sim.tasks import steps, troubles
 from tests.sim.tasks.run import run as run_rules
+from tests.support.history import NoHistory
 from tests.support.results import print_result
 
 
@@ -44,4 +45,7 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except NoHistory as missing:
+        print_result(f"sim-tasks SKIPPED: it {missing}")

@@ -11,9 +11,10 @@ from types import SimpleNamespace
 
 from millpond.tasks import App
 from millpond.tasks.app import apps
-from tests.upgrade.cluster import unpack
+from tests.support.history import extract_source
 
 EARLIER = "6b4fd346"
+"""The last release whose rules and stored statuses differ from today's."""
 MODULES = ("attempts", "call", "jobs", "members", "releases")
 EVERY = {"steady": 70, "dropped": 100, "added": 110, "sweep": 90}
 LIMIT = 1
@@ -47,13 +48,13 @@ def app_of(release):
 
 @cache
 def rules_of(*, is_earlier):
-    """Today's modules, or those of the last release, which are loaded from git under another name."""
+    """Today's modules, or those of `EARLIER`, loaded from git under another name. Raises NoHistory."""
     if not is_earlier:
         modules = {name: import_module(f"millpond._core.tasks.{name}") for name in MODULES}
         return SimpleNamespace(handling=import_module("millpond.tasks.handling"), **modules)
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
-        assert unpack(EARLIER, root), f"this clone lacks commit {EARLIER}"
+        extract_source(EARLIER, root)
         source, package = root / "client/src/millpond", root / "earlier_rules"
         package.mkdir()
         for path in (*source.glob("_core/tasks/*.py"), source / "tasks/handling.py"):
