@@ -1,6 +1,7 @@
 # The manual as a site with search: `make docs` builds it into site/. The pages also read well as plain files.
 site_name: millpond
 site_description: A durable, replicated message log and work queue in Python
+repo_url: "" # set by `make address`
 use_directory_urls: false # so that the site also opens from a disk
 strict: true
 validation:
@@ -142,3 +143,4 @@ nav:
       - internals/decisions.md
       - internals/pysyncobj.md
       - internals/contributing.md
+      - internals/releasing.md
