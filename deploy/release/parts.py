@@ -174,7 +174,7 @@ def go_module(build: Build) -> str:
     go = ("go", "-C", str(build.source / address.GO_DIRECTORY))
     if not build.can_run(*go, "list", "-m"):
         raise NotMade("there is no Go here of the version in go.mod")
-    build.run(*go, "build", "-buildvcs=false", "-trimpath", "./...")
+    build.run(*go, "build", "-buildvcs=false", "./...")
     if not is_release(build.version):
         return f"{module} compiles; a release gets the tag {address.GO_DIRECTORY}/vX.Y.Z"
     return f"{module} compiles; give this commit the tag {address.GO_DIRECTORY}/v{build.version}"
