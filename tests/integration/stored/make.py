@@ -32,9 +32,11 @@ LEVELS: Final = {
     11: "49ae3d25",
 }
 """A commit with each feature level: the last one, where there is a later level."""
+RELEASES: Final = RELEASED[RELEASED.index("dcfd3290") :]
+"""The releases that have archives of their own. For earlier ones, those of their feature levels stand in."""
 VERSIONS: Final = {
     **{str(level): commit for level, commit in LEVELS.items()},
-    **{release: release for release in RELEASED[1:]},
+    **{release: release for release in RELEASES},
 }
 """The commit for each name that archives have: a feature level, or a release."""
 KINDS: Final = ("broker", "queue")
