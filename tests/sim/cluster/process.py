@@ -13,10 +13,11 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
+from unittest.mock import patch
 
 from millpond.v1 import produce_pb2
-from millpond_broker.app import assemble
+from millpond_broker import app
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.config import Config, load
 from millpond_broker.core.metadata.commands import COMPARISON_LEVEL
@@ -48,6 +49,12 @@ EVICTS_FROM: Final = 1000
 """From this seed on, another run of COLD_EVERY empties page caches. Stories and planted bugs lie below."""
 CROWDED_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
+
+
+def _assemble(*arguments: Any, **ports: Any) -> Broker:
+    """Give the broker a fixed version. It travels in messages, so each build would make other runs."""
+    with patch.object(app, "__version__", "0.0.0.dev0"):
+        return app.assemble(*arguments, **ports)
 
 
 class _Crowded(WatchedFiles):
@@ -161,7 +168,7 @@ class BrokerHost:
                 return SimMetadataLog(world.voters, owner, self.broker_id, random.randbytes(16))
             return await self._open_subscribed(directory, files, streams, disk)
 
-        broker = self.broker = assemble(
+        broker = self.broker = _assemble(
             world.config_of(self.broker_id, world.scrub_pause_ms),
             _Crowded(files) if world.seed % CROWDED_EVERY == 1 else files,
             syncs=SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS),
