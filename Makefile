@@ -21,7 +21,7 @@ ON_CLOUD = $(if $(CLOUD),--sync-ms 2)
 
 # `make search` begins at a seed that no earlier search had, unless FIRST is given, and upgrades from these versions.
 SEARCH_SEEDS ?= 200
-SEARCH_FROM ?= aca6f84 519d3508 6b4fd346
+SEARCH_FROM ?= $(shell cat tests/upgrade/released.txt)
 
 # Compose: found by itself, v2 before v1, or named: make up COMPOSE=docker-compose. Where containers reach the package
 # index through this machine's own network only: MILLPOND_BUILD_NETWORK=host make up
@@ -71,7 +71,7 @@ GRPCIO_NEWEST := grpcio<2
 CELERY_OLDEST := celery[redis]==5.3.0 kombu==5.3.0 billiard==4.1.0
 CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
-GO_MODULE := millpond.invalid/millpond
+GO_MODULE = $(shell sed -n 's/^module //p' client/go/go.mod)
 GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys metadata offsets produce queues schedules)
 
 .DELETE_ON_ERROR:
@@ -81,7 +81,7 @@ GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys met
 ##@ Every day
 
 help: ## this list
-	@awk -F ':.*## ' '/^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  %-19s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.installed ## the product's main job on real input, and a proof of its result
 	$(BIN)/python deploy/demo
@@ -206,7 +206,7 @@ check-systems: $(VENV)/.installed-dev ## macOS and Windows, as far as types and 
 old-celery-check: .venv-celery-OLDEST/.ready ## all tests of Celery on its oldest release
 	.venv-celery-OLDEST/bin/python -m pytest --quiet $(call TIMED) $(SIDE_BY_SIDE) tests/integration/celery -k 'not judge' $(PYTEST_ARGS)
 
-# On Alpine and older macOS, `all` lacks `kafka`: see deploy/extras.py. pysyncobj has no wheel at all, and is only Python.
+# On Alpine and older macOS, `all` lacks `kafka`: see deploy/hooks.py. pysyncobj has no wheel at all, and is only Python.
 wheel-check: .tools/uv/.installed ## no compiler is needed: each dependency has a wheel for each system, on the oldest and the newest Python
 	@set -e; for version in 3.11 3.15; do \
 		for system in $(foreach cpu,x86_64 aarch64,$(cpu)-manylinux_2_28 $(cpu)-unknown-linux-musl $(cpu)-apple-darwin $(cpu)-apple-darwin@13.0) x86_64-pc-windows-msvc; do \
@@ -246,6 +246,15 @@ grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio
 		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
 	done
 
+##@ Releases
+
+release: $(VENV)/.installed-dev ## make and check all parts of a release in dist/; publishes nothing
+	@$(MAKE) --no-print-directory .tools/.installed || true
+	UV_SYSTEM_CERTS=1 PATH="$(UV_HOME)/bin:$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m deploy.release $(RELEASE_ARGS)
+
+address: ## set the public address: URL=https://HOST/OWNER/NAME, and IMAGE=REGISTRY/NAME
+	@'$(PYTHON)' -m deploy.address "$$URL" --image "$$IMAGE"
+
 ##@ Long searches for faults
 
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
@@ -281,7 +290,7 @@ fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults,
 storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
 	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \
 	then result=clean; else result=FAILED; fi; \
-	echo "$$(date -u +%F) $$(git describe --always --dirty) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
+	echo "$$(date -u +%F) $$($(BIN)/python deploy/version.py) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
 
 chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n, NEMESIS=kill,pause,…
 	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \

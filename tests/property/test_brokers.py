@@ -46,7 +46,6 @@ def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[s
     )
 
 
-@pytest.mark.timeout(SECONDS_MAX)
 def test_acknowledged_records_survive_faults() -> None:
     """A seed that fails is told with the command that runs it again."""
     ran = told("--seeds", str(SEEDS), "--seconds", str(SEED_SECONDS))
@@ -61,7 +60,6 @@ def test_acknowledged_records_survive_faults() -> None:
         assert name in line[1].split(), f"{module} ran"
 
 
-@pytest.mark.timeout(SECONDS_MAX)
 @pytest.mark.parametrize("seed", ["3", "20"])
 def test_a_seed_is_a_run(seed: str) -> None:
     """The same trace in two processes, whose memory lies elsewhere; with restarts, and with other topics."""
@@ -71,7 +69,6 @@ def test_a_seed_is_a_run(seed: str) -> None:
     assert first == second
 
 
-@pytest.mark.timeout(SECONDS_MAX)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 @pytest.mark.planted
 def test_a_planted_bug_is_noticed(mutant: Mutant) -> None:

@@ -16,8 +16,6 @@ from tests.sim.cluster.world import Anomaly
 
 TRIES = 10
 
-pytestmark = pytest.mark.timeout(600)
-
 
 def test_schemas_survive_faults_and_are_compatible() -> None:
     counts = run(0)

@@ -109,9 +109,8 @@ def run(words: list[str]) -> None:
     """Run a module, a text or a script, as `python` does with these arguments."""
     has_safe_path = words[0] == "-P"
     first, *rest = words[1:] if has_safe_path else words
-    further = [
-        str(Path(each).absolute()) for each in os.environ.get("PYTHONPATH", "").split(os.pathsep) if each
-    ]
+    python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    further = [str(Path(each).absolute()) for each in python_path if each]
     home = {"-m": str(Path.cwd()), "-c": ""}.get(first, str(Path(first).resolve().parent))
     sys.path[:0] = further if has_safe_path else [home, *further]
     sys.modules["__main__"] = program = ModuleType("__main__")

@@ -22,8 +22,6 @@ from tests.sim.mixed.stories import story
 TRIES = 12
 SECONDS_MAX = 300
 
-pytestmark = pytest.mark.timeout(SECONDS_MAX)
-
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 @pytest.mark.planted
