@@ -11,10 +11,11 @@ import ast
 import io
 import re
 import tokenize
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from pathlib import PurePosixPath
+from functools import cache, cached_property
+from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -371,7 +372,14 @@ class Module:
         return [*ast.walk(self.tree)]
 
     def all_of(self, *kinds: type[ast.AST]) -> Sequence[ast.AST]:
-        return [node for node in self.nodes if type(node) in kinds]
+        return [node for kind in kinds for node in self._by_kind.get(kind, ())]
+
+    @cached_property
+    def _by_kind(self) -> Mapping[type[ast.AST], Sequence[ast.AST]]:
+        found = defaultdict(list)
+        for node in self.nodes:
+            found[type(node)].append(node)
+        return found
 
     @cached_property
     def name(self) -> str:
@@ -412,7 +420,7 @@ class Module:
     def aliases(self) -> Mapping[str, str]:
         """The dotted origin of each imported name, to see through `import x as y`."""
         found = {}
-        for node in self.nodes:
+        for node in self.all_of(ast.Import, ast.ImportFrom):
             if isinstance(node, ast.Import):
                 for alias in node.names:
                     top = alias.name.partition(".")[0]
@@ -439,6 +447,12 @@ class Module:
 
     def at(self, line: int, finding: str) -> str:
         return f"{self.path}:{line}: {finding}"
+
+
+@cache
+def module_at(path: Path) -> Module:
+    """A file of this checkout. The tests of this folder share it, so that it is parsed once."""
+    return Module(path.relative_to(Path(__file__).parents[2]).as_posix(), path.read_text(encoding="utf-8"))
 
 
 def within(name: str, packages: str | Sequence[str]) -> bool:
@@ -600,20 +614,28 @@ _EXEMPTION_WITH_REASON: Final = re.compile(
 
 def check_exemptions(module: Module) -> list[str]:
     """A comment that silences a tool names the rule, and the reason on the same line."""
+    lines = (line for line in module.source.splitlines() if "#" in line and _EXEMPTION.search(line))
+    if all(_EXEMPTION_WITH_REASON.search(line) for line in lines):
+        return []  # tokenizing is slow, and only needed to tell a suspect comment from a text
     return [
         module.at(line, "says which rule it silences, but not why (or not even which)")
-        for line, comment in (module.comments if _EXEMPTION.search(module.source) else {}).items()
+        for line, comment in module.comments.items()
         if _EXEMPTION.search(comment) and not _EXEMPTION_WITH_REASON.search(comment)
     ]
 
 
+_MAYBE_BROAD: Final = re.compile(r"^ *except\b(?::|.*Exception|.*\($).*", re.MULTILINE)
+_WORDS_IN_A_COMMENT: Final = re.compile(r"#.*[a-z]{2,} +[a-z]")
+
+
 def check_broad_except(module: Module) -> list[str]:
     """An except for everything says why on its line."""
+    if all(_WORDS_IN_A_COMMENT.search(line) for line in _MAYBE_BROAD.findall(module.source)):
+        return []  # most files need not be parsed
     return [
         module.at(node.lineno, "a broad except gives its reason on its line")
-        for node in module.nodes
-        if isinstance(node, ast.ExceptHandler) and _is_broad(node.type)
-        if not re.search(r"[a-z]{2,} +[a-z]", module.comments.get(node.lineno, ""))
+        for node in module.all_of(ast.ExceptHandler)
+        if _is_broad(node.type) and not _WORDS_IN_A_COMMENT.search(module.comments.get(node.lineno, ""))
     ]
 
 
@@ -629,8 +651,8 @@ def check_tasks(module: Module) -> list[str]:
         return []
     return [
         module.at(node.lineno, "a bare task: start it in a TaskGroup or hand it to its parent")
-        for node in module.nodes
-        if isinstance(node, ast.Call) and _starts_bare_task(module, node.func)
+        for node in module.all_of(ast.Call)
+        if _starts_bare_task(module, node.func)
     ]
 
 
@@ -646,6 +668,8 @@ def _starts_bare_task(module: Module, called: ast.expr) -> bool:
 
 def check_test_imports(module: Module) -> list[str]:
     """What several tests need lies in a module of its own."""
+    if not re.search(r"\.test_|import .*\btest_|^ +test_\w+,$", module.source, re.MULTILINE):
+        return []  # most files need not be parsed
     return [
         module.at(found.line, f"imports from the tests {found.target}")
         for found in module.imports
@@ -657,7 +681,8 @@ def check_test_imports(module: Module) -> list[str]:
 
 def check_docstring(module: Module) -> list[str]:
     """Every module begins with its job and its place."""
-    return [] if ast.get_docstring(module.tree) else [module.at(1, "has no docstring")]
+    has_docstring = re.match(r"""(#.*\n|\n)*r?("{3}|'{3})\s*[^\s"']""", module.source)
+    return [] if has_docstring else [module.at(1, "has no docstring")]
 
 
 Check = Callable[[Module], list[str]]

@@ -2,8 +2,9 @@
 
 import ast
 import re
-from functools import cache
 from pathlib import Path
+
+from tests.architecture.rules import module_at
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "client/src"
@@ -17,9 +18,8 @@ PUBLIC = {
 }
 
 
-@cache
 def parsed(module):
-    return ast.parse(MODULES[module].read_text(encoding="utf-8"))
+    return module_at(MODULES[module]).tree
 
 
 def exported_by(module):

@@ -14,8 +14,8 @@ from millpond import embedded, errors, tasks, testing
 from millpond.consumer import ConsumerOptions
 from millpond.producer import ProducerOptions
 from tests.architecture import members
-from tests.architecture.rules import EARLIER_NAMES, Module
-from tests.architecture.surface import MODULES, PUBLIC, ROOT, exported_by
+from tests.architecture.rules import EARLIER_NAMES, module_at
+from tests.architecture.surface import MODULES, PUBLIC, exported_by
 
 RELEASED = set(Path(__file__).with_name("released_modules.txt").read_text().split())
 """Internal modules that a release has had without an underscore. They stay, and no others join them."""
@@ -144,7 +144,7 @@ def test_no_public_module_is_in_a_circle_of_imports() -> None:
 
     graph = TopologicalSorter()
     for name, path in MODULES.items():
-        found = Module(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")).imports
+        found = module_at(path).imports
         targets = {it.target for it in found if it.target.startswith("millpond.")} - {"millpond.__version__"}
         if not name.startswith("millpond.wire"):  # it imports nothing else of ours
             graph.add(owner(name), *({*map(owner, targets)} - {owner(name)}))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,21 +13,10 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")
-def tree() -> Iterator[tuple[Module, ...]]:
+def tree() -> list[Module]:
     """Every hand-written module of the project."""
-    paths = sorted(
-        path.relative_to(ROOT).as_posix()
-        for root in rules.HAND_WRITTEN_ROOTS
-        for path in (ROOT / root).rglob("*.py")
-    )
-    modules = tuple(
-        Module(path, (ROOT / path).read_text(encoding="utf-8"))
-        for path in paths
-        if not rules.GENERATED.match(path)
-    )
-    gc.disable()  # it would search a million nodes of syntax trees again and again
-    yield modules
-    gc.enable()
+    paths = sorted(path for root in rules.HAND_WRITTEN_ROOTS for path in (ROOT / root).rglob("*.py"))
+    return [rules.module_at(path) for path in paths if not rules.GENERATED.match(path.as_posix())]
 
 
 @pytest.mark.parametrize("check", rules.CHECKS, ids=lambda check: check.__name__)

@@ -17,6 +17,21 @@ def test_the_other_kinds_are_only_given_to_files_and_folders():
         assert path == Path(__file__) or named <= kinds_of(path) | OF_SINGLE_TESTS, path
 
 
+WITHOUT_EVERYDAY_TESTS = {
+    "consensus": "it kills voters, and `cluster` has the main job on three brokers",
+    "followers": "it needs five brokers",
+    "voters": "as `consensus`",
+}
+"""Folders of `tests/integration` of which `make test` runs nothing, besides those that are `foreign`."""
+
+
+def test_make_test_has_real_brokers_for_each_feature():
+    folders = [each for each in (TESTS / "integration").iterdir() if any(each.glob("test_*.py"))]
+    own = [each for each in folders if "foreign" not in kinds_of(each)]
+    lacking = {each.name for each in own if not may_select("everyday", each)}
+    assert lacking == WITHOUT_EVERYDAY_TESTS.keys()
+
+
 @pytest.mark.parametrize(
     ("expression", "is_imported"),
     [

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -26,6 +27,7 @@ def cited_in(text: str) -> Iterator[str]:
         yield from re.findall(_NUMBER, numbers)
 
 
+@cache
 def citations() -> dict[str, set[str]]:
     """Paths by the number of the rule that they cite."""
     found: dict[str, set[str]] = {}
@@ -37,6 +39,7 @@ def citations() -> dict[str, set[str]]:
     return found
 
 
+@cache
 def rules() -> list[str]:
     """The numbers that docs/internals/protocol.md explains."""
     return _HEADING.findall(RULE_BOOK.read_text(encoding="utf-8"))

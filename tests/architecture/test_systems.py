@@ -42,7 +42,7 @@ def findings(module):
         return NOT_ON_MACOS.fullmatch(name) or (is_client and NOT_ON_WINDOWS.fullmatch(name))
 
     found = {each.line: each.target for each in module.imports if differs(each.target)}
-    for node in module.nodes:
+    for node in module.all_of(ast.Attribute, ast.Call, ast.Constant):
         match node:
             case ast.Attribute(attr=name) if not (origin := module.origin(node)).startswith(HOMES):
                 is_special = differs(origin) and ast.unparse(node).partition(".")[0] in module.aliases
@@ -58,11 +58,9 @@ def findings(module):
 
 def test_only_one_module_of_each_package_knows_how_systems_differ():
     paths = [path for root in rules.SOURCE_ROOTS for path in (ROOT / root).rglob("*.py")]
-    modules = [Module(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")) for path in paths]
+    modules = [rules.module_at(path) for path in paths]
     assert set(HOMES) <= {module.name for module in modules}
-    found = []
-    while modules:  # one syntax tree at a time
-        found += findings(modules.pop())
+    found = [finding for module in modules for finding in findings(module)]
     assert not found, "\n".join(["", *found])
 
 
