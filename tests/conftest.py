@@ -50,11 +50,13 @@ TOGETHER = (
     "tests/integration/console",
     "tests/integration/gateway",
     "tests/integration/cli",
+    "tests/architecture",
 )
-"""The files in each of these directories share a broker and gateways, so they go to one worker."""
+"""The files in each of these directories share a broker and gateways, or syntax trees, so they go to one
+worker.
+"""
 FIRST = (
     *TOGETHER,
-    "tests/architecture",
     "tests/property/test_brokers.py",
     "tests/integration/followers",
     "tests/integration/cluster",

@@ -1,93 +1,88 @@
-"""`.ci/run` runs all of its parts, or those that are named."""
+"""`.ci/run` runs its parts, or those that are named, and hides no failure."""
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[3] / ".ci" / "run"
-if not SCRIPT.exists():
+ROOT = Path(__file__).parents[3]
+if not (ROOT / ".ci").exists():
     pytest.skip("a source distribution has no .ci", allow_module_level=True)
 
 
 @pytest.fixture
 def run(tmp_path):
-    """Run it where `make` only notes its targets, without a Docker engine; its status, targets and errors."""
-    (tmp_path / "project" / ".ci").mkdir(parents=True)
-    script = shutil.copy(SCRIPT, tmp_path / "project" / ".ci")
+    """Run it where `make` only notes its targets, without a Docker engine."""
+    scripts = shutil.copytree(ROOT / ".ci", tmp_path / "project" / ".ci")
     (tmp_path / "bin").mkdir()
-    make = 'echo "$1" >> "$MADE"; [ "$1" != "$FAILING" ]'
-    commands = {"make": make, "docker": "exit 1", "pyenv": "exit 1", "java": "", "mvn": ""}
-    commands |= {"python3.13": "", "python3.15": "exit 1"}
+    make = 'printf "%s\\n" "$@" >> "$MADE"; [ "$1" != "$FAILING" ]'
+    commands = {"make": make, "docker": "exit 1", "java": "", "mvn": "", "go": ""}
+    commands |= {"python3.12": "", "python3.13": "", "python3.14": "", "python3.15": "exit 1"}
     for name, body in commands.items():
         command = tmp_path / "bin" / name
         command.write_text(f"#!/bin/sh\n{body}\n")
         command.chmod(0o755)
     made = tmp_path / "made"
-    made.touch()
     path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
 
     def run(*parts, failing=""):
+        made.write_text("")
         done = subprocess.run(
-            [script, *parts],
+            [scripts / "run", *parts],
             env=os.environ | {"PATH": path, "MADE": str(made), "FAILING": failing},
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-        return done.returncode, made.read_text().split(), done.stderr
+        return done, {word for word in made.read_text().split() if re.fullmatch(r"[a-z][a-z-]+", word)}
 
     return run
 
 
-def test_without_arguments_everything_runs(run):
-    status, made, _ = run()
-    assert status == 0
-    made.remove("proofs-simulated")  # these two run beside the later parts
-    made.remove("check-systems")
-    assert [*dict.fromkeys(each for each in made if "python" not in each)] == [  # Pythons differ by machine
-        "test",
-        "test-around",
-        ".tools/uv/.installed",
-        ".venv/.installed-dev",
-        "proofs-real",
-        "docs",
-        "install-check",
-        "proto-check",
-        "grpc-check",
-        ".tools/.installed",
-        "deploy-check",
-        ".kafka/kcat/.installed",
-        ".kafka/.installed",
-        "kafka-check",
-        ".mqtt/mosquitto/.installed",
-        "mqtt-check",
-        ".tools/postgresql/.installed",
-        "django-check",
-        "celery-check",
-        "chromium",
-        "console-check",
-        "demo",
-    ]
+def targets_under(heading):
+    """The targets in one section of `make help`."""
+    section = (ROOT / "Makefile").read_text().split(f"##@ {heading}")[1].split("##@")[0]
+    return set(re.findall(r"(?m)^([a-z-]+):.*## ", section))
+
+
+def test_without_arguments_every_test_runs_but_not_the_matrix(run):
+    done, made = run()
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert made >= {"test", "demo", "docs"} | targets_under("The other tests")
+    assert not made & targets_under("The matrix")
+
+
+def test_the_full_run_adds_the_matrix_and_ends_with_what_was_not_tested(run):
+    done, made = run("full")
+    assert done.returncode == 0, done.stdout + done.stderr
+    prerequisites = {"wheel-check"}
+    assert made | prerequisites >= {"test", "release"} | targets_under("The matrix")
+    summary = done.stdout.rpartition("processor\n")[2]
+    assert "NOT TESTED in containers" in summary
+    assert "NOT TESTED on Python 3.15" in summary
 
 
 def test_only_the_parts_that_are_named_run(run):
-    status, made, _ = run("demo", "proto")
-    assert (status, [each for each in made if "python-3.11" not in each]) == (0, ["demo", "proto-check"])
+    done, made = run("demo", "celery")
+    assert (done.returncode, made) == (0, {"demo", "celery-check"})
 
 
 @pytest.mark.parametrize(
-    "failing", ["proofs-real", "proofs-simulated", "check-systems", "test-python", "demo"]
+    ("target", "part"), [("proofs", "proofs"), ("simulations", "simulations"), ("deploy-check", "deploy")]
 )
-def test_a_failure_counts_in_the_background_and_beside_it(run, failing):
-    assert run("pythons", "systems", "proofs", "demo", failing=failing)[0] == 1
+def test_a_failure_counts_wherever_its_part_runs_and_the_other_parts_go_on(run, target, part):
+    done, made = run("proofs", "simulations", "deploy", "mqtt", "celery", failing=target)
+    assert done.returncode == 1
+    assert re.findall(r"(?m)^(\S+) +FAILED", done.stdout) == [part]
+    assert {"mqtt-check", "celery-check"} <= made
 
 
 def test_an_unknown_part_is_refused_before_anything_runs(run):
-    status, made, errors = run("test", "tests")
-    assert (status, made) == (2, [])
-    assert "'tests'" in errors
-    assert "containers" in errors
+    done, made = run("test", "tests")
+    assert (done.returncode, made) == (2, set())
+    assert "'tests'" in done.stderr
+    assert "containers" in done.stderr
