@@ -35,7 +35,7 @@ find_python() {
 
 part_test() { make test; }
 
-part_simulations() { nice make simulations WORKERS=2; }
+part_simulations() { nice -n 19 make simulations WORKERS=2; }
 
 part_integration() { make integration; }
 
@@ -139,7 +139,7 @@ part_containers() {
 
 # --- the matrix ---------------------------------------------------------------------------------------------------
 
-part_planted_bugs() { nice make planted-bugs WORKERS=2; }
+part_planted_bugs() { nice -n 19 make planted-bugs WORKERS=2; }
 
 part_systems() { make check-systems; }
 

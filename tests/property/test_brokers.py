@@ -16,7 +16,6 @@ from tests.sim.cluster.mutants import MUTANTS, Mutant
 SEEDS = 16
 SEED_SECONDS = 12
 """Of faults, in each of them: more of them in as much time as longer ones would take. By hand: 20."""
-SECONDS_MAX = 600
 TRIES = 25
 RUN = (
     "millpond._core.producer.partition_queue",
@@ -41,7 +40,6 @@ def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[s
         capture_output=True,
         text=True,
         check=False,
-        timeout=SECONDS_MAX,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
     )
 

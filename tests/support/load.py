@@ -20,9 +20,9 @@ import millpond
 from millpond.client import Client
 from millpond.errors import MillpondError, Outcome
 
-PAUSE_SECONDS = 0.01
-"""Between two records of a partition, twice as long as one takes: some are under way at any moment. Each
-costs three brokers some milliseconds of cores that others need, too.
+PAUSE_SECONDS = 0.03
+"""The least time between two records of a partition. Each record costs three brokers some milliseconds of
+cores that other tests need, too.
 """
 SLOWER_MAX = 4
 """How many times as long a pause gets on a busy machine, where records take longer. At a fixed rate, the load

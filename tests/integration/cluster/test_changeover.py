@@ -30,7 +30,7 @@ async def test_brokers_change_over_one_by_one_while_records_are_written(first_ve
     async with UpgradedCluster(first_version) as cluster:
         encrypted = set_up_tls(cluster.data_dir)
         ca = encrypted["tls.peer_ca"]
-        load = Load("written", range(3), pause_s=0.03)  # eleven starts of a broker take their time
+        load = Load("written", range(3))
         async with cluster.client() as client:
             await client.admin.create_topic("written", partitions=3)
             async with load.running(client):

@@ -73,7 +73,8 @@ async def test_brokers_restarted_by_readiness_alone_are_in_sync_before_the_next_
     config = {"limits.stop_timeout_ms": STOP_TIMEOUT_MS}
     async with LocalCluster(brokers=3, config=config) as cluster, cluster.client() as client:
         await client.admin.create_topic("written", partitions=PARTITIONS)
-        load, stops = Load("written", range(PARTITIONS), value_bytes=2000), Stops(client, "written")
+        load = Load("written", range(PARTITIONS), value_bytes=20_000, pause_s=0.1)
+        stops = Stops(client, "written")
         watching = asyncio.create_task(stops.watch())
         async with load.running(client):
             await load.progress()

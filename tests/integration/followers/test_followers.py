@@ -55,7 +55,7 @@ async def test_brokers_that_do_not_vote_do_everything_else(
     metadata = {path.parent.parent.name for path in five.data_dir.glob("broker-*/data/metadata")}
     assert metadata == {"broker-1", "broker-2", "broker-3"}, "what is followed is not kept on disk"
     assert [broker.voter for broker in await client.admin.brokers()] == [True, True, True, False, False]
-    load = Load(topic, range(5), pause_s=0.03)
+    load = Load(topic, range(5))
     async with Reading(client, topic) as reading, load.running(client):
         await load.progress()
         address = five.bootstrap.split(",")[4]
@@ -74,7 +74,7 @@ async def test_followers_and_voters_are_killed_in_turn_and_nothing_acknowledged_
     five: LocalCluster, client: Client, topic: str
 ) -> None:
     """A follower; the voter that the other one follows; the controller; and a follower with a voter."""
-    load = Load(topic, range(5), pause_s=0.03)
+    load = Load(topic, range(5))
     async with Reading(client, topic) as reading, load.running(client):
         await load.progress()
         controller = await controller_of(client)
@@ -97,7 +97,7 @@ async def test_a_follower_that_is_paused_is_fenced_and_comes_back_with_the_metad
     five: LocalCluster, client: Client, topic: str
 ) -> None:
     """Voters restart meanwhile, so that none keeps the commands that it lacks: it gets the image whole."""
-    load = Load(topic, range(5), pause_s=0.03)
+    load = Load(topic, range(5))
     async with load.running(client):
         await load.progress()
         partition = await led_by(client, topic, 4)
@@ -127,7 +127,7 @@ async def test_a_consumer_reads_in_its_rack_and_never_backwards(
     """Also while the broker there is paused and comes back, and while others lead."""
     described = await client.admin.describe_topic(topic)
     near = {each.partition for each in described.partitions if 4 in each.replicas}
-    load = Load(topic, range(5), pause_s=0.03)
+    load = Load(topic, range(5))
     async with (
         Reading(client, topic, read_from="nearest", rack="rack-4") as reading,
         load.running(client),
@@ -190,7 +190,7 @@ async def test_followers_keep_their_leadership_while_any_voter_is_paused(
     five: LocalCluster, client: Client, topic: str
 ) -> None:
     """Each voter in turn, the controller among them: what the followers lead is not interrupted for long."""
-    load = Load(topic, range(5), pause_s=0.03)
+    load = Load(topic, range(5))
     async with load.running(client):
         await load.progress()
         for voter in (1, 2, 3):
@@ -216,7 +216,7 @@ async def test_a_cluster_of_voters_and_followers_survives_the_death_of_all_its_b
     five: LocalCluster, client: Client, topic: str
 ) -> None:
     """Followers start without a voter to follow, and wait for one."""
-    load = Load(topic, range(5), pause_s=0.03)
+    load = Load(topic, range(5))
     async with load.running(client):
         await load.progress()
         for broker in range(5):

@@ -34,7 +34,7 @@ async def in_sync(client: Client, topic: str, replicas: int) -> None:
 @pytest.fixture
 async def lone(tmp_path: Path) -> tuple[Path, Load]:
     """The directory of a broker that was alone, with a topic in it, and what it acknowledged."""
-    load = Load("t", range(PARTITIONS), pause_s=0.03)
+    load = Load("t", range(PARTITIONS))
     async with LocalCluster(brokers=1, data_dir=tmp_path) as cluster, cluster.client() as client:
         await client.admin.create_topic("t", partitions=PARTITIONS)
         async with load.running(client):
@@ -73,7 +73,7 @@ async def test_a_broker_alone_becomes_the_first_of_three_voters(lone: tuple[Path
 
 async def test_a_dead_voter_is_replaced_by_a_broker_that_followed(tmp_path: Path) -> None:
     """Remove, then add: afterwards another voter may die. The one that was removed goes on as a broker."""
-    load = Load("t", range(PARTITIONS), pause_s=0.03)
+    load = Load("t", range(PARTITIONS))
     async with (
         LocalCluster(brokers=4, voters=3, data_dir=tmp_path) as cluster,
         cluster.client(timeout=30) as client,
@@ -197,7 +197,7 @@ async def holders(client: Client) -> Counter[int]:
 
 
 async def test_a_controller_that_is_removed_hands_over_and_goes_on_as_a_broker(tmp_path: Path) -> None:
-    load = Load("t", range(PARTITIONS), pause_s=0.03)
+    load = Load("t", range(PARTITIONS))
     async with (
         LocalCluster(brokers=3, data_dir=tmp_path) as cluster,
         cluster.client(timeout=30) as client,

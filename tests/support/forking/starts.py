@@ -66,7 +66,7 @@ def _kind_of(words: list[str]) -> str | None:
             return "gateway"
         case [sys.executable, "-m", module, *_] if module in KINDS:
             return KINDS[module]
-        case [sys.executable, "-m", module, *_] if module.startswith("tests.integration."):
+        case [sys.executable, "-m", module, *_] if module.startswith(("tests.integration.", "tests.chaos.")):
             return PROGRAM_OF_A_TEST
         case [sys.executable, script, *_] if script == "-c" or script.endswith(".py"):
             return PROGRAM_OF_A_TEST

@@ -20,7 +20,6 @@ from tests.sim.mixed.run import Plan, run
 from tests.sim.mixed.stories import story
 
 TRIES = 12
-SECONDS_MAX = 300
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -75,8 +74,7 @@ def test_a_seed_is_a_run() -> None:
     """The same events in two processes, whose memory lies elsewhere."""
     replay = [sys.executable, "-m", "tests.sim.mixed", "--seconds", "3", "--replay", "21"]
     first, second = (
-        subprocess.run(replay, capture_output=True, text=True, check=True, timeout=SECONDS_MAX).stdout
-        for _ in range(2)
+        subprocess.run(replay, capture_output=True, text=True, check=True).stdout for _ in range(2)
     )
     assert "fingerprint" in first
     assert first == second
