@@ -71,6 +71,7 @@ async def test_a_broker_alone_becomes_the_first_of_three_voters(lone: tuple[Path
         await load.audit(cluster.bootstrap)
 
 
+@pytest.mark.new_interpreter  # so that each broker has its own seed for `hash`
 async def test_a_dead_voter_is_replaced_by_a_broker_that_followed(tmp_path: Path) -> None:
     """Remove, then add: afterwards another voter may die. The one that was removed goes on as a broker."""
     load = Load("t", range(PARTITIONS))

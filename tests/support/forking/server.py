@@ -12,6 +12,7 @@ import fcntl
 import io
 import json
 import os
+import resource
 import runpy
 import socket
 import sys
@@ -138,6 +139,7 @@ def main() -> None:
         requests.send(b"%d" % os.getpid())
     take_descriptors(descriptors, request["numbers"])
     reopen_streams()
+    resource.setrlimit(resource.RLIMIT_NOFILE, tuple(request["open_files"]))
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["environment"])

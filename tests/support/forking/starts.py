@@ -4,7 +4,8 @@ Imports are most of the start of a broker, a gateway or a command, and the tests
 times. The forked process is a true child with its own streams, group, directory and environment, so tests
 signal it and wait for it like any other. A start that a fork cannot imitate takes a new interpreter.
 
-Only Linux can adopt a process. `NO_FORKS=1` gives every program a new interpreter there too.
+All forks of one server share a seed for `hash`. Only Linux can adopt a process.
+`NO_FORKS=1` gives every program a new interpreter there too.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import ctypes
 import inspect
 import json
 import os
+import resource
 import socket
 import subprocess
 import sys
@@ -93,6 +95,7 @@ class _Server:
         with theirs:
             self.process = subprocess.Popen(
                 [sys.executable, "-P", SERVER, str(theirs.fileno()), kind],
+                executable=sys.executable,  # so that this start is not taken for one to fork
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 env=environment,
@@ -118,7 +121,7 @@ class Forks:
         self._servers: dict[str, _Server] = {}
         self._lock = threading.Lock()
         self._owner = os.getpid()
-        self._environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        self._environment: dict[str, str] = {}
 
     @property
     def pids(self) -> set[int]:
@@ -136,6 +139,8 @@ class Forks:
         if sys.platform != "linux" or os.environ.get("NO_FORKS"):
             yield
             return
+        if not self._environment:
+            self._environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 
         def execute_child(*arguments: object) -> None:
             if not self._fork(_PARAMETERS.bind(*arguments).arguments, also_programs_of_tests):
@@ -151,7 +156,8 @@ class Forks:
     def _fork(self, start: dict, also_programs_of_tests: bool) -> bool:
         """Do the work of `Popen._execute_child`, which has these arguments. False if a fork cannot."""
         is_plain = isinstance(start["args"], list | tuple) and not any(start[it] for it in _NEED_AN_EXEC)
-        if not is_plain or os.getpid() != self._owner:
+        directory = Path(start["cwd"] or ".").absolute()
+        if not is_plain or not directory.is_dir() or os.getpid() != self._owner:
             return False
         words = [os.fsdecode(word) for word in start["args"]]
         environment = dict(os.environ if start["env"] is None else start["env"])
@@ -165,7 +171,8 @@ class Forks:
         request = {
             "words": words,
             "environment": {name: os.fspath(value) for name, value in environment.items()},
-            "directory": str(Path(start["cwd"] or ".").absolute()),
+            "directory": str(directory),
+            "open_files": resource.getrlimit(resource.RLIMIT_NOFILE),
             "numbers": [0, 1, 2, *start["pass_fds"]],
             "is_session": start["start_new_session"],
             "group": start["process_group"],
