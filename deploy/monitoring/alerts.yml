@@ -230,6 +230,7 @@ groups:
         expr: >-
           sum by (job, topic, group) (millpond_queue_ready + millpond_queue_leased + millpond_queue_waiting)
           >= max by (job, topic, group) (millpond_queue_depth)
+          unless sum by (job, topic, group) (millpond_queue_unjudged) > 0
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -81,6 +81,23 @@ def test_a_count_says_that_it_is_not_final_until_the_filter_has_read_the_backlog
     play(story, brokers=1, voters=1)
 
 
+def test_messages_that_wait_behind_a_strict_order_are_unjudged_too(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1)
+        await client.admin.alter_queue("events", "g", filter="key = order", order="strict", depth=50)
+        async with client.producer() as producer, client.worker("events", group="g", retries=[600]) as worker:
+            await producer.send("events", b"", key=b"order")
+            (message,) = await worker.poll()
+            await message.nack()
+            monkeypatch.setattr(FilterTurns, "ask", lambda *_, **__: None)  # the filter stays behind
+            await producer.send_many("events", [b""] * 400, keys=[b"other"] * 400)
+            (counted,) = (await client.admin.measure()).queues
+        assert (counted.ready, counted.waiting, counted.unjudged) == (0, 401, 400)
+        assert not counted.is_at_depth
+
+    play(story, brokers=1, voters=1)
+
+
 def test_counting_does_not_wait_for_each_long_backlog_in_turn(monkeypatch):
     async def story(world, client):
         await fill_a_slow_disk(world, client, 8)

@@ -259,6 +259,7 @@ _LOOKED_UP: Final = {
     "group_revocations_timed_out_total": "Members removed because they did not give partitions up in time",
     "group_lag_records": "Records of a partition that a consumer group has not committed",
     "group_lag_seconds": "Age of the first record of a partition that a consumer group has not committed",
+    "queue_unjudged": "Ready and waiting messages that the queue's filter may still reject",
     "queue_ready": "Messages of a work queue that any worker can take, in partitions led by this broker",
     "queue_leased": "Messages of a work queue that workers have, in partitions led by this broker",
     "queue_waiting": "Messages that wait for another attempt, in partitions led by this broker",

@@ -26,7 +26,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 
 AGE_SECONDS: Final = 60.0
 """How old the counts of queues without workers may be."""
-SUMMED: Final = ("ready", "leased", "waiting", "dead", "expired")
+SUMMED: Final = ("ready", "leased", "waiting", "unjudged", "dead", "expired")
 BOUNDS: Final = (*(f"{ms / 1000:g}" for ms in WAITS_MS), "+Inf")
 """The buckets of waiting times, as Prometheus names them."""
 
@@ -61,7 +61,7 @@ class QueueGauges:
         yield from self._partition_gauges(image, now_ms, found)
         for (topic, group), counts in found.items():
             labels = {"topic": topic, "group": group}
-            for name in ("ready", "leased", "waiting", "full", "workers"):
+            for name in ("ready", "leased", "waiting", "unjudged", "full", "workers"):
                 yield f"queue_{name}", labels, counts[name]
             if counts["depth"]:
                 yield "queue_depth", labels, counts["depth"]

@@ -77,8 +77,8 @@ class QueueDescription(AsDict):
     new messages, because 10,000 of their messages are with workers. With `depth` unsettled messages, the
     queue refuses more.
 
-    `unjudged` is how many of the `ready` messages the queue's filter may still reject, because the brokers
-    are still reading the backlog. `ready` is final when `unjudged` is 0.
+    `unjudged` is how many of the `ready` and `waiting` messages the queue's filter may still reject, because
+    the brokers are still reading the backlog. The counts are final when `unjudged` is 0.
     """
 
     topic: str

@@ -76,7 +76,7 @@ class Description(NamedTuple):
     that this group has not finished."""
     is_trimmed: bool = False
     unjudged: int = 0
-    """How many of the `ready` records the queue's filter may still reject (rule Q21)."""
+    """How many of the `ready` and `waiting` records the queue's filter may still reject (rule Q21)."""
 
 
 class Listed(NamedTuple):
@@ -153,7 +153,7 @@ def describe(
         has_begun=not table.is_new,
         dead_here=len(letters) if table.has_letters else sum(part.end - part.start for part in unfinished),
         is_trimmed=table.log_start > 0,
-        unjudged=min(ready, _count_unjudged(table, free, count_hidden)),
+        unjudged=_count_unjudged(table, free, count_hidden),
     )
 
 

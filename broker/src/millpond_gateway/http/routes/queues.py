@@ -159,6 +159,7 @@ class PriorityCounts(msgspec.Struct, kw_only=True):
     dead: int
     expired: int
     oldest_seconds: float
+    unjudged: int
 
 
 class Priorities(msgspec.Struct, kw_only=True):

@@ -58,6 +58,7 @@ class QueueSummary(msgspec.Struct, kw_only=True):
     oldest_seconds: float
     depth: int | None
     processes: list[str]
+    unjudged: int
 
 
 class QueueSummaries(msgspec.Struct, kw_only=True):

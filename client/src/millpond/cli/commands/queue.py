@@ -184,7 +184,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
     for each in found:
         if each.unjudged:
             print(
-                f"\nREADY is not final for {each.group}: its filter has yet to judge "
+                f"\nThe counts of {each.group} are not final: its filter has yet to judge "
                 f"{counted(each.unjudged, 'message')}."
             )
         unsettled = each.ready - each.unjudged + each.leased + each.waiting
