@@ -11,12 +11,14 @@
 	@touch $@
 
 # helm and promtool: this machine's own, or else those of conda-forge and Debian, which are only unpacked.
+# Some releases of Debian and Ubuntu have promtool in a package of its own.
 .tools/.installed:
 	@mkdir -p .tools/bin
 	@command -v helm >/dev/null || micromamba create --yes --quiet --prefix .tools/conda --channel conda-forge kubernetes-helm
 	@command -v helm >/dev/null || ln -sf ../conda/bin/helm .tools/bin/helm
-	@command -v promtool >/dev/null || { cd .tools && apt-get download prometheus && dpkg -x prometheus_*.deb debian && \
-		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin; }
+	@command -v promtool >/dev/null || { cd .tools && apt-get download prometheus && { apt-get download promtool 2>/dev/null || true; } && \
+		for package in prom*.deb; do dpkg -x "$$package" debian; done && \
+		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin && bin/promtool --version >/dev/null; }
 	@touch $@
 
 # Kubernetes' control plane, which needs no nodes: this machine's own, or else that of conda-forge.

@@ -8,14 +8,18 @@ BETWEEN_PYTHONS=(3.12 3.13 3.14)
 NEWEST_PYTHON=3.15
 CONTAINERS=(PROJECT=millpond-ci PORT=27070)
 
-not_tested() { echo "NOT TESTED $*" | tee -a "$NOT_TESTED"; }
+# `.ci/run` repeats these lines at its end, like those of the Makefile.
+not_tested() { echo "NOT TESTED $*"; }
 
 # Install what the parts share, before any two of them run side by side.
 part_prepare() {
-    if make .tools/python-3.11/.installed; then
-        make PYTHON="$FASTER_PYTHON" .venv/.created
-    fi
+    make .tools/python-3.11/.installed || true
+    use_faster_python
     make .venv/.installed-dev
+}
+
+use_faster_python() {
+    [ ! -x "$FASTER_PYTHON" ] || export PYTHON=$FASTER_PYTHON
 }
 
 # Print the path of that version of Python, or nothing if it cannot be had.
@@ -69,7 +73,7 @@ part_kafka() {
     elif ! make .kafka/kcat/.installed; then
         not_tested "with Kafka's tools and other clients: kcat cannot be had here"
     else
-        timeout 300 make .kafka/.installed || status=$? # Maven is patient with a repository that does not answer
+        timeout --foreground 300 make .kafka/.installed || status=$? # Maven is patient with a repository that does not answer
         if [ "$status" -eq 124 ]; then
             not_tested "with Kafka's tools and other clients: Maven's repository does not answer"
             return
@@ -212,4 +216,5 @@ part_container_faults() {
     make chaos MINUTES=1 CHAOS_ARGS="--project millpond-ci --port 27070"
 }
 
+use_faster_python
 "part_${1//-/_}"

@@ -68,6 +68,8 @@ jobs:
       - run: .ci/run "$PART"
         env:
           PART: ${{ matrix.part }}
+      - name: Warn of what was not tested
+        run: sed -n -E 's/^(NOT TESTED|INCOMPLETE)/::warning::&/p' build/times/parts.txt
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
         with:

@@ -18,7 +18,7 @@ def run(tmp_path):
     """Run it where `make` only notes its targets, without a Docker engine."""
     scripts = shutil.copytree(ROOT / ".ci", tmp_path / "project" / ".ci")
     (tmp_path / "bin").mkdir()
-    make = 'printf "%s\\n" "$@" >> "$MADE"; [ "$1" != "$FAILING" ]'
+    make = 'printf "%s\\n" "$@" >> "$MADE"; echo "NOT TESTED by $1"; [ "$1" != "$FAILING" ]'
     commands = {"make": make, "docker": "exit 1", "java": "", "mvn": "", "go": ""}
     commands |= {"python3.12": "", "python3.13": "", "python3.14": "", "python3.15": "exit 1"}
     for name, body in commands.items():
@@ -62,6 +62,7 @@ def test_the_full_run_adds_the_matrix_and_ends_with_what_was_not_tested(run):
     prerequisites = {"wheel-check"}
     assert made | prerequisites >= {"test", "release"} | targets_under("The matrix")
     summary = done.stdout.rpartition("processor\n")[2]
+    assert "NOT TESTED by mqtt-check" in summary
     assert "NOT TESTED in containers" in summary
     assert "NOT TESTED on Python 3.15" in summary
 
