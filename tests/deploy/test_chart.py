@@ -178,7 +178,7 @@ def test_names_and_tags_of_digits_stay_text(tmp_path: Path) -> None:
     for each in found.values():
         kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
     (container,) = found["StatefulSet", "log"]["spec"]["template"]["spec"]["containers"]
-    assert container["image"] == f"{image_of(ROOT)}:3108617"
+    assert container["image"] == f"{image_of(CHART.parents[2])}:3108617"
 
 
 def test_with_tls_every_gateway_serves_it_under_a_name_of_the_certificate(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ def test_dead_letters_without_a_worker_need_attention_until_they_are_purged(gate
     assert (unattended["kind"], unattended["count"]) == ("no_workers", 2)
     gateway.ok("POST", f"/v1/queues/{name}/redrive?limit=1")
     (queue,) = gateway.ok("GET", f"/v1/summaries/queues?topic={name}")["queues"]
+    assert queue["unjudged"] == 0
     assert (queue["ready"], queue["dead"], queue["app"]) == (3, 2, None)
     gateway.ok("POST", f"/v1/queues/{name}/purge")
     gateway.ok("POST", f"/v1/queues/{name}/purge?state=dead")
