@@ -152,12 +152,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Fork the programs that a test or its fixtures start, unless it is about a new interpreter."""
-    if item.get_closest_marker("new_interpreter"):
+    """Fork the programs that a test with real brokers starts, or that its fixtures start."""
+    has_brokers = item.get_closest_marker("integration") or _is_in(item, "tests/contract")
+    if item.get_closest_marker("new_interpreter") or not has_brokers:
         return (yield)
-    is_about_programs = item.get_closest_marker("interpreter") is not None
-    uses_the_sdk = item.get_closest_marker("integration") is not None
-    with FORKS.in_use(also_programs_of_tests=uses_the_sdk and not is_about_programs):
+    with FORKS.in_use(tests_the_interpreter=item.get_closest_marker("interpreter") is not None):
         return (yield)
 
 

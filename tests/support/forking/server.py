@@ -8,6 +8,7 @@ and no connection of the SDK, so a fork of it is like a new interpreter that has
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import io
 import json
@@ -16,6 +17,8 @@ import resource
 import runpy
 import socket
 import sys
+import threading
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -127,6 +130,18 @@ def run(words: list[str]) -> None:
         exec(compile(Path(first).read_bytes(), program.__file__, "exec", dont_inherit=True), vars(program))
 
 
+def end_without_teardown(status: int) -> None:
+    """End as Python does, but free no objects: in a fork, that takes longer than a short command."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    if sys.stderr is not sys.__stderr__:  # the SDK has replaced it, to report lost records by the status
+        return
+    with suppress(OSError, ValueError):  # Python's own end reports it
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status)
+
+
 def main() -> None:
     with socket.socket(fileno=int(sys.argv[1])) as requests:
         IMPORTS[sys.argv[2]]()
@@ -144,7 +159,12 @@ def main() -> None:
     os.environ.clear()
     os.environ.update(request["environment"])
     sys.orig_argv = request["words"]
-    run(request["words"][1:])
+    try:
+        run(request["words"][1:])
+    except SystemExit as end:
+        if request["may_skip_teardown"] and isinstance(end.code, int):
+            end_without_teardown(end.code)
+        raise
 
 
 if __name__ == "__main__":

@@ -134,8 +134,12 @@ class Forks:
         return {server.socket.fileno() for server in self._servers.values()}
 
     @contextmanager
-    def in_use(self, *, also_programs_of_tests: bool) -> Iterator[None]:
-        """While it lasts, `subprocess.Popen` forks brokers, gateways and commands."""
+    def in_use(self, *, tests_the_interpreter: bool) -> Iterator[None]:
+        """While it lasts, `subprocess.Popen` forks brokers, gateways, commands and the programs of tests.
+
+        If a test is about how Python begins and ends a program, its own programs are not forked, and the
+        others end with Python's whole teardown.
+        """
         if sys.platform != "linux" or os.environ.get("NO_FORKS"):
             yield
             return
@@ -143,7 +147,7 @@ class Forks:
             self._environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 
         def execute_child(*arguments: object) -> None:
-            if not self._fork(_PARAMETERS.bind(*arguments).arguments, also_programs_of_tests):
+            if not self._fork(_PARAMETERS.bind(*arguments).arguments, tests_the_interpreter):
                 _execute_child(*arguments)
 
         with patch.object(subprocess.Popen, "_execute_child", execute_child):
@@ -153,7 +157,7 @@ class Forks:
         while self._servers:
             self._servers.popitem()[1].close()
 
-    def _fork(self, start: dict, also_programs_of_tests: bool) -> bool:
+    def _fork(self, start: dict, tests_the_interpreter: bool) -> bool:
         """Do the work of `Popen._execute_child`, which has these arguments. False if a fork cannot."""
         is_plain = isinstance(start["args"], list | tuple) and not any(start[it] for it in _NEED_AN_EXEC)
         directory = Path(start["cwd"] or ".").absolute()
@@ -163,7 +167,7 @@ class Forks:
         environment = dict(os.environ if start["env"] is None else start["env"])
         starts_alike = _read_at_start(environment) == _read_at_start(self._environment)
         kind = _kind_of(words)
-        is_wanted = also_programs_of_tests if kind == PROGRAM_OF_A_TEST else kind is not None
+        is_wanted = not tests_the_interpreter if kind == PROGRAM_OF_A_TEST else kind is not None
         if not is_wanted or not starts_alike or _changes_imports(environment):
             return False
         pipes = start["p2cread"], start["c2pwrite"], start["errwrite"]
@@ -174,6 +178,7 @@ class Forks:
             "directory": str(directory),
             "open_files": resource.getrlimit(resource.RLIMIT_NOFILE),
             "numbers": [0, 1, 2, *start["pass_fds"]],
+            "may_skip_teardown": kind == "command" and not tests_the_interpreter,
             "is_session": start["start_new_session"],
             "group": start["process_group"],
         }

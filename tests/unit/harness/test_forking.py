@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.forking.starts import Forks
 
-pytestmark = [pytest.mark.new_interpreter, pytest.mark.skipif(sys.platform != "linux", reason="only Linux")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux can adopt a process")
 
 PROGRAM = """
 import json, os, sys
@@ -64,21 +64,21 @@ def run(words, directory, **variables):
 def test_a_forked_program_sees_what_a_new_one_sees(forks, tmp_path, words):
     (tmp_path / "program.py").write_text(PROGRAM)
     new = run(words, tmp_path)
-    with forks.in_use(also_programs_of_tests=True):
+    with forks.in_use(tests_the_interpreter=False):
         assert run(words, tmp_path) == new | {"is_forked": True}
     assert not new["is_forked"]
 
 
 def test_a_start_that_a_fork_cannot_imitate_takes_a_new_interpreter(forks, tmp_path):
     (tmp_path / "sitecustomize.py").touch()
-    with forks.in_use(also_programs_of_tests=True):
+    with forks.in_use(tests_the_interpreter=False):
         assert not run(["-c", PROGRAM], tmp_path, PYTHONHASHSEED="12")["is_forked"]
         assert not run(["-c", PROGRAM], tmp_path, PYTHONPATH=str(tmp_path))["is_forked"]
         assert not run(["-X", "utf8", "-c", PROGRAM], tmp_path)["is_forked"]
 
 
 def test_the_status_of_a_killed_program_is_its_signal(forks):
-    with forks.in_use(also_programs_of_tests=True):
+    with forks.in_use(tests_the_interpreter=False):
         process = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
     process.kill()
     assert process.wait(60) == -signal.SIGKILL
