@@ -14,7 +14,6 @@ import pytest
 import yaml
 
 from deploy.address import image_of
-
 from millpond.cli.commands import apply, gateway
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "millpond"

@@ -2,34 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
 
-import millpond
 from millpond import embedded
+from millpond.testing import LocalCluster
 from tests.integration.stored.archives import check, extracted
 from tests.integration.stored.make import EXPECTED, VERSIONS
-from tests.support.served_broker import serving
 
 
-async def test_a_broker_has_all_that_earlier_ones_stored(tmp_path: Path) -> None:
-    """Side by side, because workers wait some seconds for those that the brokers had."""
-    # Unpacking blocks the loop, which all brokers and clients here share.
-    contents = {version: extracted("broker", version, tmp_path / version) for version in VERSIONS}
-
-    async def opened(version: str) -> None:
-        home, expected = tmp_path / version, contents[version]
-        async with (
-            serving(home / "broker-1" / "data") as broker,
-            millpond.connect(broker.address, timeout=30.0) as client,
-        ):
-            await check(client, expected)
-
-    async with asyncio.TaskGroup() as tasks:
-        for version in VERSIONS:
-            tasks.create_task(opened(version), name=version)
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_a_broker_has_all_that_an_earlier_one_stored(tmp_path: Path, version: str) -> None:
+    expected = extracted("broker", version, tmp_path)
+    async with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout=30.0) as client:
+        await check(client, expected)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
