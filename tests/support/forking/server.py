@@ -33,6 +33,8 @@ def import_broker() -> None:
     with loading(without="cryptography"):  # as a broker does
         import_module("millpond_broker.app")
         import_module("millpond_broker.cluster_setup")
+    prompt_cleaner = runpy.run_path(str(Path(__file__).parents[1] / "prompt_cleaner.py"))
+    import_module("millpond_broker.replication.cleaning_process").COMMAND = prompt_cleaner["COMMAND"]
 
 
 def import_sdk() -> None:

@@ -24,6 +24,7 @@ from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.options import CompactionOptions
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import segment_path
+from tests.support import prompt_cleaner
 
 STEP_BACK = """
 import os
@@ -87,7 +88,8 @@ def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypa
     log.abandon()
 
 
-async def test_results_and_errors_of_the_process_reach_the_broker(tmp_path: Path) -> None:
+async def test_results_and_errors_of_the_process_reach_the_broker(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("millpond_broker.replication.cleaning_process.COMMAND", prompt_cleaner.COMMAND)
     log, job = log_and_job(tmp_path)
     log.abandon()
     segment, taken = segment_path(job.directory, 0), []
