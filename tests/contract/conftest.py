@@ -6,7 +6,15 @@ from contextlib import ExitStack
 
 import pytest
 
+from millpond.testing import LocalCluster
 from tests.contract.forms import FORMS, InCluster, InDirectory, asyncio_client
+
+
+@pytest.fixture(scope="module")
+def millpond_cluster():
+    """A broker for each file, so that none stays and slows the later tests."""
+    with LocalCluster() as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module", params=FORMS)

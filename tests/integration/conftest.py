@@ -21,9 +21,18 @@ from tests.support.served_broker import Served, serving
 pytestmark = pytest.mark.integration
 
 
+@pytest.fixture(scope="module")
+def millpond_cluster() -> Iterator[LocalCluster]:
+    """A broker that the tests of a file share. One for the whole session would gather hundreds of topics, and
+    cost more than a fork for each file.
+    """
+    with LocalCluster() as made:
+        yield made
+
+
 @pytest.fixture
 async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    """A client of the broker that all tests of the session share."""
+    """A client of the broker that all tests of the file share."""
     async with millpond_cluster.client() as made:
         yield made
 

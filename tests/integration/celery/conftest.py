@@ -1,4 +1,4 @@
-"""Apps and real workers on the cluster that all tests share. Each has a namespace of its own."""
+"""Apps and real workers on the cluster that the tests of a file share. Each has a namespace of its own."""
 
 import json
 import os
