@@ -41,7 +41,7 @@ PYTEST_IN_TURN = $(BIN)/python -m pytest --quiet $(call TIMED)
 # Each test belongs to one of these selections, or has the mark `foreign` and a target of its own.
 # pyproject.toml describes the marks.
 NO_PROOF := not simulated and not real and not planted
-EVERY_DAY := $(NO_PROOF) and not integration and not foreign or everyday
+EVERY_DAY := $(NO_PROOF) and not integration and not foreign or $(NO_PROOF) and everyday
 INTEGRATION := $(NO_PROOF) and integration and not everyday and not foreign
 PROOFS := real and not foreign
 SIMULATIONS := simulated and not planted

@@ -18,9 +18,14 @@ def test_the_other_kinds_are_only_given_to_files_and_folders():
 
 
 WITHOUT_EVERYDAY_TESTS = {
-    "consensus": "it kills voters, and `cluster` has the main job on three brokers",
-    "followers": "it needs five brokers",
-    "voters": "as `consensus`",
+    "cluster": "proofs; test_replication.py has the main job of a cluster",
+    "consensus": "as `cluster`",
+    "followers": "as `cluster`",
+    "voters": "as `cluster`",
+    "forks": "each test starts many interpreters",
+    "greenlets": "as `forks`",
+    "manual": "as `forks`",
+    "stored": "workers wait some seconds for those that the old brokers had",
 }
 """Folders of `tests/integration` of which `make test` runs nothing, besides those that are `foreign`."""
 

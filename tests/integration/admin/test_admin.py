@@ -23,6 +23,8 @@ from millpond.errors import (
 from millpond.testing import LocalCluster
 from tests.integration.consumer.writing import KEPT, NOW_MS, write
 
+pytestmark = pytest.mark.everyday
+
 
 async def test_a_topic_is_created_with_numbers_resolved_and_usable_at_once(
     client: Client, millpond_topic: str

@@ -12,6 +12,7 @@ from millpond.backup import back_up, opened, restore, writing
 from millpond.testing import LocalCluster
 
 
+@pytest.mark.everyday
 async def test_the_lag_in_a_restored_topic_counts_neither_markers_nor_what_was_aborted(
     millpond_cluster: LocalCluster, millpond_topic: str, tmp_path: Path
 ) -> None:

@@ -18,7 +18,7 @@ from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import Served
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.everyday, pytest.mark.interpreter]
 
 
 async def test_each_batch_gets_the_offset_of_its_first_record(raw: RawClient, new_topic: NewTopic) -> None:

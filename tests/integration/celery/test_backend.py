@@ -33,6 +33,7 @@ def report(app, index):
     )
 
 
+@pytest.mark.everyday
 def test_a_success_is_not_overwritten(app):
     app.backend.mark_as_started("id")
     app.backend.mark_as_done("id", 7)

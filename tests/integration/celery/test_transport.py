@@ -23,6 +23,7 @@ def connection(url):
         yield made
 
 
+@pytest.mark.everyday
 def test_a_sender_follows_the_bindings_that_another_connection_has_made(connection):
     queue = Queue("rowing", Exchange("news", "topic"), routing_key="*.rowing")
     queue(connection.default_channel).declare()

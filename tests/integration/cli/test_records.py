@@ -28,6 +28,7 @@ def consumed(cli: Cli, topic: str, *words: str) -> bytes:
     return done.stdout
 
 
+@pytest.mark.everyday
 def test_lines_go_in_and_come_out_as_the_bytes_they_are(cli: Cli) -> None:
     topic = cli.topic()
     lines = [b"one", b"", b"\xff\x00\xfe", b"a\r", "ü\u2028x".encode(), b"last"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import uuid
 
+import pytest
+
 import millpond
 from tests.support.cli import Cli
 
@@ -22,6 +24,7 @@ PARTITION = [
 ]
 
 
+@pytest.mark.everyday
 def test_a_topic_is_created_with_what_was_resolved_printed(cli: Cli) -> None:
     name = f"orders-{uuid.uuid4().hex[:8]}"
     assert cli.text("topic", "create", name, "--config", "retention_ms=60000") == (

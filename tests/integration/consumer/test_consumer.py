@@ -18,7 +18,7 @@ from tests.integration.consumer.writing import KEPT, write
 from tests.support.leaks import descriptors
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.everyday, pytest.mark.interpreter]
 
 
 @pytest.mark.parametrize("stop", ["end", None])

@@ -60,6 +60,7 @@ def test_a_producer_killed_in_the_middle_of_writing_loses_nothing_it_reported(
     check_everything_is_there(directory, acknowledged)
 
 
+@pytest.mark.everyday
 def test_a_consumer_killed_half_way_resumes_without_loss_and_repeats_only_what_it_had_not_committed(
     directory: Path,
 ) -> None:

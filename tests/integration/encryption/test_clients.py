@@ -57,6 +57,7 @@ async def refusal(bootstrap: str, **options: object) -> str:
     return str(raised.value)
 
 
+@pytest.mark.everyday
 async def test_records_travel_encrypted_and_commands_take_the_authority(secure: LocalCluster) -> None:
     async with secure.client() as client:
         await client.admin.create_topic("orders", partitions=1)

@@ -22,6 +22,7 @@ async def partitions(client, topic, count=4):
     return [TopicPartition(topic, number) for number in range(count)]
 
 
+@pytest.mark.everyday
 async def test_a_delegate_and_a_consumer_share_partitions_and_offsets(client, millpond_topic):
     ours = await partitions(client, millpond_topic)
     async with client.producer() as producer:

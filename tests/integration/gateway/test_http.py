@@ -23,6 +23,7 @@ def values(answer):
     return [message["value"] for message in answer["messages"]]
 
 
+@pytest.mark.everyday
 def test_the_simplest_api_is_three_calls(gateway: Gateway):
     topic = gateway.topic()
     message = {"topic": topic, "key": "customer-7", "value": "created"}

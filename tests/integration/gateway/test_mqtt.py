@@ -46,6 +46,7 @@ def gateways(cluster: LocalCluster) -> Iterator[tuple[str, str]]:
         yield one.ready["mqtt"], other.ready["mqtt"]
 
 
+@pytest.mark.everyday
 def test_messages_of_each_qos_reach_clients_of_both_versions_at_both_gateways(
     gateways: tuple[str, str], name: str
 ):

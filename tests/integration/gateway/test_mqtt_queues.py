@@ -112,6 +112,7 @@ def told(delivery: Delivery) -> dict[str, str]:
     return dict(delivery.publish.properties.user_properties)
 
 
+@pytest.mark.everyday
 async def test_jobs_wait_for_the_first_worker_and_are_settled_one_by_one(queues, queue):
     sender = Device(queues, "sensor")
     await sender.ok(f"$queue/{queue}", b"1", partition_key="a", color="red")

@@ -50,6 +50,7 @@ def refusal(call, *arguments, **more):
     return refused.value.http_status_code, refused.value.error_code
 
 
+@pytest.mark.everyday
 def test_versions_are_registered_found_and_deleted(registry, topic_name):
     first = registry.register_schema(topic_name, avro())
     second = registry.register_schema(topic_name, avro(NOTE | {"default": ""}))

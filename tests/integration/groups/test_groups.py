@@ -31,6 +31,8 @@ from tests.support.fakes.leader import TOPIC_ID
 from tests.support.scripted_broker import ScriptedBroker
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.everyday
+
 BEGUN = dict.fromkeys(range(4), 0)
 """What a group has stored before it has read anything."""
 

@@ -17,6 +17,8 @@ from tests.integration.handlers import runner_functions as functions
 from tests.integration.handlers.processes import is_alive
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.everyday
+
 
 async def test_a_thread_has_the_callers_variables_and_gives_notes_results_and_exceptions():
     variable, notes = contextvars.ContextVar("variable"), []

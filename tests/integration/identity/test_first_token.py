@@ -11,6 +11,8 @@ from millpond.errors import InvalidConfig
 from millpond.testing import LocalCluster
 from millpond_broker.access.admin_token import read_first_token
 
+pytestmark = pytest.mark.everyday
+
 TOKEN = f"mpt_first_{'5a' * 24}"
 
 

@@ -16,6 +16,7 @@ WAIT_SECONDS = 60
 RECORDS = 300
 
 
+@pytest.mark.everyday
 async def test_aiokafka_processes_exactly_once(gateways: tuple[str, str], name: str):
     """It reads, and writes what it made of that together with its offsets, in transactions."""
     servers = list(gateways)

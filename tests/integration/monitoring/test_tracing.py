@@ -17,6 +17,7 @@ from tests.support.waiting import until
 WAIT_SECONDS = 30
 
 
+@pytest.mark.everyday
 async def test_a_trace_has_every_step_and_goes_on_in_the_handler(
     millpond_cluster: LocalCluster, millpond_topic: str, tmp_path
 ) -> None:

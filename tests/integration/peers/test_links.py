@@ -20,6 +20,7 @@ from tests.integration.peers.voters import SECRET, WAIT_SECONDS, Recorder, Voter
 from tests.support.waiting import block_until
 
 
+@pytest.mark.everyday
 def test_two_voters_hear_each_other_in_order(voter: MakeVoter) -> None:
     one, two = voter(1), voter(2)
     link_all(one, two)

@@ -28,6 +28,8 @@ from millpond.errors import (
 from tests.integration.producer.reading import records_of
 from tests.support.served_broker import Served
 
+pytestmark = pytest.mark.everyday
+
 NOW_MS = time.time_ns() // 1_000_000
 """Retention leaves nothing of 1970."""
 

@@ -9,6 +9,8 @@ from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownTopic
 
+pytestmark = pytest.mark.everyday
+
 
 async def test_a_queue_is_there_once_its_first_worker_has_come(client: Client, millpond_topic: str) -> None:
     """Rule Q0."""

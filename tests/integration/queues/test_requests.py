@@ -16,6 +16,8 @@ from millpond.errors import ClientClosed, OperationTimeout, RequestFailed, Unkno
 from millpond.requests import REPLIES
 from millpond.testing import LocalCluster
 
+pytestmark = pytest.mark.everyday
+
 
 @asynccontextmanager
 async def answering(client: Client, topic: str) -> AsyncIterator[None]:

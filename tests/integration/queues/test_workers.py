@@ -31,6 +31,7 @@ async def filled(client: Client, messages: int, partitions: int = 3) -> str:
     return topic
 
 
+@pytest.mark.everyday
 async def test_workers_share_all_messages_and_failed_ones_come_again(client: Client):
     topic = await filled(client, 300)
     done, attempts = Counter(), Counter()

@@ -30,6 +30,7 @@ async def values(client: Client, topic: str, count: int) -> list:
         return [await anext(consumer) for _ in range(count)]
 
 
+@pytest.mark.everyday
 async def test_messages_enter_their_topic_when_they_are_due_and_not_before(client: Client, target: str):
     """Rule S1. Cancelled and replaced ones never do."""
     async with client.producer() as producer:

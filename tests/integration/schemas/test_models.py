@@ -28,6 +28,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize("run_in", [None, "process"])
+@pytest.mark.everyday
 async def test_a_request_and_its_reply_are_models(client, name, run_in):
     await client.admin.create_topic(name, partitions=1)
     async with client.producer(value_serializer=Order) as producer:

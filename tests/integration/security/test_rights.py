@@ -15,6 +15,7 @@ from tests.integration.security.secured import Secured
 from tests.support.served_broker import serving
 
 
+@pytest.mark.everyday
 async def test_without_a_rule_nothing_is_allowed_and_the_error_says_what_is_missing(cluster: Secured) -> None:
     await cluster.admin.admin.create_topic("orders", partitions=1)
     alice = await cluster.client("alice")

@@ -23,6 +23,7 @@ from tests.integration.streams.draining import taken_until_the_end
 from tests.support.waiting import until
 
 
+@pytest.mark.everyday
 async def test_streams_with_many_small_messages_go_on_without_grpc(broker: MakeBroker) -> None:
     one, two = await broker(1), await broker(2)
     for purpose, direct in ((Purpose.REPLICATION, True), (Purpose.QUESTIONS, True), (Purpose.CONTROL, False)):

@@ -62,6 +62,7 @@ def records_of(client: millpond.sync.Client, topic: str) -> dict[tuple[int, int]
         return {(record.partition, record.offset): record.value for record in consumer}
 
 
+@pytest.mark.everyday
 def test_records_go_out_and_come_back(sync_client: millpond.sync.Client, sync_topic: str) -> None:
     with sync_client.producer() as producer:
         ack = producer.send(sync_topic, b"v", key=b"k")

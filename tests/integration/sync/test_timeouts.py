@@ -11,6 +11,8 @@ from millpond._core.producer.accumulator import Accumulator
 from millpond.errors import DeliveryTimeout, Outcome
 from millpond.sync import producer as sync_producer
 
+pytestmark = pytest.mark.everyday
+
 
 def test_the_time_before_a_record_is_in_the_buffer_counts(millpond_cluster, millpond_topic, monkeypatch):
     now = [0.0]

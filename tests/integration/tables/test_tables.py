@@ -15,6 +15,7 @@ from tests.support.waiting import until
 COMPACT = {"cleanup_policy": "compact", "delete_retention_ms": 0}
 
 
+@pytest.mark.everyday
 async def test_changes_are_told_in_order_and_a_callback_may_write(
     client: Client, millpond_topic: str
 ) -> None:

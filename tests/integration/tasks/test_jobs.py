@@ -57,6 +57,7 @@ def failure(job):
     return caught.value
 
 
+@pytest.mark.everyday
 def test_a_job_is_known_at_once_and_its_values_follow_the_annotations(world):
     @world.app.task
     def pair(photo: Photo, /, *orders: Order, width: int = 128) -> tuple[Photo, list[Order], int]:

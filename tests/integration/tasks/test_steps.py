@@ -24,6 +24,7 @@ def states(job):
     return [(step.name, step.state) for step in job.info().steps]
 
 
+@pytest.mark.everyday
 def test_an_order_goes_through_all_kinds_of_steps(world):
     app, ran = world.app, []
 

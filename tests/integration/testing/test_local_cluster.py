@@ -51,6 +51,7 @@ def get(address: str, path: str) -> tuple[int, str]:
         return answer.status, answer.read().decode()
 
 
+@pytest.mark.everyday
 def test_a_broker_is_ready_in_about_a_second_and_answers_on_all_its_ports() -> None:
     began = awake()
     with LocalCluster() as cluster:

@@ -15,6 +15,7 @@ from tests.support.waiting import until
 
 @pytest.mark.parametrize("source", ["consumer", "worker"])
 @pytest.mark.parametrize("way", ["async", "plain", "synchronous client"])
+@pytest.mark.everyday
 async def test_everything_counts_once_and_no_update_of_a_table_is_lost(
     millpond_cluster, client, names, source, way
 ) -> None:
