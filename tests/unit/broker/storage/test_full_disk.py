@@ -207,6 +207,7 @@ def changes_of_a_roll() -> list[str]:
 
 @pytest.mark.parametrize("at", range(len(changes_of_a_roll())))
 @pytest.mark.parametrize("lasting", [False, True])
+@pytest.mark.simulated
 def test_a_roll_that_finds_no_room_leaves_the_log_usable(at: int, lasting: bool) -> None:
     """Rules 40 and 41: at each operation of the roll; appends go on in the old or the new."""
     files = disk(at)

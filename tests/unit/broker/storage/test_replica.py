@@ -332,6 +332,7 @@ def test_gaps_survive_a_restart(files: SimFiles, stop: str) -> None:
 
 
 @pytest.mark.parametrize("end", range(2, 93))
+@pytest.mark.simulated
 def test_a_cut_in_a_gap_ends_the_log_where_the_batch_before_it_ends(files: SimFiles, end: int) -> None:
     """Rules 4 and 41: at most at the offset; and a start finds the same end."""
     kept = [offset for offset, _ in GAPS if offset < end]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,6 +22,7 @@ objects = st.dictionaries(texts, values, max_size=4)
 
 
 @given(st.lists(objects, min_size=1, max_size=3))
+@pytest.mark.simulated
 def test_documents_are_read_back_as_they_were(written: list[dict[str, object]]) -> None:
     text = "".join(map(yaml_document, written))
     assert text.isascii()

@@ -32,6 +32,7 @@ def filled(queue: embedded.Queue, records: int) -> list[RawRecord]:
     return list(queue.consume("reader", timeout=0))
 
 
+@pytest.mark.simulated
 def test_a_commit_survives_power_loss_once_it_returned() -> None:
     for seed in range(30):
         files = SimFiles(Random(seed))
@@ -46,6 +47,7 @@ def test_a_commit_survives_power_loss_once_it_returned() -> None:
             )
 
 
+@pytest.mark.simulated
 def test_the_offsets_log_stays_bounded_however_much_is_committed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

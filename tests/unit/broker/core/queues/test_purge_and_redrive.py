@@ -2,6 +2,8 @@
 
 from itertools import product
 
+import pytest
+
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.administration import State, change, locate, without_redriven
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -28,6 +30,7 @@ def store_further(table):
         table.stored(0, 0)
 
 
+@pytest.mark.simulated
 def test_each_call_counts_the_letter_exactly_if_it_changes_it():
     for steps in product([*EFFECTS, "store", "load"], repeat=5):
         table, state = loaded(Progress()), State.DEAD

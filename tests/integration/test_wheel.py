@@ -18,6 +18,8 @@ import pytest
 
 from deploy import hooks
 
+pytestmark = pytest.mark.new_interpreter
+
 ROOT = Path(__file__).parents[2]
 
 SITE_HOOKS = {"sitecustomize", "usercustomize", "_distutils_hack"}
