@@ -102,6 +102,7 @@ check-architecture: $(VENV)/.installed-dev
 test: check-style ## all that check does, unit and contract tests, and real brokers for each feature
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
+check-tests: WORKERS = 3 # these mostly compute, and each worker has to import them all
 check-tests: $(VENV)/.installed-dev
 	$(PYTEST) -m '$(EVERY_DAY)' $(PYTEST_ARGS)
 
