@@ -1,6 +1,6 @@
 """A process that enqueues, cancels and looks at jobs until it is killed, and notes what it is told.
 
-`python -m tests.chaos.tasks.caller SEED`
+`python -m tests.chaos.tasks.caller SEED PAUSE_SECONDS_MAX`
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def _wait(job: Job[str]) -> None:
     look(job)
 
 
-def _call(draw: Random) -> None:
+def _call(draw: Random, pause_s_max: float) -> None:
     while True:
         try:
             draw.choice((_plain, _plain, _unique, _unique, _fan_in, _cancelled, _cancelled))(draw)
@@ -106,12 +106,13 @@ def _call(draw: Random) -> None:
                     isinstance(cause, MillpondError) and (cause.retriable or isinstance(cause, TimeoutError))
                 ):
                     note("error", text=f"{traceback.format_exc()}{cause!r}".replace("}", ")"))
-        time.sleep(draw.uniform(0, 0.1))
+        time.sleep(draw.uniform(0, pause_s_max))
 
 
 if __name__ == "__main__":
     parent = os.getppid()
     for thread in range(THREADS):
-        threading.Thread(target=_call, args=(Random(f"{sys.argv[1]}/{thread}"),), daemon=True).start()
+        arguments = Random(f"{sys.argv[1]}/{thread}"), float(sys.argv[2])
+        threading.Thread(target=_call, args=arguments, daemon=True).start()
     while os.getppid() == parent:
         time.sleep(1)

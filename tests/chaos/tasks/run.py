@@ -45,7 +45,8 @@ SLOW_SECONDS: Final = 6.0
 class Run:
     """The processes of one run. Its journal and their logs are in `directory`."""
 
-    def __init__(self, cluster: CloudCluster, directory: Path, seed: int) -> None:
+    def __init__(self, cluster: CloudCluster, directory: Path, seed: int, pause_s_max: float) -> None:
+        self._pause_s_max = pause_s_max
         self._cluster = cluster
         self._directory = directory
         self._random = Random(seed)
@@ -89,7 +90,7 @@ class Run:
     def _start(self, kind: str, number: int) -> None:
         commands = {
             "worker": "millpond tasks run tests.chaos.tasks.app:app --processes 1",
-            "caller": f"tests.chaos.tasks.caller {self._random.getrandbits(32)}",
+            "caller": f"tests.chaos.tasks.caller {self._random.getrandbits(32)} {self._pause_s_max}",
         }
         started_at = len(self._journal.events())
         with (self._directory / f"{kind}-{number}.log").open("ab") as log:
@@ -214,12 +215,14 @@ def _is_free(key: str) -> bool:
     return False
 
 
-def prove(directory: Path, seconds: float, seed: int) -> tuple[list[str], Counter[str]]:
-    """What is wrong after a run, and what has happened in it."""
+def prove(
+    directory: Path, seconds: float, seed: int, *, pause_s_max: float = 0.1
+) -> tuple[list[str], Counter[str]]:
+    """What is wrong after a run, and what has happened in it. Callers pause up to `pause_s_max`."""
     with CloudCluster(3) as cluster:
         variables = {"MILLPOND_BOOTSTRAP": cluster.bootstrap, journal.VARIABLE: str(directory / "journal")}
         with patch.dict(os.environ, variables):
             try:
-                return Run(cluster, directory, seed).run(seconds)
+                return Run(cluster, directory, seed, pause_s_max).run(seconds)
             finally:
                 app.close()

@@ -12,6 +12,8 @@ from tests.chaos.tasks.run import prove
 
 @pytest.mark.timeout(900)  # it notices by itself when nothing moves
 def test_jobs_end_once_and_as_promised_while_all_kinds_of_processes_are_killed(tmp_path):
-    wrong, counts = prove(tmp_path, 0.0, seed=1)
+    wrong, counts = prove(
+        tmp_path, 0.0, seed=1, pause_s_max=0.8
+    )  # callers without rest would take both cores
     assert wrong == []
     assert min(counts[f"kills of {kind}s"] for kind in ("worker", "caller", "broker")) >= 2
