@@ -77,6 +77,14 @@ def release(parent: Path, without: list[str]) -> None:
         print(
             "NO PUBLIC ADDRESS: the parts have no links, and Go cannot fetch the module. See `make address`."
         )
+    check_complete(version, missing, without)
+
+
+def check_complete(version: str, missing: list[str], without: list[str]) -> None:
+    """Raise Failed if the release of a tag lacks a part that nobody asked to leave out."""
+    lacking = [name for name in missing if name not in without]
+    if lacking and is_release(version):
+        raise Failed(f"install what is missing, or pass RELEASE_ARGS='--without {' '.join(lacking)}'")
 
 
 def main() -> int:

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from deploy import address, hooks
-from deploy.release.__main__ import check_tree
+from deploy.release.__main__ import check_complete, check_tree
 from deploy.release.parts import Failed
 
 URL = "https://example.org/Team/millpond"
@@ -78,6 +78,13 @@ def test_the_links_of_the_package_lead_to_the_files_of_its_release(copy):
         f"[a]({URL}/blob/v1.2.3/docs/a.md#x) ![p]({URL}/raw/v1.2.3/p.png)"
         f' <img src="{URL}/raw/v1.2.3/q.svg"> {unchanged}'
     )
+
+
+def test_the_release_of_a_tag_fails_without_a_part_unless_that_is_left_out():
+    check_complete("1.2.4.dev5+g0a1b2c3d", ["image"], [])
+    check_complete("1.2.3", ["image"], ["image"])
+    with pytest.raises(Failed, match="--without image"):
+        check_complete("1.2.3", ["chart", "image"], ["chart"])
 
 
 def test_a_release_needs_its_heading_in_the_changelog_and_one_address(copy):
