@@ -153,7 +153,8 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
     """Count the messages in the queues of TOPIC, and show their workers.
 
     Messages are ready to be taken, leased to workers, or waiting for their next attempt. Dead ones have
-    failed for good; `redrive` hands them out again.
+    failed for good; `redrive` hands them out again. While a filter has messages left to judge, a line
+    says that the counts are not final; in JSON, `unjudged` is then above 0.
 
     Examples:
       millpond queue describe emails
