@@ -14,6 +14,7 @@ import ctypes
 import inspect
 import json
 import os
+import re
 import resource
 import socket
 import subprocess
@@ -24,6 +25,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
+ROOT = Path(__file__).parents[3]
 SERVER = Path(__file__).with_name("server.py")
 ANSWER_SECONDS_MAX = 120.0
 PR_SET_CHILD_SUBREAPER = 36
@@ -37,6 +39,9 @@ KINDS = {
 """The kind of server for each module."""
 PROGRAM_OF_A_TEST = "sdk"
 """The kind for a program that a test brings."""
+
+ABOUT_IMPORTS = re.compile(r"\bsys\.(path|modules|meta_path)\b|\b(gevent|eventlet)\b")
+"""A program with these words chooses, patches or inspects its modules, so none may be loaded before it."""
 
 READ_AT_START = ("PYTHON", "GRPC_", "LC_", "LANG", "TZ", "MALLOC_", "LD_", "COVERAGE_")
 """The beginnings of the variables that Python or a library reads before a fork could change them."""
@@ -61,7 +66,7 @@ def _changes_imports(environment: Mapping[str, str]) -> bool:
     return any((place / name).exists() for place in places for name in ("sitecustomize.py", "millpond"))
 
 
-def _kind_of(words: list[str]) -> str | None:
+def _kind_of(words: list[str], directory: Path) -> str | None:
     """The kind of server that can fork this command."""
     match [word for word in words[:5] if word != "-P"]:
         case [sys.executable, "-m", "millpond", "gateway", *_]:
@@ -69,10 +74,20 @@ def _kind_of(words: list[str]) -> str | None:
         case [sys.executable, "-m", module, *_] if module in KINDS:
             return KINDS[module]
         case [sys.executable, "-m", module, *_] if module.startswith(("tests.integration.", "tests.chaos.")):
-            return PROGRAM_OF_A_TEST
-        case [sys.executable, script, *_] if script == "-c" or script.endswith(".py"):
-            return PROGRAM_OF_A_TEST
+            return _kind_of_program(_read(ROOT / f"{module.replace('.', '/')}.py"))
+        case [sys.executable, "-c", text, *_]:
+            return _kind_of_program(text)
+        case [sys.executable, script, *_] if script.endswith(".py"):
+            return _kind_of_program(_read(directory / script))
     return None
+
+
+def _kind_of_program(text: str | None) -> str | None:
+    return None if text is None or ABOUT_IMPORTS.search(text) else PROGRAM_OF_A_TEST
+
+
+def _read(path: Path) -> str | None:
+    return path.read_text(encoding="utf-8") if path.is_file() else None
 
 
 @contextmanager
@@ -166,7 +181,7 @@ class Forks:
         words = [os.fsdecode(word) for word in start["args"]]
         environment = dict(os.environ if start["env"] is None else start["env"])
         starts_alike = _read_at_start(environment) == _read_at_start(self._environment)
-        kind = _kind_of(words)
+        kind = _kind_of(words, directory)
         is_wanted = not tests_the_interpreter if kind == PROGRAM_OF_A_TEST else kind is not None
         if not is_wanted or not starts_alike or _changes_imports(environment):
             return False

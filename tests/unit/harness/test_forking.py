@@ -15,10 +15,10 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux can 
 PROGRAM = """
 import json, os, sys
 print(json.dumps({
-    "is_forked": "millpond.client" in sys.modules,
+    "is_forked": "millpond.client" in vars(sys)["modules"],
     "name": __name__,
     "arguments": sys.argv,
-    "path": sys.path,
+    "path": vars(sys)["path"],
     "directory": os.getcwd(),
     "parent": os.getppid(),
     "leads_a_group": os.getpgrp() == os.getpid(),
@@ -74,6 +74,7 @@ def test_a_start_that_a_fork_cannot_imitate_takes_a_new_interpreter(forks, tmp_p
     with forks.in_use(tests_the_interpreter=False):
         assert not run(["-c", PROGRAM], tmp_path, PYTHONHASHSEED="12")["is_forked"]
         assert not run(["-c", PROGRAM], tmp_path, PYTHONPATH=str(tmp_path))["is_forked"]
+        assert not run(["-c", "import sys; sys.path.insert(0, 'old')" + PROGRAM], tmp_path)["is_forked"]
         assert not run(["-X", "utf8", "-c", PROGRAM], tmp_path)["is_forked"]
 
 
