@@ -59,6 +59,8 @@ def database(postgres):
 
     for alias in ("default", "other"):
         with connections[alias].cursor() as cursor:
-            cursor.execute("DELETE FROM shop_note; DELETE FROM millpond_outbox")
+            cursor.execute("DELETE FROM shop_note")
+            # A worker's relay may hold some rows. Locking the others one by one could deadlock with it.
+            cursor.execute("LOCK TABLE millpond_outbox IN EXCLUSIVE MODE; DELETE FROM millpond_outbox")
     yield postgres
     connections.close_all()
