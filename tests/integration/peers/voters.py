@@ -5,12 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.server import PeerPortOptions
 from millpond_broker.rpc.peers.voter_links import GrpcPeerLinks
 from tests.support.awake import awake
+from tests.support.leaks import descriptors
 from tests.support.waiting import block_until
 
 SECRET = b"a secret of the whole cluster"
@@ -131,15 +131,7 @@ def link_all(*voters: Voter) -> None:
 
 def sockets() -> set[str]:
     """The open sockets of this process."""
-    found = set()
-    for entry in Path("/proc/self/fd").iterdir():
-        try:
-            target = str(entry.readlink())
-        except FileNotFoundError:  # the descriptor of this very listing, or one just closed
-            continue
-        if target.startswith("socket:"):
-            found.add(target)
-    return found
+    return {target for target in descriptors().values() if target.startswith("socket:")}
 
 
 @contextmanager
