@@ -10,6 +10,7 @@ import pytest
 
 from millpond._core.tasks.port import Outlook
 from millpond.tasks import App, JobFilter, TaskAdmin
+from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.cluster import ClusterPort
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -132,6 +133,21 @@ def test_cancelling_by_filter_tells_prefetched_jobs_from_running_ones(app, millp
             ended.set()
         block_until(lambda: all(job.info().is_final for job in jobs))
         assert sorted(job.info().state for job in jobs) == [*["cancelled"] * 11, "done"]
+
+
+def test_cancelling_by_filter_finds_a_job_that_is_fetched_between_two_lists(app, monkeypatch):
+    mail = app.task(name="mail")(lambda: None)
+    moving, other = mail.enqueue(), mail.enqueue()
+    listed, lists = JobCalls.jobs, []
+
+    async def without_the_moving_job_at_first(self, **options):
+        lists.append(options["state"])
+        is_first_round = lists.count("queued") <= 2 and lists.count("running") <= 1
+        return [it for it in await listed(self, **options) if not (is_first_round and it.id == moving.id)]
+
+    monkeypatch.setattr(JobCalls, "jobs", without_the_moving_job_at_first)
+    assert asyncio.run(app.call_admin(lambda it: it.change_matching("cancel", JobFilter(task="mail")))) == 2
+    assert moving.info().state == other.info().state == "cancelled"
 
 
 async def test_waiting_for_a_job_does_not_count_its_queue(app, millpond_cluster, monkeypatch):

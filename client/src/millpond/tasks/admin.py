@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
@@ -41,6 +41,10 @@ if TYPE_CHECKING:
 
 CHANGE_EACH: Final = 500
 """The most jobs of one partition that `change_matching` holds at a time."""
+CANCEL_ROUNDS_MAX: Final = 10
+"""How often `change_matching` goes through the waiting jobs. Callers may enqueue new ones for ever."""
+
+Chooser = Callable[[JobInfo], bool]
 
 
 async def list_apps(client: Client) -> list[str]:
@@ -123,13 +127,36 @@ class JobCalls:
         Without a state, `retry` takes the failed jobs, and `cancel` all that wait. Raises InvalidConfig.
         """
         states = states_for(action, wanted.state)
-        # Lists show prefetched jobs as running. They come second, or their worker would fetch the next ones.
-        listed: tuple[State, ...] = states
-        if "queued" in states or "retrying" in states:
-            listed = (*states, "running", *(() if dry_run else states))  # workers also give jobs back
-        return sum([await self._change_in(state, action, wanted, dry_run) for state in listed])
+        held_by_workers: set[str] = set()  # a silent worker keeps a cancelled job, which must count only once
 
-    async def _change_in(self, state: State, action: Action, wanted: JobFilter, dry_run: bool) -> int:
+        def chooses(info: JobInfo) -> bool:
+            if info.id in held_by_workers or not is_chosen(info, wanted, action):
+                return False
+            if info.state == "running":
+                held_by_workers.add(info.id)
+            return True
+
+        async def change_all_in(*listed: State) -> int:
+            return sum([await self._change_in(it, action, wanted.queue, chooses, dry_run) for it in listed])
+
+        if "queued" not in states and "retrying" not in states:
+            return await change_all_in(*states)
+        # Lists show prefetched jobs as running. They come second, or their worker would fetch the next ones.
+        if dry_run:
+            return await change_all_in(*states, "running")
+        # Workers give jobs back, and fetch another for each one that is cancelled. Such a job changes its
+        # list between two looks, so only a round that finds nothing shows that none is left.
+        total = 0
+        for _ in range(CANCEL_ROUNDS_MAX):
+            count = await change_all_in(*states, "running", *states)
+            if count == 0:
+                break
+            total += count
+        return total
+
+    async def _change_in(
+        self, state: State, action: Action, queue: str | None, chooses: Chooser, dry_run: bool
+    ) -> int:
         async def change(job: str) -> bool:
             with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
                 if action == "retry":
@@ -139,8 +166,8 @@ class JobCalls:
 
         ids, before = list[str](), None
         while True:
-            page = await self.jobs(state=state, queue=wanted.queue, limit=PEEK_MAX, before=before)
-            ids += [info.id for info in page if is_chosen(info, wanted, action)]
+            page = await self.jobs(state=state, queue=queue, limit=PEEK_MAX, before=before)
+            ids += [info.id for info in page if chooses(info)]
             if len(page) < PEEK_MAX:
                 return len(ids) if dry_run else sum(await for_each(self._jobs.port, ids, change))
             before = page[-1].id
@@ -250,11 +277,13 @@ class TaskAdmin(JobCalls):
         """
         return await self._scans.change(jobs, action)
 
-    async def _change_in(self, state: State, action: Action, wanted: JobFilter, dry_run: bool) -> int:
+    async def _change_in(
+        self, state: State, action: Action, queue: str | None, chooses: Chooser, dry_run: bool
+    ) -> int:
         count, cursor = 0, None
         while True:
-            step = await self.scan(state=state, queue=wanted.queue, after=cursor, each=CHANGE_EACH)
-            jobs = [job for job in step.items if job is not None and is_chosen(job.info, wanted, action)]
+            step = await self.scan(state=state, queue=queue, after=cursor, each=CHANGE_EACH)
+            jobs = [job for job in step.items if job is not None and chooses(job.info)]
             count += len(jobs) if dry_run else await self.change(jobs, action)
             if (cursor := step.rest(len(step.items))) is None:
                 return count
