@@ -41,13 +41,15 @@ UNFINISHED_MAX: Final = 64
 
 
 class Part(NamedTuple):
-    """Some lines of a queue's state, the name of the rest, and in the first part the first offset that was
-    never leased.
-    """
+    """Some lines of a queue's state, and the name of the rest. Only the first part has the other fields."""
 
     lines: bytes
     rest: bytes
     end: int = 0
+    """The first offset that was never leased."""
+    high_watermark: int = 0
+    """The state is about the records before this offset, as the leader of `leader_epoch` had them."""
+    leader_epoch: int | None = None
 
 
 class Saving:
@@ -55,14 +57,21 @@ class Saving:
     raise as `Queues.ask`.
     """
 
-    def __init__(self, read_part: Callable[[ReadProgress, bytes], Awaitable[bytes]]) -> None:
+    def __init__(
+        self, partitions: ReplicaManager, read_part: Callable[[ReadProgress, bytes], Awaitable[bytes]]
+    ) -> None:
+        self._partitions = partitions
         self._read_part = read_part
 
     async def first(self, key: Key) -> Part:
-        """Return the first part of a group's progress in one partition, as it is now."""
-        rest, lines = split_part(await self._read_part(ReadProgress(key), b""))
+        """Return the first part of a group's progress in a partition that this broker leads, as it is now."""
+        _, topic_id, number = key
+        partition = self._partitions.find(bytes.fromhex(topic_id), number)
+        _, leader = partition.leading()
+        rest, lines = split_part(await self._read_part(ReadProgress(key, history=partition.history()), b""))
         progress, _ = decode_head(lines.split(b"\n"))
-        return Part(lines, rest, max(progress.leased_to, progress.head))
+        committed = max(leader.high_watermark, leader.epoch_start)
+        return Part(lines, rest, max(progress.leased_to, progress.head), committed, leader.term.leader_epoch)
 
     async def more(self, key: Key, rest: bytes) -> Part:
         """Return the next part. Raises InvalidRequest if it is lost, since asking again would not help."""
@@ -74,8 +83,9 @@ class Saving:
 
     async def whole(self, key: Key, bytes_max: int) -> Part:
         """Return all parts as one. Raises InvalidRequest if they are larger than `bytes_max`."""
-        lines, rest, end = await self.first(key)
-        found = bytearray(lines)
+        first = await self.first(key)
+        found = bytearray(first.lines)
+        rest = first.rest
         while rest and len(found) <= bytes_max:
             await asyncio.sleep(0)
             rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
@@ -84,7 +94,7 @@ class Saving:
             raise InvalidRequest(
                 reason=f"queue {key[0]!r} is too large for this client: use a newer millpond"
             )
-        return Part(bytes(found), b"", end)
+        return first._replace(lines=bytes(found), rest=b"")
 
 
 @dataclass(slots=True)
@@ -219,10 +229,7 @@ class Restoring:
 
     async def _load(self, key: Key, partition: Partition) -> Loaded:
         log, leader = partition.leading()
-        epochs = [*log.epochs.entries()]
-        if not epochs or epochs[-1][0] < leader.term.leader_epoch:
-            epochs.append((leader.term.leader_epoch, leader.epoch_start))
-        loaded = await self._ask(LoadProgress(key, tuple(epochs), log.log_end))
+        loaded = await self._ask(LoadProgress(key, *partition.history()))
         assert isinstance(loaded, Loaded), "it was a request to load"
         # As if the records had been leased and settled in this leadership.
         self._dispatchers.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True

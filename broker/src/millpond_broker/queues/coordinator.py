@@ -18,7 +18,7 @@ from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
-from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
+from millpond_broker.core.metadata.commands import LOSSES_LEVEL, QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
 from millpond_broker.core.queues.machine import (
@@ -142,7 +142,7 @@ class Queues:
         leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:
             return await self._serve(request)
-        group, encoded = messages.group_of(request), messages.encode_request(request)
+        group, encoded = messages.group_of(request), self._encode(request)
         return await whole_reply(lambda data: self._others.ask(leader, Coordinate(group, data)), encoded)
 
     async def read_part(self, request: ReadProgress, rest: bytes) -> bytes:
@@ -150,10 +150,16 @@ class Queues:
         Raises as `ask`.
         """
         self._check_level()
-        leader, data = self._leader_of(request), rest or messages.encode_request(request)
+        leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:
-            return await self._serve_encoded(data)
-        return await self._others.ask(leader, Coordinate(request.key[0], data))
+            return await self._serve_encoded(rest or messages.encode_request(request))
+        return await self._others.ask(leader, Coordinate(request.key[0], rest or self._encode(request)))
+
+    def _encode(self, request: messages.Request) -> bytes:
+        """Encode a request for another broker, which may have an earlier version."""
+        if self._metadata.image.feature_level < LOSSES_LEVEL:
+            request = messages.before_losses_level(request)
+        return messages.encode_request(request)
 
     def _check_level(self) -> None:
         if self._metadata.image.feature_level < QUEUES_LEVEL:

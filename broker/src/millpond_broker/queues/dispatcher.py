@@ -312,13 +312,9 @@ class Dispatcher:
             self.partition.watch(self)
             await self._sleep(RETRY_SECONDS)
         while self._is_leading and not self._is_deleted():
-            log, _ = self.partition.leading()
-            epochs = [*log.epochs.entries()]
-            epoch = self.leader.term.leader_epoch
-            if not epochs or epochs[-1][0] < epoch:
-                epochs.append((epoch, self.leader.epoch_start))
+            request = LoadProgress(self.key, *self.partition.history(), wants_cuts=True)
             try:
-                loaded = await self._ask(LoadProgress(self.key, tuple(epochs), log.log_end))
+                loaded = await self._ask(request)
             except (MillpondError, TimeoutError) as error:
                 if isinstance(error, MillpondError) and not error.retriable:
                     raise
@@ -354,6 +350,7 @@ class Dispatcher:
             has_letters=self._has_letters,
             is_quiet=self.is_quiet,
             holders=loaded.holders,
+            cuts=loaded.cuts,
         )
         table.key_of = MessageKeys(self.partition).find
         table.follow(self._settings())
@@ -677,7 +674,8 @@ class Dispatchers:
         return table
 
     async def _read_table(self, found: Dispatcher, group: str, topic_id: bytes, number: int) -> LeaseTable:
-        loaded = await self._ask(ReadProgress(found.key, only_if_small=self._level() >= SHELF_LEVEL))
+        only_if_small = self._level() >= SHELF_LEVEL
+        loaded = await self._ask(ReadProgress(found.key, only_if_small, found.partition.history()))
         if loaded is None:
             return await self._wait_for_table(self.of(group, topic_id, number))
         assert isinstance(loaded, Loaded), "it was a request to read"

@@ -146,7 +146,7 @@ class WorkQueues:
         self._single = SingleMessages(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
         """Restores records and queues from backups."""
-        self.saving: Final = Saving(self._coordinators.read_part)
+        self.saving: Final = Saving(partitions, self._coordinators.read_part)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
         self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)

@@ -53,6 +53,7 @@ from millpond_broker.core.replication.messages import (
 )
 from millpond_broker.core.storage.batch_changes import AS_SENT, BatchSettings, changed
 from millpond_broker.core.storage.batch_checks import AdmissionLimits, admit, check_record_size
+from millpond_broker.core.storage.leader_epochs import History
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -733,6 +734,28 @@ class Partition:
         if leader_epoch > leader.term.leader_epoch:
             raise NotLeader(topic=self.name.topic, partition=self.name.partition)
         return log.epochs.diverged_at(offset, leader_epoch, log.log_start, log.log_end)
+
+    def resumed_at(self, offset: int, leader_epoch: int | None) -> int:
+        """Return where a reader continues that has stored this position. Raises as `diverged_at`."""
+        diverged_at = None if leader_epoch is None else self.diverged_at(offset, leader_epoch)
+        return offset if diverged_at is None else diverged_at
+
+    def epoch_for(self, offset: int) -> int | None:
+        """Return the leader epoch to store beside an offset, with which `diverged_at` finds a later loss.
+        None if the offset is past the high watermark. Raises as `leading`.
+        """
+        log, leader = self.leading()
+        if offset > leader.high_watermark:
+            return None
+        return leader.term.leader_epoch if log.epochs.latest is None else log.epochs.at(offset)
+
+    def history(self) -> History:
+        """Return the leader epochs of the log, the current one included. Raises as `leading`."""
+        log, leader = self.leading()
+        epochs = log.epochs.entries()
+        if not epochs or epochs[-1][0] < leader.term.leader_epoch:
+            epochs.append((leader.term.leader_epoch, leader.epoch_start))
+        return History(tuple(epochs), log.log_end)
 
     def offsets(self, timestamp: int | None, *, is_committed: bool = False) -> tuple[Bounds, int | None]:
         """Return the bounds, and the first offset below the high watermark at or after a timestamp (ms). For

@@ -91,7 +91,13 @@ class BackupService:
             part = await saving.more(key, request.rest)
         else:
             part = await (saving.first(key) if request.in_parts else saving.whole(key, WHOLE_BYTES_MAX))
-        return pb.StoredProgress(progress=part.lines, end=part.end, rest=part.rest)
+        return pb.StoredProgress(
+            progress=part.lines,
+            end=part.end,
+            rest=part.rest,
+            high_watermark=part.high_watermark,
+            leader_epoch=part.leader_epoch,
+        )
 
     async def _read_scheduled(self, request: pb.ReadScheduledRequest) -> pb.StoredScheduled:
         offset = request.offset if request.HasField("offset") else None

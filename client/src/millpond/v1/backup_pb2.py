@@ -28,7 +28,7 @@ from millpond.v1 import rights_pb2 as millpond_dot_v1_dot_rights__pb2
 from millpond.v1 import schedules_pb2 as millpond_dot_v1_dot_schedules__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/backup.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/access.proto\x1a\x17millpond/v1/admin.proto\x1a\x18millpond/v1/rights.proto\x1a\x1bmillpond/v1/schedules.proto\"\x15\n\x13ReadMetadataRequest\"\xbf\x03\n\x0eStoredMetadata\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\x03\x12(\n\x06topics\x18\x03 \x03(\x0b\x32\x18.millpond.v1.StoredTopic\x12.\n\x06queues\x18\x04 \x03(\x0b\x32\x1e.millpond.v1.AlterQueueRequest\x12\x32\n\x0equeue_defaults\x18\x05 \x03(\x0b\x32\x1a.millpond.v1.QueueDefaults\x12(\n\x06tokens\x18\x06 \x03(\x0b\x32\x18.millpond.v1.StoredToken\x12*\n\x05users\x18\x07 \x03(\x0b\x32\x1b.millpond.v1.SetUserRequest\x12&\n\x05rules\x18\x08 \x03(\x0b\x32\x17.millpond.v1.AccessRule\x12\x32\n\x07members\x18\t \x03(\x0b\x32!.millpond.v1.ChangeMembersRequest\x12/\n\x06quotas\x18\n \x03(\x0b\x32\x1f.millpond.v1.ChangeQuotaRequest\x12\x17\n\x0fhas_withdrawals\x18\x0b \x01(\x08\"Q\n\x0bStoredTopic\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x30\n\x07request\x18\x02 \x01(\x0b\x32\x1f.millpond.v1.CreateTopicRequest\"g\n\x0bStoredToken\x12\x30\n\x07request\x18\x01 \x01(\x0b\x32\x1f.millpond.v1.CreateTokenRequest\x12\x17\n\nexpires_ms\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_expires_ms\"i\n\x13ReadProgressRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\x10\n\x08in_parts\x18\x04 \x01(\x08\x12\x0c\n\x04rest\x18\x05 \x01(\x0c\"=\n\x0eStoredProgress\x12\x10\n\x08progress\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\x12\x0c\n\x04rest\x18\x03 \x01(\x0c\"I\n\x14ReadScheduledRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x13\n\x06offset\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\t\n\x07_offset\"j\n\x0fStoredScheduled\x12-\n\x08messages\x18\x01 \x03(\x0b\x32\x1b.millpond.v1.WaitingMessage\x12\x18\n\x0bnext_offset\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0e\n\x0c_next_offset\"Q\n\x0eWaitingMessage\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12/\n\x07message\x18\x02 \x01(\x0b\x32\x1e.millpond.v1.MessageToSchedule\"[\n\x12HoldCommitsRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x0e\n\x06holder\x18\x02 \x01(\x06\x12\x0f\n\x07hold_ms\x18\x03 \x01(\r\x12\x11\n\ttopic_ids\x18\x04 \x03(\x0c\"<\n\x13HoldCommitsResponse\x12\x14\n\x0cleader_epoch\x18\x01 \x01(\x05\x12\x0f\n\x07\x63ommits\x18\x02 \x01(\x04\"\x82\x01\n\x15RestoreRecordsRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0f\n\x07log_end\x18\x03 \x01(\x03\x12\x0f\n\x07\x62\x61tches\x18\x04 \x01(\x0c\x12\x15\n\x08\x62\x65gin_at\x18\x05 \x01(\x03H\x00\x88\x01\x01\x42\x0b\n\t_begin_at\"<\n\x16RestoreRecordsResponse\x12\x11\n\tlog_start\x18\x01 \x01(\x03\x12\x0f\n\x07log_end\x18\x02 \x01(\x03\"~\n\x16RestoreProgressRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\x10\n\x08progress\x18\x04 \x01(\x0c\x12\x0c\n\x04part\x18\x05 \x01(\r\x12\x10\n\x08has_more\x18\x06 \x01(\x08\"?\n\x17RestoreProgressResponse\x12\x16\n\tnext_part\x18\x01 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_next_part2\x8a\x04\n\rBackupService\x12M\n\x0cReadMetadata\x12 .millpond.v1.ReadMetadataRequest\x1a\x1b.millpond.v1.StoredMetadata\x12M\n\x0cReadProgress\x12 .millpond.v1.ReadProgressRequest\x1a\x1b.millpond.v1.StoredProgress\x12P\n\rReadScheduled\x12!.millpond.v1.ReadScheduledRequest\x1a\x1c.millpond.v1.StoredScheduled\x12P\n\x0bHoldCommits\x12\x1f.millpond.v1.HoldCommitsRequest\x1a .millpond.v1.HoldCommitsResponse\x12Y\n\x0eRestoreRecords\x12\".millpond.v1.RestoreRecordsRequest\x1a#.millpond.v1.RestoreRecordsResponse\x12\\\n\x0fRestoreProgress\x12#.millpond.v1.RestoreProgressRequest\x1a$.millpond.v1.RestoreProgressResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/backup.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/access.proto\x1a\x17millpond/v1/admin.proto\x1a\x18millpond/v1/rights.proto\x1a\x1bmillpond/v1/schedules.proto\"\x15\n\x13ReadMetadataRequest\"\xbf\x03\n\x0eStoredMetadata\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\x03\x12(\n\x06topics\x18\x03 \x03(\x0b\x32\x18.millpond.v1.StoredTopic\x12.\n\x06queues\x18\x04 \x03(\x0b\x32\x1e.millpond.v1.AlterQueueRequest\x12\x32\n\x0equeue_defaults\x18\x05 \x03(\x0b\x32\x1a.millpond.v1.QueueDefaults\x12(\n\x06tokens\x18\x06 \x03(\x0b\x32\x18.millpond.v1.StoredToken\x12*\n\x05users\x18\x07 \x03(\x0b\x32\x1b.millpond.v1.SetUserRequest\x12&\n\x05rules\x18\x08 \x03(\x0b\x32\x17.millpond.v1.AccessRule\x12\x32\n\x07members\x18\t \x03(\x0b\x32!.millpond.v1.ChangeMembersRequest\x12/\n\x06quotas\x18\n \x03(\x0b\x32\x1f.millpond.v1.ChangeQuotaRequest\x12\x17\n\x0fhas_withdrawals\x18\x0b \x01(\x08\"Q\n\x0bStoredTopic\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x30\n\x07request\x18\x02 \x01(\x0b\x32\x1f.millpond.v1.CreateTopicRequest\"g\n\x0bStoredToken\x12\x30\n\x07request\x18\x01 \x01(\x0b\x32\x1f.millpond.v1.CreateTokenRequest\x12\x17\n\nexpires_ms\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_expires_ms\"i\n\x13ReadProgressRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\x10\n\x08in_parts\x18\x04 \x01(\x08\x12\x0c\n\x04rest\x18\x05 \x01(\x0c\"\x81\x01\n\x0eStoredProgress\x12\x10\n\x08progress\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\x12\x0c\n\x04rest\x18\x03 \x01(\x0c\x12\x16\n\x0ehigh_watermark\x18\x04 \x01(\x03\x12\x19\n\x0cleader_epoch\x18\x05 \x01(\x05H\x00\x88\x01\x01\x42\x0f\n\r_leader_epoch\"I\n\x14ReadScheduledRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x13\n\x06offset\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\t\n\x07_offset\"j\n\x0fStoredScheduled\x12-\n\x08messages\x18\x01 \x03(\x0b\x32\x1b.millpond.v1.WaitingMessage\x12\x18\n\x0bnext_offset\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0e\n\x0c_next_offset\"Q\n\x0eWaitingMessage\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12/\n\x07message\x18\x02 \x01(\x0b\x32\x1e.millpond.v1.MessageToSchedule\"[\n\x12HoldCommitsRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x0e\n\x06holder\x18\x02 \x01(\x06\x12\x0f\n\x07hold_ms\x18\x03 \x01(\r\x12\x11\n\ttopic_ids\x18\x04 \x03(\x0c\"<\n\x13HoldCommitsResponse\x12\x14\n\x0cleader_epoch\x18\x01 \x01(\x05\x12\x0f\n\x07\x63ommits\x18\x02 \x01(\x04\"\x82\x01\n\x15RestoreRecordsRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0f\n\x07log_end\x18\x03 \x01(\x03\x12\x0f\n\x07\x62\x61tches\x18\x04 \x01(\x0c\x12\x15\n\x08\x62\x65gin_at\x18\x05 \x01(\x03H\x00\x88\x01\x01\x42\x0b\n\t_begin_at\"<\n\x16RestoreRecordsResponse\x12\x11\n\tlog_start\x18\x01 \x01(\x03\x12\x0f\n\x07log_end\x18\x02 \x01(\x03\"~\n\x16RestoreProgressRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\x10\n\x08progress\x18\x04 \x01(\x0c\x12\x0c\n\x04part\x18\x05 \x01(\r\x12\x10\n\x08has_more\x18\x06 \x01(\x08\"?\n\x17RestoreProgressResponse\x12\x16\n\tnext_part\x18\x01 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_next_part2\x8a\x04\n\rBackupService\x12M\n\x0cReadMetadata\x12 .millpond.v1.ReadMetadataRequest\x1a\x1b.millpond.v1.StoredMetadata\x12M\n\x0cReadProgress\x12 .millpond.v1.ReadProgressRequest\x1a\x1b.millpond.v1.StoredProgress\x12P\n\rReadScheduled\x12!.millpond.v1.ReadScheduledRequest\x1a\x1c.millpond.v1.StoredScheduled\x12P\n\x0bHoldCommits\x12\x1f.millpond.v1.HoldCommitsRequest\x1a .millpond.v1.HoldCommitsResponse\x12Y\n\x0eRestoreRecords\x12\".millpond.v1.RestoreRecordsRequest\x1a#.millpond.v1.RestoreRecordsResponse\x12\\\n\x0fRestoreProgress\x12#.millpond.v1.RestoreProgressRequest\x1a$.millpond.v1.RestoreProgressResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,26 +45,26 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STOREDTOKEN']._serialized_end=806
   _globals['_READPROGRESSREQUEST']._serialized_start=808
   _globals['_READPROGRESSREQUEST']._serialized_end=913
-  _globals['_STOREDPROGRESS']._serialized_start=915
-  _globals['_STOREDPROGRESS']._serialized_end=976
-  _globals['_READSCHEDULEDREQUEST']._serialized_start=978
-  _globals['_READSCHEDULEDREQUEST']._serialized_end=1051
-  _globals['_STOREDSCHEDULED']._serialized_start=1053
-  _globals['_STOREDSCHEDULED']._serialized_end=1159
-  _globals['_WAITINGMESSAGE']._serialized_start=1161
-  _globals['_WAITINGMESSAGE']._serialized_end=1242
-  _globals['_HOLDCOMMITSREQUEST']._serialized_start=1244
-  _globals['_HOLDCOMMITSREQUEST']._serialized_end=1335
-  _globals['_HOLDCOMMITSRESPONSE']._serialized_start=1337
-  _globals['_HOLDCOMMITSRESPONSE']._serialized_end=1397
-  _globals['_RESTORERECORDSREQUEST']._serialized_start=1400
-  _globals['_RESTORERECORDSREQUEST']._serialized_end=1530
-  _globals['_RESTORERECORDSRESPONSE']._serialized_start=1532
-  _globals['_RESTORERECORDSRESPONSE']._serialized_end=1592
-  _globals['_RESTOREPROGRESSREQUEST']._serialized_start=1594
-  _globals['_RESTOREPROGRESSREQUEST']._serialized_end=1720
-  _globals['_RESTOREPROGRESSRESPONSE']._serialized_start=1722
-  _globals['_RESTOREPROGRESSRESPONSE']._serialized_end=1785
-  _globals['_BACKUPSERVICE']._serialized_start=1788
-  _globals['_BACKUPSERVICE']._serialized_end=2310
+  _globals['_STOREDPROGRESS']._serialized_start=916
+  _globals['_STOREDPROGRESS']._serialized_end=1045
+  _globals['_READSCHEDULEDREQUEST']._serialized_start=1047
+  _globals['_READSCHEDULEDREQUEST']._serialized_end=1120
+  _globals['_STOREDSCHEDULED']._serialized_start=1122
+  _globals['_STOREDSCHEDULED']._serialized_end=1228
+  _globals['_WAITINGMESSAGE']._serialized_start=1230
+  _globals['_WAITINGMESSAGE']._serialized_end=1311
+  _globals['_HOLDCOMMITSREQUEST']._serialized_start=1313
+  _globals['_HOLDCOMMITSREQUEST']._serialized_end=1404
+  _globals['_HOLDCOMMITSRESPONSE']._serialized_start=1406
+  _globals['_HOLDCOMMITSRESPONSE']._serialized_end=1466
+  _globals['_RESTORERECORDSREQUEST']._serialized_start=1469
+  _globals['_RESTORERECORDSREQUEST']._serialized_end=1599
+  _globals['_RESTORERECORDSRESPONSE']._serialized_start=1601
+  _globals['_RESTORERECORDSRESPONSE']._serialized_end=1661
+  _globals['_RESTOREPROGRESSREQUEST']._serialized_start=1663
+  _globals['_RESTOREPROGRESSREQUEST']._serialized_end=1789
+  _globals['_RESTOREPROGRESSRESPONSE']._serialized_start=1791
+  _globals['_RESTOREPROGRESSRESPONSE']._serialized_end=1854
+  _globals['_BACKUPSERVICE']._serialized_start=1857
+  _globals['_BACKUPSERVICE']._serialized_end=2379
 # @@protoc_insertion_point(module_scope)

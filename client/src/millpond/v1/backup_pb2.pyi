@@ -71,14 +71,18 @@ class ReadProgressRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., in_parts: bool = ..., rest: _Optional[bytes] = ...) -> None: ...
 
 class StoredProgress(_message.Message):
-    __slots__ = ("progress", "end", "rest")
+    __slots__ = ("progress", "end", "rest", "high_watermark", "leader_epoch")
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     REST_FIELD_NUMBER: _ClassVar[int]
+    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     progress: bytes
     end: int
     rest: bytes
-    def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ..., rest: _Optional[bytes] = ...) -> None: ...
+    high_watermark: int
+    leader_epoch: int
+    def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ..., rest: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ReadScheduledRequest(_message.Message):
     __slots__ = ("partition", "offset")

@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 11
+FEATURE_LEVEL: Final = 12
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -43,6 +43,8 @@ next one. What each level adds:
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
   queues shelve the messages that only wait, take turns, and have rates by key; replicas lend each other
   idempotency keys.
+- 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
+  log has lost records.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -143,6 +145,8 @@ BALANCING_LEVEL: Final = 11
 """The feature level from which the controller can balance the cluster (rule 55)."""
 VIEW_LEVEL: Final = 11
 """The feature level from which rules can allow `view`."""
+LOSSES_LEVEL: Final = 12
+"""From this level on, leaders and the coordinators of queues tell each other about lost records."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -14,11 +14,12 @@ from typing import Final
 from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.cuts import Cut, void_from
 from millpond_broker.core.queues.holders import ANYBODY, Holders
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
-from millpond_broker.core.queues.pending_changes import Death
+from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD, Death
 from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress
 from millpond_broker.core.queues.receipts import Receipts
@@ -51,6 +52,7 @@ class LeaseTable(Supply):
         has_letters: bool = True,
         is_quiet: bool = False,
         holders: Iterable[int] = (ANYBODY,),
+        cuts: Sequence[Cut] = (),
     ) -> None:
         """Take over a group's stored progress.
 
@@ -61,6 +63,7 @@ class LeaseTable(Supply):
         """
         super().__init__(progress, load, epoch_start, now, has_letters=has_letters)
         self.holders: Final = Holders(holders)
+        self._cuts = cuts
         self.letters: Final = Letters(self.changes)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
@@ -262,7 +265,8 @@ class LeaseTable(Supply):
         self.look_ahead(now)
 
     def _reclaim_doubtful_records(self, worker: Worker, ticket: int, records: Range) -> None:
-        for part in list(self.doubtful.within(*records)):
+        end = min(records.end, void_from(self._cuts, ticket // TICKETS_OF_LOAD))
+        for part in list(self.doubtful.within(records.start, max(records.start, end))):
             for offset in range(*part):
                 before = self._progress.again.get(offset)
                 if before is not None and before.ticket > ticket:

@@ -17,12 +17,13 @@ from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.queues import events as e
+from millpond_broker.core.queues.cuts import Cut, with_cut
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
 from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
-from millpond_broker.core.storage.leader_epochs import LeaderEpochs
+from millpond_broker.core.storage.leader_epochs import History, LeaderEpochs
 
 ROWS_MAX: Final = 50
 """The maximum number of redeliveries in one event of a snapshot. Each may have a long reason."""
@@ -49,6 +50,8 @@ class LoadProgress(NamedTuple):
     epochs: Sequence[tuple[int, int]]
     """The leader epochs of the leader's log, the current one included, each with its start offset."""
     log_end: int
+    wants_cuts: bool = False
+    """Whether the reply is to have `cuts`. It needs `LOSSES_LEVEL`."""
 
 
 class Loaded(NamedTuple):
@@ -57,6 +60,7 @@ class Loaded(NamedTuple):
     load: int
     progress: Progress
     holders: tuple[int, ...] = (ANYBODY,)
+    cuts: tuple[Cut, ...] = ()
 
 
 class StoreProgress(NamedTuple):
@@ -83,11 +87,15 @@ class Granted(NamedTuple):
 
 
 class ReadProgress(NamedTuple):
-    """Read a group's progress, for a caller that does not deliver. The reply is `Loaded`, with load 0."""
+    """Read a group's progress, for a caller that does not deliver. The reply is `Loaded`, with load 0.
+    Raises as `LoadProgress`.
+    """
 
     key: Key
     only_if_small: bool = False
     """Whether the reply is None if records are shelved. It needs `SHELF_LEVEL`."""
+    history: History | None = None
+    """The caller's log. The reply leaves out the records that it has lost. It needs `LOSSES_LEVEL`."""
 
 
 class DeleteProgress(NamedTuple):
@@ -104,6 +112,7 @@ class _StoredProgress:
     epochs: tuple[tuple[int, int], ...] = ()
     progress: Progress = field(default_factory=Progress)
     holders: frozenset[int] = frozenset((ANYBODY,))
+    cuts: tuple[Cut, ...] = ()
 
 
 class QueueMachine:
@@ -141,22 +150,17 @@ class QueueMachine:
 
     def _decide_load(self, request: LoadProgress) -> Decision:
         stored = self._stored.get(request.key, _StoredProgress())
-        if stored.epochs and request.epochs[-1][0] < stored.epochs[-1][0]:
-            # A leader that has not heard of its successor. Its log would undo what the successor has stored.
-            _, topic_id, partition = request.key
-            raise NotLeader(topic=topic_id, partition=partition)
-        cut_from = None
-        if stored.epochs and request.epochs[-1][0] > stored.epochs[-1][0]:  # no loss within one epoch
-            cut_from = divergence_offset(stored.epochs, request.epochs, request.log_end)
+        cut_from = _lost_from(request.key, stored, History(tuple(request.epochs), request.log_end))
         progress = stored.progress.copy()
-        if cut_from is not None and cut_from < max(progress.head, progress.leased_to):
-            progress.cut_from(cut_from)
-        else:
-            cut_from = None
-        epochs, starts = zip(*request.epochs, strict=True)
         load = self._load + 1
+        cuts = stored.cuts
+        if cut_from is not None:
+            progress.cut_from(cut_from)
+            cuts = with_cut(cuts, Cut(cut_from, load), progress.head)
+        epochs, starts = zip(*request.epochs, strict=True)
         event = e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
-        return Decision([event], reply=Loaded(load, progress, tuple(sorted(stored.holders))))
+        holders = tuple(sorted(stored.holders))
+        return Decision([event], reply=Loaded(load, progress, holders, cuts if request.wants_cuts else ()))
 
     def _decide_store(self, request: StoreProgress) -> Decision:
         stored = self._stored.get(request.key)
@@ -224,10 +228,14 @@ class QueueMachine:
         )
 
     def _decide_read(self, request: ReadProgress) -> Decision:
-        stored = self._stored.get(request.key)
-        if request.only_if_small and stored is not None and stored.progress.shelf.count:
+        stored = self._stored.get(request.key, _StoredProgress())
+        if request.only_if_small and stored.progress.shelf.count:
             return Decision()
-        return Decision(reply=Loaded(0, Progress() if stored is None else stored.progress.copy()))
+        cut_from = None if request.history is None else _lost_from(request.key, stored, request.history)
+        progress = stored.progress.copy()
+        if cut_from is not None:
+            progress.cut_from(cut_from)
+        return Decision(reply=Loaded(0, progress))
 
     def _decide_delete(self, request: DeleteProgress) -> Decision:
         if any(key[:2] == request for key in self._stored):
@@ -250,6 +258,7 @@ class QueueMachine:
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
         if event.cut_from >= 0:
             stored.progress.cut_from(event.cut_from)
+            stored.cuts = with_cut(stored.cuts, Cut(event.cut_from, event.load), stored.progress.head)
         self._load = max(self._load, event.load)
 
     def _apply_changed(self, event: e.ProgressChanged) -> None:
@@ -306,6 +315,24 @@ class QueueMachine:
         return _snapshot_events(copies, self._load)
 
 
+def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
+    """Return the offset from which the stored state is about records that a leader's log lacks (rule Q1).
+    Raises NotLeader if a later leader has loaded the state.
+    """
+    if not stored.epochs:
+        return None
+    stored_in, _ = stored.epochs[-1]
+    asked_in, _ = log.epochs[-1]
+    if asked_in < stored_in:
+        # A leader that has not heard of its successor. Its log would undo what the successor has stored.
+        _, topic_id, partition = key
+        raise NotLeader(topic=topic_id, partition=partition)
+    if asked_in == stored_in:  # a leader loses nothing within its epoch (rule 12)
+        return None
+    offset = divergence_offset(stored.epochs, log.epochs, log.log_end)
+    return offset if offset is not None and stored.progress.reaches(offset) else None
+
+
 def _priority_of(request: StoreProgress) -> str:
     """Name the bucket that an unused token keeps empty. Other priorities may have idle workers."""
     return f"{request.key[0]}\0{request.weight}"
@@ -315,6 +342,8 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
     yield e.LoadReached(load)
     for key, stored in copies:
         epochs, starts = zip(*stored.epochs, strict=True)
+        for cut in stored.cuts:  # the progress is still empty, so these only restore the list
+            yield e.ProgressLoaded(*key, cut.load, cut.offset, epochs, starts)
         yield e.ProgressLoaded(*key, stored.load, -1, epochs, starts)
         if ANYBODY not in stored.holders:
             yield e.HoldersListed(*key, tuple(sorted(stored.holders)), gone=(ANYBODY,))

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.queues import events as e
+from millpond_broker.core.queues.cuts import Cut
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
@@ -27,6 +28,7 @@ from millpond_broker.core.queues.machine import (
 from millpond_broker.core.queues.progress import Change, Progress
 from millpond_broker.core.queues.rate_shares import AskShare, Share
 from millpond_broker.core.queues.shelf.store import Piece
+from millpond_broker.core.storage.leader_epochs import History
 
 
 class _Load(NamedTuple):
@@ -36,6 +38,7 @@ class _Load(NamedTuple):
     log_end: int
     epochs: tuple[int, ...]
     epoch_starts: tuple[int, ...]
+    wants_cuts: bool = False
 
 
 class _Read(NamedTuple):
@@ -43,6 +46,9 @@ class _Read(NamedTuple):
     topic_id: str
     partition: int
     only_if_small: bool = False
+    log_end: int = 0
+    epochs: tuple[int, ...] = ()
+    epoch_starts: tuple[int, ...] = ()
 
 
 class _Store(NamedTuple):
@@ -60,6 +66,8 @@ class _Claim(NamedTuple):
 class _Loaded(NamedTuple):
     load: int
     holders: tuple[int, ...] = (ANYBODY,)
+    cut_offsets: tuple[int, ...] = ()
+    cut_loads: tuple[int, ...] = ()
 
 
 class _Done(NamedTuple):
@@ -105,15 +113,28 @@ def group_of(request: Request) -> str:
     return request.group
 
 
+def before_losses_level(request: Request) -> Request:
+    """Return a request without the fields that coordinators below `LOSSES_LEVEL` do not know."""
+    if isinstance(request, LoadProgress):
+        return request._replace(wants_cuts=False)
+    if isinstance(request, ReadProgress):
+        return request._replace(history=None)
+    return request
+
+
 def encode_request(request: Request) -> bytes:
     """Encode a request to the queue coordinator."""
     if isinstance(request, DeleteProgress | AskShare | ClaimName | ReleaseName):
         return _CODEC.encode(request)
     if isinstance(request, LoadProgress):
         epochs, starts = zip(*request.epochs, strict=True)
-        return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts))
+        return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts, request.wants_cuts))
     if isinstance(request, ReadProgress):
-        return _CODEC.encode(_Read(*request.key, request.only_if_small))
+        read = _Read(*request.key, request.only_if_small)
+        if request.history is not None:
+            epochs, starts = zip(*request.history.epochs, strict=True)
+            read = read._replace(log_end=request.history.log_end, epochs=epochs, epoch_starts=starts)
+        return _CODEC.encode(read)
     claims = tuple(request.change.claims)
     first = _Claim(request.load, claims, request.weight) if claims else _Store(request.load)
     listed = [] if request.holders is None else [request.holders]
@@ -127,9 +148,11 @@ def decode_request(data: bytes) -> Request:
         return first
     if isinstance(first, _Load):
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
-        return LoadProgress(first[:3], epochs, first.log_end)
+        return LoadProgress(first[:3], epochs, first.log_end, first.wants_cuts)
     if isinstance(first, _Read):
-        return ReadProgress(first[:3], first.only_if_small)
+        epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
+        history = History(epochs, first.log_end) if epochs else None
+        return ReadProgress(first[:3], first.only_if_small, history)
     step = next(each for each in others if isinstance(each, e.ProgressChanged))
     holders = next((each for each in others if isinstance(each, HoldersChange)), None)
     if isinstance(first, _Claim):
@@ -150,7 +173,8 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
         yield _CODEC.encode(reply or _Done())
         return
     key = "", "", 0
-    yield _encode_events(_Loaded(reply.load, reply.holders), *changed(key, 0, reply.progress.whole()))
+    first = _Loaded(reply.load, reply.holders, *zip(*reply.cuts, strict=True))
+    yield _encode_events(first, *changed(key, 0, reply.progress.whole()))
     for piece in reply.progress.shelf.pieces():
         yield _CODEC.encode(e.PageStored._make(key + piece))
 
@@ -187,7 +211,7 @@ def decode_reply(data: bytes) -> Answer:
     assert isinstance(first, _Loaded), "there are four kinds of replies"
     progress = Progress()
     progress.apply(_change_from_events(others))
-    return Loaded(first.load, progress, first.holders)
+    return Loaded(first.load, progress, first.holders, tuple(map(Cut, first.cut_offsets, first.cut_loads)))
 
 
 def _encode_events(*parts: Event) -> bytes:

@@ -258,8 +258,18 @@ class Progress:
         """Drop the state from `end` on, where the log has lost its records and will get others."""
         for offsets in (self.passed, self.reopened, self.finished, self.shelf):
             offsets.discard(end, OFFSET_MAX)
-        self._drop_redeliveries(end, self.leased_to)
-        self.head, self.leased_to = min(self.head, end), min(self.leased_to, end)
+        self._drop_redeliveries(end, OFFSET_MAX)
+        self.head = min(self.head, end)
+        # At 0 the group would count as new, and its next worker might begin at the end (rule Q11).
+        self.leased_to = min(self.leased_to, max(end, 1))
+
+    def reaches(self, offset: int) -> bool:
+        """Whether the state says anything about a record from this offset on."""
+        if offset < max(self.head, self.leased_to) or any(at >= offset for at in self.again):
+            return True
+        # Filters, cancellations and administrators settle records that were never leased.
+        sets = self.passed, self.reopened, self.finished
+        return any(any(offsets.within(offset, OFFSET_MAX)) for offsets in sets)
 
     def freed_by(self, change: Change) -> Counter[int]:
         """Count by key the slots that a change would free."""

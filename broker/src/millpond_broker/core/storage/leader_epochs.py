@@ -8,6 +8,15 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class History(NamedTuple):
+    """A leader's log, as far as it takes to tell where an earlier log of the partition differs from it."""
+
+    epochs: tuple[tuple[int, int], ...]
+    """The leader epochs, the current one included, each with its start offset."""
+    log_end: int
 
 
 class LeaderEpochs:
