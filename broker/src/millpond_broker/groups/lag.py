@@ -17,7 +17,7 @@ from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond_broker.core.groups.assignors import Partition
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.groups.requests import Topics
-from millpond_broker.core.groups.state import CONSUMERS, Group, Member
+from millpond_broker.core.groups.state import CONSUMERS, Group, Member, Position
 from millpond_broker.core.groups.stuck import MemberName, Progress, StuckMembers
 from millpond_broker.core.metadata.commands import LAG_LEVEL
 from millpond_broker.metadata.proposer import Proposing
@@ -58,8 +58,8 @@ class _GroupMeasurement(NamedTuple):
     coordinator: GroupCoordinator
     name: str
     group: Group
-    positions: Mapping[Partition, int]
-    """The next offset to read in each of the group's partitions."""
+    positions: Mapping[Partition, Position]
+    """Where it reads next in each of the group's partitions."""
     lags: dict[Partition, Lag]
     """The lag of each partition whose leader has responded."""
 
@@ -160,10 +160,7 @@ class LagMonitor:
     async def _query_lags(self, leader: int, questions: Sequence[_Question]) -> None:
         for start in range(0, len(questions), QUERY_POSITIONS_MAX):
             some = questions[start : start + QUERY_POSITIONS_MAX]
-            positions = [
-                ReadPosition(bytes.fromhex(partition[0]), partition[1], each.positions[partition])
-                for each, partition in some
-            ]
+            positions = [_question(partition, each.positions[partition]) for each, partition in some]
             if leader == self._broker_id:
                 lags: Sequence[Lag | None] = await self._reader.lags_at(positions)
             else:
@@ -211,7 +208,7 @@ class LagMonitor:
                 known[each.name, member] = each.group.members[member]
                 records = sum(lag.records for lag in lags if lag is not None)
                 progress[each.name, member] = Progress(
-                    {partition: each.positions[partition] for partition in partitions},
+                    {partition: each.positions[partition].next_offset for partition in partitions},
                     None if None in lags else records,
                     each.coordinator.heard_at_ms(each.name, member),
                 )
@@ -276,12 +273,18 @@ def label_of(group: str) -> str:
     return f"{group[:NAME_CHARACTERS_MAX]}~{hashlib.sha256(group.encode()).hexdigest()[:32]}"
 
 
-def _read_positions(group: Group, topics: Topics) -> dict[Partition, int]:
-    """Return the next offset in each partition of the topics that the group reads; 0 where it has committed
+def _question(partition: Partition, position: Position) -> ReadPosition:
+    topic_id, number = partition
+    epoch = position.leader_epoch if position.leader_epoch >= 0 else None
+    return ReadPosition(bytes.fromhex(topic_id), number, position.next_offset, epoch)
+
+
+def _read_positions(group: Group, topics: Topics) -> dict[Partition, Position]:
+    """Return the position in each partition of the topics that the group reads; 0 where it has committed
     nothing. A group without members counts as reading what it read before. Topics that its members have left
     are omitted.
     """
-    found: dict[Partition, int] = {}
+    found: dict[Partition, Position] = {}
     held = {topic_id for topic_id, _ in group.held}
     wanted = {name for member in group.members.values() for name in group.topics_of(member)}
     for topic_id in held | group.positions.keys():
@@ -290,5 +293,5 @@ def _read_positions(group: Group, topics: Topics) -> dict[Partition, int]:
         if wanted and name not in wanted and topic_id not in held:
             continue
         for number in range(partitions):
-            found[topic_id, number] = positions[number].next_offset if number in positions else 0
+            found[topic_id, number] = positions.get(number, Position(0))
     return found

@@ -153,9 +153,10 @@ class LagReader:
     async def lags_at(self, positions: Sequence[ReadPosition]) -> list[Lag | None]:
         """Return the lag at each position; None where this broker does not know it."""
         found: list[Lag | None] = []
-        for topic_id, number, next_offset in positions:
+        for topic_id, number, committed, leader_epoch in positions:
             try:
                 partition = self._partitions.find(topic_id, number)
+                next_offset = partition.resumed_at(committed, leader_epoch)
                 before, known = self._known.get((topic_id, number), (None, None))
                 if before is not partition.leader or not (known and known.start <= next_offset < known.end):
                     await warm_for_lag(partition, next_offset)

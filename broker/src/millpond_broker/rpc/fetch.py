@@ -123,4 +123,5 @@ def _encode_fetched(fetched: Fetched, batches: bytes) -> fetch_pb2.Fetched:
         hidden_offsets=fetched.hidden_offsets or None,
         ends=None if fetched.ends is None else fetch_pb2.PartitionEnds(**fetched.ends._asdict()),
         aborted=fetched.aborted or None,
+        leader_epoch=fetched.leader_epoch,
     )

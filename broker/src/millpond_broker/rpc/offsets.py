@@ -71,9 +71,9 @@ class OffsetService:
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
             asked = query.topic_id, query.partition
-            await self._broker.warm(
-                *asked, timestamp, query.next_offset if query.HasField("next_offset") else None
-            )
+            next_offset = self._next_offset_of(query)
+            await self._broker.warm(*asked, timestamp, next_offset)
+            next_offset = self._next_offset_of(query)  # the wait may have outlasted a leadership
             stable, offset = self._broker.offsets(*asked, timestamp, is_committed=True)
             bounds = stable
             if query.uncommitted:
@@ -82,10 +82,10 @@ class OffsetService:
                 self._broker.transactions().check_sure(*asked)
             counter = self._broker.counter(*asked)
             waiting_ms, records, next_record = (
-                counter.waiting(query.next_offset) if query.HasField("next_offset") else (None, None, None)
+                (None, None, None) if next_offset is None else counter.waiting(next_offset)
             )
             if query.HasField("shift"):
-                position = max(0, query.next_offset) if query.HasField("next_offset") else stable.log_start
+                position = stable.log_start if next_offset is None else max(0, next_offset)
                 offset = counter.shifted(position, query.shift)
             replica_ends = (
                 self._broker.topics().replica_ends(query.topic_id, query.partition)
@@ -111,7 +111,17 @@ class OffsetService:
             next_record=next_record,
             size_bytes=size_bytes,
             epochs=epochs,
+            diverged_at=None if next_offset == query.next_offset else next_offset,
         )
+
+    def _next_offset_of(self, query: offsets_pb2.OffsetQuery) -> int | None:
+        """Return where the reader of a query continues: earlier, if the log has lost what it has read."""
+        if not query.HasField("next_offset"):
+            return None
+        if not query.HasField("leader_epoch"):
+            return query.next_offset
+        topics = self._broker.topics()
+        return topics.resumed_at(query.topic_id, query.partition, query.next_offset, query.leader_epoch)
 
     def _write_times(self, query: offsets_pb2.OffsetQuery, offset: int) -> offsets_pb2.WrittenTimes:
         batch = self._broker.metrics.recent.find((query.topic_id, query.partition), offset)

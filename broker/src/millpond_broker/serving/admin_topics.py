@@ -275,6 +275,10 @@ class Topics:
             return dict.fromkeys(offsets, leader.term.leader_epoch)
         return {offset: epoch for offset in offsets if (epoch := log.epochs.at(offset)) is not None}
 
+    def resumed_at(self, topic_id: bytes, number: int, offset: int, leader_epoch: int) -> int:
+        """Return where a reader with this position continues, in a partition that this broker leads."""
+        return self._local.find(topic_id, number).resumed_at(offset, leader_epoch)
+
     async def compact(
         self, topic_id: bytes, numbers: Sequence[int], stable_ends: Mapping[int, int], *, is_dry: bool
     ) -> dict[int, tuple[PassResult, int]]:

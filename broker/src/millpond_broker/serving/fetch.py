@@ -78,6 +78,8 @@ class Fetched(NamedTuple):
     """The base offsets of the batches that belong to aborted transactions."""
     in_file: BatchesInFile | None = None
     """In place of `batches`, only with `FetchSession.room_for_files`."""
+    leader_epoch: int | None = None
+    """In a leader's first response: the epoch that belongs to the offset of the subscription (rule 3)."""
 
     @property
     def size_bytes(self) -> int:
@@ -411,13 +413,15 @@ class FetchSession:
             return None
         ends = Ends(partition.stable_end, partition.high_watermark) if subscription.is_as_stored else None
         told_ends, subscription.told_ends = subscription.told_ends, ends
+        is_first = subscription.told is None and subscription.follows is None
+        epoch = partition.epoch_for(subscription.next_offset) if is_first else None
         if not stored and in_file is None:
             partition.watch(subscription)
             told = subscription.told
             if told is not None and ends == told_ends and bounds.log_start == told.log_start:
                 return None
             subscription.told = bounds
-            return Fetched(subscription.handle, b"", bounds, None, ends=ends)
+            return Fetched(subscription.handle, b"", bounds, None, ends=ends, leader_epoch=epoch)
         batches = b""
         if in_file is None:
             stored = with_gaps_marked(partition, subscription.next_offset, stored)
@@ -447,6 +451,7 @@ class FetchSession:
             ends,
             partition.aborted_among(stored) if ends is not None and not subscription.is_uncommitted else (),
             in_file,
+            epoch,
         )
 
     def close(self) -> None:

@@ -411,14 +411,16 @@ class ControlLagQuery(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[_Union[ControlReadPosition, _Mapping]]] = ...) -> None: ...
 
 class ControlReadPosition(_message.Message):
-    __slots__ = ("topic_id", "partition", "next_offset")
+    __slots__ = ("topic_id", "partition", "next_offset", "leader_epoch")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     next_offset: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ControlLags(_message.Message):
     __slots__ = ("lags",)

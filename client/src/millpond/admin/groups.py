@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 
 from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.cluster_view import TopicView
+from millpond._core.consumer.member import Position
 from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
@@ -119,7 +120,7 @@ class GroupAdmin:
         found = await self._ask_coordinator("Describe", group, deadline)
         topics = {topic.topic_id: topic for topic in self._connection.view.topics.values()}
         held = {member.member_id: calls.partitions_of(member.assigned) for member in found.members}
-        committed = {(each.topic_id, each.partition): each.next_offset for each in found.offsets}
+        committed = {(each.topic_id, each.partition): calls.position_of(each) for each in found.offsets}
         read = {topic_id for topic_id, _ in (*committed, *chain.from_iterable(held.values()))}
         # Topics that were just deleted, or that this client has not heard of yet, are left out.
         known = {
@@ -182,7 +183,9 @@ class GroupAdmin:
             more = f" and {len(found.members) - 5} more" if len(found.members) > 5 else ""
             raise GroupNotEmpty(group=group, members=f"{members}{more}")
         committed = {
-            each.partition: each.next_offset for each in found.offsets if each.topic_id == view.topic_id
+            each.partition: calls.position_of(each)
+            for each in found.offsets
+            if each.topic_id == view.topic_id
         }
         timestamp = milliseconds(to, "to") if isinstance(to, datetime) else None
         numbers = range(len(view.partitions)) if partitions is None else partitions
@@ -190,7 +193,7 @@ class GroupAdmin:
         if shift is not None:
             records = max(-SHIFT_MAX, min(shift, SHIFT_MAX))
             questions = [
-                each._replace(next_offset=committed.get(each.partition), shift=records) for each in questions
+                _asked_from(each, committed.get(each.partition))._replace(shift=records) for each in questions
             ]
         answers = await list_offsets(self._connection, questions, deadline)
         offsets = {
@@ -198,7 +201,10 @@ class GroupAdmin:
             for key, answer in answers.items()
         }
         if not dry_run:
-            wanted = {(view.topic_id, key.partition): offset for key, offset in offsets.items()}
+            wanted = {
+                (view.topic_id, key.partition): Position(offset, answers[key].epoch_for(offset))
+                for key, offset in offsets.items()
+            }
             await calls.reset_offsets(self._connection, group, view, wanted, deadline)
         return dict(sorted(offsets.items()))
 
@@ -214,14 +220,15 @@ class GroupAdmin:
     async def _offsets_with_lag(
         self,
         topics: Mapping[TopicPartition, TopicView],
-        committed: Mapping[TopicPartition, int | None],
+        stored: Mapping[TopicPartition, Position | None],
         deadline: Deadline,
     ) -> tuple[GroupOffset, ...]:
         questions = [
-            OffsetQuestion(topic, key.partition, next_offset=committed[key] or 0, uncommitted=True)
+            _asked_from(OffsetQuestion(topic, key.partition, uncommitted=True), stored[key] or Position(0))
             for key, topic in topics.items()
         ]
         ends = await list_offsets(self._connection, questions, deadline)
+        committed = {key: _resumed_at(stored[key], end) for key, end in ends.items()}
         stops = {
             key: end.last_stable
             for key, end in ends.items()
@@ -272,17 +279,32 @@ class GroupAdmin:
         return found
 
 
+def _asked_from(question: OffsetQuestion, position: Position | None) -> OffsetQuestion:
+    if position is None:
+        return question
+    return question._replace(next_offset=position.next_offset, leader_epoch=position.leader_epoch)
+
+
+def _resumed_at(position: Position | None, answer: OffsetAnswer) -> int | None:
+    """Return where a group continues: before its commit, if the log has lost records that it had read."""
+    if position is None:
+        return None
+    return position.next_offset if answer.diverged_at is None else answer.diverged_at
+
+
 def _lag_in_records(end: OffsetAnswer, next_offset: int) -> int:
     if end.waiting_records is not None:
         return end.waiting_records
     return max(0, end.high_watermark - max(end.log_start, next_offset))
 
 
-def _reset_target_offset(answer: OffsetAnswer, to: object, shift: int | None, committed: int | None) -> int:
+def _reset_target_offset(
+    answer: OffsetAnswer, to: object, shift: int | None, committed: Position | None
+) -> int:
     if shift is not None and answer.offset is not None:
         wanted = answer.offset
     elif shift is not None:  # a broker of an earlier version, which does not count records
-        wanted = (answer.log_start if committed is None else committed) + shift
+        wanted = (answer.log_start if committed is None else committed.next_offset) + shift
     elif isinstance(to, int):
         wanted = to
     elif isinstance(to, datetime):

@@ -18,11 +18,15 @@ def group(*topics: str) -> Group:
     return made
 
 
+def next_offsets(of, topics):
+    return {partition: position.next_offset for partition, position in _read_positions(of, topics).items()}
+
+
 def test_a_group_is_not_behind_in_topics_that_its_members_have_left() -> None:
     """themoah/klag#92: the lag of a topic that nobody read any more grew for days."""
-    assert _read_positions(group("orders"), TOPICS) == {("a", 0): 5, ("a", 1): 0}
+    assert next_offsets(group("orders"), TOPICS) == {("a", 0): 5, ("a", 1): 0}
 
 
 def test_a_group_without_members_is_behind_in_all_that_it_has_read() -> None:
     """seglo/kafka-lag-exporter#36: the lag vanished with the last member, just when it mattered."""
-    assert _read_positions(group(), TOPICS) == {("a", 0): 5, ("a", 1): 0, ("b", 0): 7}
+    assert next_offsets(group(), TOPICS) == {("a", 0): 5, ("a", 1): 0, ("b", 0): 7}

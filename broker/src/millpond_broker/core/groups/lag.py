@@ -11,6 +11,8 @@ class ReadPosition(NamedTuple):
     topic_id: bytes
     partition: int
     next_offset: int
+    leader_epoch: int | None = None
+    """The epoch that the group has stored beside the offset (rule G6)."""
 
 
 class Lag(NamedTuple):

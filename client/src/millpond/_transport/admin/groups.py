@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.consumer.member import Position
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS, GROUPS_TOPIC, coordinator_of
@@ -29,7 +30,11 @@ async def ask_coordinator(
 
 
 async def reset_offsets(
-    connection: Connection, group: str, topic: TopicView, offsets: Mapping[Partition, int], deadline: Deadline
+    connection: Connection,
+    group: str,
+    topic: TopicView,
+    offsets: Mapping[Partition, Position],
+    deadline: Deadline,
 ) -> None:
     """Set a group's offsets in one topic, which may be too new for the coordinator's metadata."""
     retry = Retry(connection, deadline, topics=[topic])
@@ -109,15 +114,25 @@ def partitions_of(topics: Any) -> list[Partition]:
     return [(topic.topic_id, number) for topic in topics for number in topic.partitions]
 
 
-def reset_request(group: str, offsets: Mapping[Partition, int]) -> groups_pb2.ResetOffsetsRequest:
+def reset_request(group: str, offsets: Mapping[Partition, Position]) -> groups_pb2.ResetOffsetsRequest:
     """Build a request that resets the group to these offsets."""
     return groups_pb2.ResetOffsetsRequest(
         group=group,
         offsets=[
-            groups_pb2.GroupOffset(topic_id=topic_id, partition=partition, next_offset=offset)
-            for (topic_id, partition), offset in offsets.items()
+            groups_pb2.GroupOffset(
+                topic_id=topic_id,
+                partition=partition,
+                next_offset=position.next_offset,
+                leader_epoch=position.leader_epoch,
+            )
+            for (topic_id, partition), position in offsets.items()
         ],
     )
+
+
+def position_of(offset: groups_pb2.GroupOffset) -> Position:
+    """Return a group's stored offset with its leader epoch."""
+    return Position(offset.next_offset, offset.leader_epoch if offset.HasField("leader_epoch") else None)
 
 
 def group_request(kind: str, group: str) -> Any:

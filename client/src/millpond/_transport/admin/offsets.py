@@ -31,7 +31,7 @@ class OffsetQuestion(NamedTuple):
     reader at that offset. `written` lists record offsets whose append and acknowledgement times are wanted.
     With `uncommitted`, the high watermark covers all records, instead of being the last stable offset.
     `with_replicas` asks for each replica's log end, and `shift` for the offset that many records from
-    `next_offset`.
+    `next_offset`. `leader_epoch` is the one that is stored beside `next_offset` (rule 3).
     """
 
     topic: TopicView
@@ -43,6 +43,7 @@ class OffsetQuestion(NamedTuple):
     with_replicas: bool = False
     shift: int | None = None
     with_size: bool = False
+    leader_epoch: int | None = None
 
 
 class WrittenTimes(NamedTuple):
@@ -82,6 +83,12 @@ class OffsetAnswer(NamedTuple):
     """The size of the leader's log. None without `with_size`, or if the broker is too old."""
     epochs: Mapping[int, int] = MappingProxyType({})
     """The leader epoch at `log_start`, `high_watermark` and `offset`. Empty if the broker is too old."""
+    diverged_at: int | None = None
+    """Where the reader at `next_offset` continues, if the log has lost records that it has read."""
+
+    def epoch_for(self, offset: int) -> int | None:
+        """Return the leader epoch to store beside an offset; None if the offset is not committed."""
+        return self.epochs.get(self.high_watermark) if offset <= self.high_watermark else None
 
     @property
     def stable_end(self) -> int:
@@ -154,6 +161,7 @@ async def _ask_leader(
                 with_replicas=question.with_replicas,
                 shift=question.shift,
                 with_size=question.with_size,
+                leader_epoch=question.leader_epoch,
             )
             for question in group.values()
         ]
@@ -190,6 +198,7 @@ async def _ask_leader(
                 told.next_record if told.HasField("next_record") else None,
                 told.size_bytes if told.HasField("size_bytes") else None,
                 dict(told.epochs),
+                told.diverged_at if told.HasField("diverged_at") else None,
             )
     return answers, failed
 
