@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from millpond._core.backup.planning import lost_note
 from millpond._core.backup.snapshot import (
     GroupPosition,
     Piece,
@@ -18,6 +19,7 @@ from millpond._transport.backup.holding import Hold, between_commits
 from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
+from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._pieces import PieceWriter
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import side_by_side
@@ -35,12 +37,14 @@ class Moment(NamedTuple):
     """All that transactions change, as it was between two commits."""
 
     stored: calls.Stored
-    positions: Mapping[str, Sequence[GroupPosition]]
+    positions: Mapping[str, Sequence[calls.Committed]]
     queues: tuple[QueueProgress, ...]
     scheduled: tuple[Piece, ...]
     waiting: int
     """The number of scheduled messages."""
     logs: Logs
+    marks: Sequence[calls.Mark]
+    """The moment is void once a log has lost records before one of these."""
 
 
 class MomentFinder:
@@ -83,12 +87,27 @@ class MomentFinder:
             logs = await self._scope.ask_readable(
                 lambda asked: written_ends(connection, asked, connection.deadline(None))
             )
-            return Moment(stored, positions, queues, scheduled, waiting, logs)
+            marks = [*self._states.marks, *marks_of(logs)]
+            return Moment(stored, positions, queues, scheduled, waiting, logs, marks)
 
         if is_dry or self._scope.stopped:
             return await read(), None
         chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
         return await between_commits(connection, self._scope.outage, chosen, read)
+
+    async def resumed_positions(self, moment: Moment) -> dict[str, list[GroupPosition]]:
+        """Return where the groups continue. A restored log has other epochs, and could not tell them."""
+        marks = [each.mark for some in moment.positions.values() for each in some if each.mark is not None]
+        losses = await find_losses(self._connection, self._scope, marks)
+        found: dict[str, list[GroupPosition]] = {group: [] for group in moment.positions}
+        for group, committed in moment.positions.items():
+            for position, mark in committed:
+                if mark is None or mark not in losses:
+                    found[group].append(position)
+                    continue
+                found[group].append(position._replace(next_offset=losses[mark]))
+                self._scope.notes.append(lost_note(position, group))
+        return found
 
     def report(self, hold: Hold | None) -> None:
         """Tell the operator if commits went on during the moment that the snapshot has."""
@@ -98,7 +117,7 @@ class MomentFinder:
         elif hold is Hold.UNSUPPORTED:
             self._scope.notes.append(f"until all brokers are upgraded, {risk}")
 
-    async def _read_positions(self) -> Mapping[str, Sequence[GroupPosition]]:
+    async def _read_positions(self) -> Mapping[str, Sequence[calls.Committed]]:
         found = await calls.read_positions(self._connection, self._scope.outage)
         if self._scope.outage.affects(GROUPS_TOPIC):
             self._scope.missing_texts.add(

@@ -3,9 +3,9 @@
 The commits of groups and queues are read first, then the ends of the logs (the *cut*), and then the records
 up to the cut. So no position of a snapshot lies past its records. Transactions do not commit while positions
 are read, and later ones are left out (rule 60). Only what earlier snapshots lack is copied, and an
-interrupted run is resumed. If a topic is created or grows, or compaction passes the cut meanwhile, all of
-this is repeated for the newer records (rule 25). A partition that is down does not stop a backup: the
-snapshot keeps the earlier copy of it, and is marked as incomplete.
+interrupted run is resumed. If a topic is created or grows, compaction passes the cut, or a log loses records
+meanwhile, all of this is repeated for the newer records (rule 25). A partition that is down does not stop a
+backup: the snapshot keeps the earlier copy of it, and is marked as incomplete.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.records import Diverged, RecordReader
+from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
 from millpond.backup._pieces import PieceWriter
 from millpond.backup._scope import Scope, Stopped
@@ -266,7 +267,8 @@ class _BackupRun:
                 has_begun = True
                 self._progress.begin(new_records)
             new_records -= await self._copy_all(wanted, cut)
-            if not await self._scope.adopt_changed_policies() and not cut.is_spoilt:
+            has_lost = await self._drop_lost_records([*moment.marks, *marks_of(cut.ends)])
+            if not await self._scope.adopt_changed_policies() and not cut.is_spoilt and not has_lost:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
@@ -274,6 +276,7 @@ class _BackupRun:
                     reason="topics are compacted or trimmed faster than the backup reads them"
                 )
         moments.report(hold)
+        positions = await moments.resumed_positions(moment)
         requests, queues = {**moment.stored.requests}, moment.queues
         if not is_dry:
             self._scope.leave_out_deleted()
@@ -283,7 +286,7 @@ class _BackupRun:
         cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),
-            groups=dict(within(moment.positions, ends, self._scope.notes.append, cut_short)),
+            groups=dict(within(positions, ends, self._scope.notes.append, cut_short)),
             queues=tuple(each for each in queues if each.topic in self._scope.topics),
             scheduled=moment.scheduled,
             requests=requests,
@@ -308,6 +311,14 @@ class _BackupRun:
             notes=tuple(self._scope.notes),
             missing=tuple(gap.text for gap in snapshot.missing),
         )
+
+    async def _drop_lost_records(self, marks: Sequence[calls.Mark]) -> bool:
+        """Return whether a log has lost records during this round. They are taken out of its copy."""
+        losses = await find_losses(self._connection, self._scope, marks)
+        for mark, start in losses.items():
+            if mark.key in self._copies and start < self._copies[mark.key].end:
+                self._copies[mark.key] = self._copies[mark.key].up_to(start)
+        return bool(losses)
 
     async def _add_new_topics(self) -> bool:
         """Return whether there are new topics. Copies of deleted ones with their names are dropped."""

@@ -80,6 +80,11 @@ def merged(found: Iterable[Snapshot]) -> dict[str, TopicCopy]:
     return copies
 
 
+def lost_note(position: GroupPosition, group: str) -> str:
+    """Say that a group's position was moved back."""
+    return f"{position.topic}-{position.partition} has lost records that {group!r} had read"
+
+
 def within(
     groups: Mapping[str, Sequence[GroupPosition]],
     ends: Mapping[TopicPartition, int],
@@ -95,7 +100,7 @@ def within(
             key = TopicPartition(position.topic, position.partition)
             if position.next_offset > (end := ends[key]):
                 if key not in cut_short:
-                    note(f"{position.topic}-{position.partition} has lost records that {group!r} had read")
+                    note(lost_note(position, group))
                 found[at] = position._replace(next_offset=end)
         if found:
             yield group, tuple(found)

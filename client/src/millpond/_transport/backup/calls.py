@@ -18,6 +18,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import backup_pb2 as pb
+from millpond.v1 import groups_pb2
 from millpond.wire.errors import UnknownGroup, UnknownTopic, UnsupportedFormat
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
@@ -107,7 +108,22 @@ async def read_grown(connection: Connection, topics: Mapping[str, StoredTopic]) 
     }
 
 
-async def read_positions(connection: Connection, outage: Outage) -> dict[str, tuple[GroupPosition, ...]]:
+class Mark(NamedTuple):
+    """An offset of a log, with the leader epoch by which a later loss of records before it is found."""
+
+    key: TopicPartition
+    offset: int
+    leader_epoch: int
+
+
+class Committed(NamedTuple):
+    """A group's position, and its mark if the group has stored an epoch."""
+
+    position: GroupPosition
+    mark: Mark | None
+
+
+async def read_positions(connection: Connection, outage: Outage) -> dict[str, tuple[Committed, ...]]:
     """The committed offsets of the consumer groups whose coordinator is not down, in existing topics."""
     found, listings = {}, None
     if not outage.affects(GROUPS_TOPIC):
@@ -126,11 +142,16 @@ async def read_positions(connection: Connection, outage: Outage) -> dict[str, tu
             continue
         names = {topic.topic_id: topic.name for topic in connection.view.topics.values()}
         found[listing.group] = tuple(
-            GroupPosition(names[each.topic_id], each.partition, each.next_offset, each.note)
+            _committed(TopicPartition(names[each.topic_id], each.partition), each)
             for each in sorted(group.offsets, key=lambda each: (each.topic_id, each.partition))
             if each.topic_id in names
         )
     return found
+
+
+def _committed(key: TopicPartition, offset: groups_pb2.GroupOffset) -> Committed:
+    mark = Mark(key, offset.next_offset, offset.leader_epoch) if offset.HasField("leader_epoch") else None
+    return Committed(GroupPosition(*key, offset.next_offset, offset.note), mark)
 
 
 async def read_progress(

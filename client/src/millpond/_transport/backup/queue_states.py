@@ -30,12 +30,16 @@ class QueueStates:
         self._tasks = Tasks("the backup")
         self._rests: dict[tuple[str, int, str], asyncio.Task[str | MillpondError]] = {}
         self._is_wanted = asyncio.Event()
+        self.marks: list[calls.Mark] = []
+        """How far the logs went when the states were begun."""
 
     async def begin(self, key: TopicPartition, group: str, deadline: Deadline) -> QueueProgress | None:
         """Fix a state as it is now, and return it for `complete`; None if nothing was ever leased."""
         first = await calls.read_progress(self._connection, key, group, deadline)
         if not first.end:
             return None
+        if first.HasField("leader_epoch"):
+            self.marks.append(calls.Mark(key, first.high_watermark, first.leader_epoch))
         if first.rest:
             reading = self._read_rest(key, group, [first.progress], first.rest)
             self._rests[key.topic, key.partition, group] = self._tasks.start(reading, "backup-queue")
@@ -73,3 +77,4 @@ class QueueStates:
         await self._tasks.stop()
         self._tasks, self._rests = Tasks("the backup"), {}
         self._is_wanted.clear()
+        self.marks = []
