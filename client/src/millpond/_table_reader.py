@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedDivergence, FetchedError, FetchedGap
 from millpond._core.consumer.whole import lacks_records, transaction_of
 from millpond._core.held_batches import HeldBatches, Offsets
@@ -65,6 +66,7 @@ class TableReader(Consumer[Any, Any]):
         """The last stable offsets at the start. The load holds nothing back below them."""
         self._load_to: dict[TopicPartition, int] = {}
         self._load_deadline: Deadline | None = None
+        self._watching_ends: asyncio.Task[None] | None = None
         self._first_compacted_to: dict[TopicPartition, int] = {}
 
     async def _begin(self, deadline: Deadline) -> None:
@@ -79,7 +81,21 @@ class TableReader(Consumer[Any, Any]):
         await self._ahead.read(self._load_to, {key: log.high_watermark for key, log in before.items()})
         for key in wanted:
             self.note_log_start(key.partition, ends[key].log_start)
-            self._fetcher.add(key, self.topic_id, ends[key].log_start)
+            start = ends[key].log_start
+            self._fetcher.add(key, self.topic_id, start, leader_epoch=ends[key].epoch_for(start))
+
+    def _start_fetching(self) -> None:
+        super()._start_fetching()
+        assert self._fetching is not None, "it was just made"
+        self._watching_ends = self._fetching.watch_ends(self._end_of_load, self._load_again)
+
+    def _end_of_load(self, cursor: Cursor) -> int | None:
+        return self._load_to.get(cursor.key)
+
+    def _load_again(self, _cursor: Cursor, _end: int) -> None:
+        """The log has lost records that the load waits for."""
+        self._is_replaced = True
+        self._ready.set()
 
     async def _end(self, timeout: float | None) -> None:
         try:
@@ -127,6 +143,8 @@ class TableReader(Consumer[Any, Any]):
         """Whether the steps so far make a complete table. From then on, it waits out any outage."""
         if all(self.has_shown(key, end) for key, end in self._load_to.items()):
             self._is_loading, self._trouble_timeout = False, math.inf
+            if self._watching_ends is not None:
+                self._watching_ends.cancel()
         return not self._is_loading
 
     # --- steps ------------------------------------------------------------------------------------------

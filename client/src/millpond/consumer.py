@@ -212,8 +212,19 @@ class Consumer(Openable, Generic[K, V]):
         await self._begin(deadline)
         if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
+        self._start_fetching()
+
+    def _start_fetching(self) -> None:
         self._fetching = self._new_fetching()
         self._fetching.start()
+        if self._stop is not None:
+            self._fetching.watch_ends(lambda cursor: cursor.stop_at, self._stop_earlier)
+
+    def _stop_earlier(self, cursor: Cursor, end: int) -> None:
+        what = "offsets %d to %d were lost before they were read, as in an unclean election; stopping at %d"
+        _log.warning("%s-%d: " + what, *cursor.key, end, (cursor.stop_at or 0) - 1, end)
+        cursor.stop_at = end
+        self._ready.set()
 
     def _new_fetching(self) -> FetchStreams:
         return FetchStreams(
@@ -271,6 +282,7 @@ class Consumer(Openable, Generic[K, V]):
                 floating=start == "beginning",
                 holes=question.topic.compacted,
                 stop_at=stops.get(key),
+                leader_epoch=None if answer is None else answer.epoch_for(offset),
             )
 
     async def close(self, timeout: Duration | None = None) -> None:
@@ -392,6 +404,7 @@ class Consumer(Openable, Generic[K, V]):
         polled: list[Record[K, V]] = []
         while len(polled) < max_records:
             if hand.at >= len(hand.records):
+                losses = hand.losses
                 try:
                     if not await self._load(deadline, wait=not polled):
                         break
@@ -400,6 +413,8 @@ class Consumer(Openable, Generic[K, V]):
                         raise
                     hand.defer(error)  # return the records first; the next call raises the error
                     break
+                if polled and hand.losses > losses:
+                    break  # a lost record and the new one at its offset must not be committed as one
             taken = hand.records[hand.at : hand.at + max_records - len(polled)]
             hand.at += len(taken)
             self._since_yield += len(taken)
@@ -456,6 +471,7 @@ class Consumer(Openable, Generic[K, V]):
             raise TypeError("seek() takes exactly one of offset=, timestamp= and to=")
         check_choice("to", to, (None, "beginning", "end"))
         cursor = self._cursor_of(topic, partition)
+        leader_epoch = None
         if offset is None:
             view = await self._connection.topic(topic, self._connection.deadline(timeout))
             check_partition(view, partition)
@@ -467,6 +483,7 @@ class Consumer(Openable, Generic[K, V]):
                 offset = answer.log_start
             else:
                 offset = answer.high_watermark if to == "end" else answer.of_time
+            leader_epoch = answer.epoch_for(offset)
         elif offset < 0:
             raise ValueError(f"offset={offset} is negative")
         elif self._own_end is not None:
@@ -475,7 +492,7 @@ class Consumer(Openable, Generic[K, V]):
         assert self._fetching is not None, "checked"
         if self._fetcher.cursors.get(cursor.key) is not cursor:
             raise UnknownTopic(topic=topic)  # it was deleted meanwhile
-        self._fetcher.seek(cursor.key, offset, floating=to == "beginning")
+        self._fetcher.seek(cursor.key, offset, floating=to == "beginning", leader_epoch=leader_epoch)
         self._hand.moved(cursor)
         self._until = 0
         self._fetching.moved()

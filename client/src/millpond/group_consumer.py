@@ -25,6 +25,7 @@ from millpond._core.consumer.member import (
     Member,
     Partition,
     PartitionsLost,
+    Position,
     Revoke,
     StartReading,
 )
@@ -238,8 +239,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         if self._transactional is not None:
             self._binding.bind(self._transactional, is_declared=True)
         self._member.subscribe(subscribed(view, self._subscription))
-        self._fetching = self._new_fetching()
-        self._fetching.start()
+        self._start_fetching()
         self._membership.start()
         await self._membership.joined(deadline)
         if self._binding.is_auto:
@@ -366,12 +366,20 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 stop_at=None if self._stop is None else stop_at,
                 leader_epoch=position.leader_epoch,
             )
+            # A position at the end may lie there only because the log has lost records before it.
+            cursor.is_doubtful = cursor.fetched_all and self._is_from_earlier_leader(key, position)
             self._share.begin(partition, cursor)
             self._callbacks.assigned(key)
             if is_known and position != begin.offsets[partition]:
                 # Otherwise the next member might choose another start, and skip what came in between.
                 self._member.commit({partition: position}, self._log_commit_error)
         self._wake_all()
+
+    def _is_from_earlier_leader(self, key: TopicPartition, position: Position) -> bool:
+        topic = self._connection.view.topics.get(key.topic)
+        if topic is None or key.partition >= len(topic.partitions) or position.leader_epoch is None:
+            return False
+        return position.leader_epoch < topic.partitions[key.partition].leader_epoch
 
     def _fail(self, error: MillpondError) -> None:
         self._fetcher.fail(error)
@@ -588,7 +596,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     def _on_divergence(self, found: FetchedDivergence) -> None:
         super()._on_divergence(found)
-        self._share.moved(found.cursor)
+        self._share.diverged(found.cursor)
 
     async def _wait(self, deadline: Deadline | None) -> bool:
         if self._member.failure is not None:

@@ -91,11 +91,15 @@ class Cursor:
     """The last value from the leader; -1 if there is none yet."""
     ends: tuple[int, int] | None = None
     """The last `FetchedPart.ends`."""
+    is_doubtful: bool = False
+    """Whether a leader has yet to say that the log still has the records before the position."""
+    lost: range = range(0)
+    """The offsets of the records that were last read and then lost."""
 
     @property
     def fetched_all(self) -> bool:
         """Whether all records up to `stop_at` were fetched."""
-        return self.stop_at is not None and self.fetch_offset >= self.stop_at
+        return self.stop_at is not None and self.fetch_offset >= self.stop_at and not self.is_doubtful
 
     @property
     def is_idle(self) -> bool:
@@ -142,6 +146,8 @@ class FetchedPart(NamedTuple):
     """The last stable offset and the high watermark, if batches are read as they are stored."""
     aborted: Sequence[int] = ()
     """The base offsets of aborted batches, likewise."""
+    leader_epoch: int | None = None
+    """In a leader's first answer: the epoch that belongs to the offset of the subscription."""
 
 
 @dataclass(slots=True, eq=False)

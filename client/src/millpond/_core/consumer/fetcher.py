@@ -131,13 +131,15 @@ class Fetcher:
         self._detach(cursor)
         cursor.generation += 1
 
-    def seek(self, key: TopicPartition, offset: int, *, floating: bool = False) -> None:
-        """Continue at `offset`. Records fetched before are dropped."""
+    def seek(
+        self, key: TopicPartition, offset: int, *, floating: bool = False, leader_epoch: int | None = None
+    ) -> None:
+        """Continue at `offset`. Records fetched before are dropped. `leader_epoch`: as for `add`."""
         cursor = self.cursors[key]
         self._detach(cursor)
         cursor.generation += 1
-        if offset > cursor.fetch_offset:
-            cursor.fetched_epoch = None
+        if leader_epoch is not None or offset > cursor.fetch_offset:
+            cursor.fetched_epoch = leader_epoch
         cursor.read_epoch = cursor.fetched_epoch
         cursor.next_offset = cursor.fetch_offset = offset
         cursor.floating = floating
@@ -146,13 +148,18 @@ class Fetcher:
         cursor.retry_at = 0.0
         cursor.trouble = None
 
+    def rewind(self, key: TopicPartition, offset: int, *, floating: bool) -> None:
+        """Go back to an offset that was handed out. The buffer may hide a loss since, which is found anew."""
+        cursor = self.cursors[key]
+        cursor.fetched_epoch = cursor.read_epoch
+        self.seek(key, offset, floating=floating, leader_epoch=cursor.read_epoch)
+
     def pause(self, key: TopicPartition, offset: int) -> None:
         """Stop fetching a partition until `paused` is cleared, and then continue at `offset`. Its buffered
         records are dropped, since they would take the buffer space of other partitions.
         """
         cursor = self.cursors[key]
-        cursor.fetched_epoch = cursor.read_epoch
-        self.seek(key, offset, floating=cursor.floating)
+        self.rewind(key, offset, floating=cursor.floating)
         cursor.paused = True
 
     def stop_later(self, ends: Mapping[TopicPartition, int]) -> None:
@@ -361,6 +368,9 @@ class Fetcher:
                 continue
             if part.error is None:
                 self._update_log_bounds(cursor, part)
+            if cursor.fetched_all:  # it has subscribed only to have its position confirmed
+                self._detach(cursor)
+                continue
             if part.batches:
                 self._buffer_batches(session, cursor, part, now)
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
@@ -379,6 +389,9 @@ class Fetcher:
             self.trimmed[cursor.key] = part.log_start
         cursor.high_watermark, cursor.log_start = part.high_watermark, part.log_start
         cursor.ends = part.ends
+        if cursor.fetched_epoch is None:
+            cursor.fetched_epoch = cursor.read_epoch = part.leader_epoch
+        cursor.is_doubtful = False
         if self._rack and cursor.place is not None and cursor.confirmed_in != cursor.place.leader_epoch:
             cursor.confirmed_in = cursor.place.leader_epoch
             self.replan = True

@@ -35,6 +35,8 @@ class RecordReader(Generic[K, V]):
     ) -> None:
         self.records: list[Record[K, V]] = []
         self.at = 0
+        self.losses = 0
+        """How often a log has turned out to lack records that were read."""
         self._fetcher = fetcher
         self._reading = reading
         self._on_gap = on_gap
@@ -160,6 +162,8 @@ class RecordReader(Generic[K, V]):
             return True
         if isinstance(item, FetchedDivergence):
             item.cursor.next_offset = item.resumed_at
+            item.cursor.lost = range(item.resumed_at, item.offset)
+            self.losses += 1
             self._on_divergence(item)
             return True
         assert isinstance(item, FetchedBatch), "there are four kinds of items"

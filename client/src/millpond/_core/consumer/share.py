@@ -273,7 +273,7 @@ class Share:
     def rewind_offsets(self) -> dict[Partition, Position]:
         """The offset of the first pending record, in partitions where automatic commits may be past it."""
         passed = (partition for partition, offset in self._finished.items() if offset > self._kept[partition])
-        return {partition: Position(self._kept[partition]) for partition in passed}
+        return self._positions({partition: self._kept[partition] for partition in passed})
 
     def stage(self) -> dict[Partition, Position]:
         """Return the offsets to commit in a transaction. Either `keep` or `rewind_pending` follows."""
@@ -307,7 +307,7 @@ class Share:
         cursor = self.reading[partition]
         if self._fetcher.cursors.get(cursor.key) is cursor:
             floats = partition in self._floating and offset == self._kept[partition]
-            self._fetcher.seek(cursor.key, offset, floating=floats)
+            self._fetcher.rewind(cursor.key, offset, floating=floats)
         cursor.next_offset = self._finished[partition] = self._loaded[partition] = offset
         self._hand.moved(cursor)
         self._touched.pop(cursor, None)
@@ -331,7 +331,12 @@ class Share:
             is_read = offset <= self._hand.position(cursor)
             if cursor.times is not None and not is_read:
                 raise CommitFenced(group=self._member.group)
-            found[partition] = Position(offset, cursor.read_epoch if is_read else None)
+            if is_read:
+                found[partition] = Position(offset, cursor.read_epoch)
+            elif offset - 1 in cursor.lost:  # other records have those offsets now, and are still to be read
+                found[partition] = Position(cursor.lost.start, cursor.read_epoch)
+            else:
+                found[partition] = Position(offset)
         return found
 
     def offset_after(self, record: Record[Any, Any]) -> dict[Partition, Position]:
@@ -356,6 +361,16 @@ class Share:
     def has_pending_in(self, cursor: Cursor) -> bool:
         """Whether the program has received records of the cursor's partition that it has not committed."""
         return self.is_pending(_partition_of(cursor))
+
+    def diverged(self, cursor: Cursor) -> None:
+        """Move the group back to the cursor, since the log has lost the records from there on (rule 3)."""
+        partition = _partition_of(cursor)
+        if self.reading.get(partition) is not cursor:
+            return
+        for offsets in (self._begun, self._finished, self._kept, self._loaded):
+            if partition in offsets:
+                offsets[partition] = min(offsets[partition], cursor.next_offset)
+        self._uncommitted[partition] = self._finished[partition]
 
     def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:
         """Note a seek by the program. The new position is committed for the group as well. `keeps_pending`:

@@ -103,7 +103,9 @@ class Beginnings:
             is_known = position is not None or answer is not None
             if position is None:
                 start = self._start if partition in asked else "beginning"
-                position, is_floating = Position(start_offset(start, answer)), start == "beginning"
+                offset = start_offset(start, answer)
+                position = Position(offset, None if answer is None else answer.epoch_for(offset))
+                is_floating = start == "beginning"
                 is_known = answer is not None and position.next_offset <= answer.log_end
             found[partition] = Beginning(
                 key, position, is_floating, is_known, view.topics[key.topic].compacted

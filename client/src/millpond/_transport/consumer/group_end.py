@@ -128,6 +128,7 @@ class GroupEnd:
         }
         answers, _ = await ask_leaders(self._connection, questions, ATTEMPT_SECONDS)
         for key, log in answers.items():
+            self.stops[short[key]] = min(self.stops[short[key]], log.log_end)  # the rest was lost
             offset, empty_to = self._empty[short[key]]
             if log.waiting_records == 0:  # all that a broker of an earlier version tells
                 empty_to = log.high_watermark

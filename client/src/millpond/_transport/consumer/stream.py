@@ -18,6 +18,7 @@ from millpond._runtime.tasks import Tasks
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.lost_ends import EndOf, OnLost, watch_ends
 from millpond._transport.convert import error_of
 from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
 from millpond.v1 import fetch_pb2
@@ -67,6 +68,10 @@ class FetchStreams:
         """Start to fetch."""
         keep_freed_memory()
         self._tasks.keep(self._supervise, "fetch")
+
+    def watch_ends(self, end_of: EndOf, on_lost: OnLost) -> asyncio.Task[None]:
+        """Look for ends that the logs have lost, until the task is cancelled or this is closed."""
+        return self._tasks.start(watch_ends(self._connection, self._fetcher, end_of, on_lost), "fetch-ends")
 
     def moved(self) -> None:
         """Wake the supervisor to update the subscriptions, after cursors were added or moved."""
@@ -179,6 +184,7 @@ class FetchStreams:
                 part.hidden_offsets,
                 (part.ends.last_stable_offset, part.ends.high_watermark) if part.HasField("ends") else None,
                 part.aborted if self._is_as_stored else (),
+                part.leader_epoch if part.HasField("leader_epoch") else None,
             )
             for part in response.fetched
         ]
