@@ -106,21 +106,41 @@ def test_a_move_is_throttled_ends_under_faster_writes_and_can_be_paused():
         await leave_out(world, 4)
         await client.admin.create_topic("big", partitions=1)
         async with client.producer(compression="none") as producer:
-            for _ in range(20):
+            for _ in range(80):
                 await producer.send("big", bytes(16 << 10))
             world.hosts[4].start()
             await within(30, world.is_whole)
             await asyncio.sleep(SETTLE_SECONDS + 5)
             assert not held(world)[4], "it is off"
-            await client.admin.balance(on=True, throttle=64 << 10)  # 16 KiB a second for each move
+            await client.admin.balance(on=True, throttle=64 << 10)  # 20 s for a lone move
             began = world.loop.time()
             await client.admin.reassign("big", {0: [*state_of(world, "big").replicas[:2], 4]})
             assert (await client.admin.balance(on=False)).status.startswith("off, and finishing")
             while state_of(world, "big").adding:
-                await producer.send("big", bytes(16 << 10))
+                await producer.send("big", bytes(48 << 10))
                 await asyncio.sleep(0.5)
-                assert world.loop.time() - began < 60
+                assert world.loop.time() - began < 30
             assert world.loop.time() - began > 10
             await within(30, lambda: not world.image.balancing.status)
+
+    play(story, brokers=4)
+
+
+def test_a_partition_that_refuses_writes_is_copied_at_once_beside_throttled_moves():
+    async def story(world, client):
+        await client.admin.create_topic("archive", partitions=5)
+        await client.admin.create_topic("orders", partitions=1, replicas=2)
+        await client.admin.reassign("archive", dict.fromkeys(range(5), (1, 2, 4)), wait=True)
+        await client.admin.reassign("orders", {0: (1, 4)}, wait=True)
+        async with client.producer(compression="none") as producer:
+            for topic, number in [*(("archive", number) for number in range(5)), ("orders", 0)]:
+                for _ in range(10):
+                    await producer.send(topic, bytes(64 << 10), partition=number)
+            await leave_out(world, 4)
+            await client.admin.balance(on=True, replace_after=10, throttle=64 << 10)
+            await within(60, lambda: any(each.adding for each in states(world)))
+            async with asyncio.timeout(3):
+                await producer.send("orders", b"next")
+        assert sum(len(state_of(world, "archive", number).isr) for number in range(5)) == 10
 
     play(story, brokers=4)

@@ -304,7 +304,7 @@ async def forgets_one(world, broker):
 
 def test_an_emptied_compacted_log_is_not_eligible():
     async def story(world, client):
-        await placed(world, client, [4, 5], config={"cleanup_policy": "compact", "catch_up_rate": 65536})
+        await placed(world, client, [4, 5], config={"cleanup_policy": "compact"})
         async with client.producer() as producer:
             for key in range(300):
                 await producer.send("orders", Random(key).randbytes(5000), key=b"%d" % key)
@@ -313,6 +313,7 @@ def test_an_emptied_compacted_log_is_not_eligible():
         await within(90, lambda: world.hosts[4].owner is None and state_of(world, "orders").leader is None)
         start(world, 5)
         await within(60, lambda: state_of(world, "orders").leader == 5)
+        world.network.link(5, 4).delay = 0.2  # so that the copy takes a while
         start(world, 4)
         await within(15, lambda: world.image.brokers[4].is_lost is False)
         async with asyncio.timeout(20):

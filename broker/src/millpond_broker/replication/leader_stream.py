@@ -237,22 +237,31 @@ class StreamToFollower:
         if partition is None or partition.is_in_sync(self._member.broker_id):
             self._throttles.pop(key, None)
             return False
+        if _refuses_writes(partition):
+            return False
         wait_seconds = max(throttle.wait_seconds() for throttle in self._throttles_of(partition))
         if wait_seconds:
             self._throttle_for(key, wait_seconds)
         return wait_seconds > 0
 
     def _throttles_of(self, partition: Partition) -> list[CatchUpThrottle]:
-        """Return the throttle for all partitions, and the partition's own if it has one."""
+        """Return the throttle for all partitions, and the partition's own if it has one. One that refuses
+        writes waits for none, but its bytes count, so that the others make room.
+        """
+        if _refuses_writes(partition):
+            self._throttles.pop(partition.key, None)
+            return [self._throttle]
         rate, own = partition.options.catch_up_rate, self._throttles.get(partition.key)
         if is_move := rate is None:
             rate = self._throttle.rate_of_move(partition.key, self._member.broker_id)
         if rate is None:
             return [self._throttle]
         if own is None or own.bytes_per_second != rate:
+            left_bytes = math.inf if own is None else own.left_bytes
             own = self._throttles[partition.key] = self._throttle.another(rate)
             if is_move and partition.log is not None:  # else faster producers would keep it from ever ending
-                own.left_bytes = partition.log.size_bytes
+                # A move's rate changes as other moves begin and end, which must not begin its count anew.
+                own.left_bytes = min(left_bytes, partition.log.size_bytes)
         return [self._throttle, own]
 
     def _throttle_for(self, key: Key, seconds: float) -> None:
@@ -388,6 +397,11 @@ class _HighWatermarkNotifier:
         """Cancel the timer."""
         if self._telling is not None:
             self._telling.cancel()
+
+
+def _refuses_writes(partition: Partition) -> bool:
+    """Whether a partition that is led here is stopped until another replica is in sync (rule 55)."""
+    return partition.leader is not None and not partition.leader.in_sync.has_enough
 
 
 def _stream_order(hello: Hello) -> tuple[int, int]:

@@ -31,6 +31,7 @@ from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage, TopicImage
+from millpond_broker.core.metadata.balancing import rate_of_each_move
 from millpond_broker.core.metadata.commands import (
     COMPARISON_LEVEL,
     ID_BYTES,
@@ -38,7 +39,6 @@ from millpond_broker.core.metadata.commands import (
     TRANSACTIONS_LEVEL,
     TruncationReport,
 )
-from millpond_broker.core.metadata.image import MOVES_AT_ONCE
 from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import changed_topics
@@ -113,6 +113,8 @@ class ReplicaManager:
     """See `PartitionHost`. Whoever builds the indexes sets it."""
     _slow: frozenset[int] = frozenset()
     _unfit: frozenset[int] = frozenset()
+    _rate_of_each_move: int | None = None
+    """As of the current image, once a move has needed it."""
 
     def __init__(
         self,
@@ -418,6 +420,7 @@ class ReplicaManager:
         assert image.version >= before.version, "metadata only goes forward"
         was_registered = self._me() is not None
         self._image, self._settings = image, {}
+        self._rate_of_each_move = None
         for leader, link in self._leaders.items():
             if leader in image.brokers and image.brokers[leader].epoch > before.version:
                 link.leader_restarted()
@@ -693,7 +696,11 @@ class ReplicaManager:
     def _rate_of_move(self, key: Key, follower: int) -> int | None:
         balancing, topic = self._image.balancing, self._image.topics.get(key[0])
         is_moved = topic is not None and follower in topic.partitions[key[1]].adding
-        return balancing.rate // MOVES_AT_ONCE if is_moved and balancing.guards_moves else None
+        if not (is_moved and balancing.guards_moves):
+            return None
+        if self._rate_of_each_move is None:
+            self._rate_of_each_move = rate_of_each_move(self._image)
+        return self._rate_of_each_move
 
     def _options_for(self, config: TopicConfig, keys: KeyRules | None = None) -> PartitionOptions:
         return PartitionOptions(

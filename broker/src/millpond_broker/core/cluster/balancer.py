@@ -93,12 +93,16 @@ class _Part(NamedTuple):
     topic: TopicImage
     state: PartitionImage
 
+    @property
+    def refuses_writes(self) -> bool:
+        return self.topic.refuses_writes(self.state)
+
     def __str__(self) -> str:
         return f"{shown_name(self.topic)}-{self.number}"
 
 
 class _Pass:
-    """One pass: first for copies that are missing, then for racks, then for equal shares."""
+    """One pass: first for copies that are missing, by urgency, then for racks, then for equal shares."""
 
     def __init__(self, image: MetadataImage, rooms: Mapping[int, Room]) -> None:
         self._rooms = rooms
@@ -116,18 +120,20 @@ class _Pass:
         self._moves: dict[tuple[bytes, int], Reassignment] = {}
         self._obstacle = ""
         self._moving = 0
+        self._urgently_moving = 0
+        """How many of the moving partitions refuse writes."""
         for part in self._parts:
             if part.state.adding and part.state.leader is not None:
-                self._moving += 1
+                self._count_move(part)
                 for member in self._spare.keys() & part.state.adding:
                     self._spare[member] -= self._size_of(part)
         self._lightest = self._find_lightest()
 
     def run(self) -> tuple[list[Reassignment], str]:
         """Return the moves, and the status."""
-        for part in self._parts:
-            if not self._spare.keys() >= {*part.state.target}:
-                self._replace_missing(part)
+        lacking = [part for part in self._parts if not self._spare.keys() >= {*part.state.target}]
+        for part in sorted(lacking, key=self._rank_of_repair):
+            self._replace_missing(part)
         rack_count = len({self._racks[each] for each in self._spare})
         whole = [part for part in self._parts if self._is_whole(part)]
         for part in whole if rack_count > 1 else ():
@@ -144,6 +150,14 @@ class _Pass:
         else:
             status = BALANCED if len(whole) == len(self._parts) else "waiting: some replicas are not in sync"
         return [*self._moves.values()], status
+
+    def _rank_of_repair(self, part: _Part) -> tuple[int, int]:
+        """Partitions that refuse writes come first, and of those the smallest, which are back soonest. The
+        others follow by how few copies they have.
+        """
+        if part.refuses_writes:
+            return 0, self._size_of(part)
+        return 1, len(part.state.isr)
 
     def _is_whole(self, part: _Part) -> bool:
         state = part.state
@@ -208,7 +222,14 @@ class _Pass:
                 self._move(part, [least, *target])
 
     def _may_move(self, part: _Part) -> bool:
-        return self._moving < MOVES_AT_ONCE and (part.topic.topic_id, part.number) not in self._moves
+        """A partition that refuses writes waits for no throttled move, which may take hours."""
+        ahead = self._urgently_moving if part.refuses_writes else self._moving
+        return ahead < MOVES_AT_ONCE and (part.topic.topic_id, part.number) not in self._moves
+
+    def _count_move(self, part: _Part) -> None:
+        self._moving += 1
+        if part.refuses_writes:
+            self._urgently_moving += 1
 
     def _has_room(self, broker: int, part: _Part) -> bool:
         if not (has_room := self._spare[broker] >= self._size_of(part)):
@@ -239,7 +260,8 @@ class _Pass:
         self._held.update(target)
         self._led[state.replicas[0]] -= 1
         self._led[target[0]] += 1
-        self._moving += bool(added and not state.adding)
+        if added and not state.adding:
+            self._count_move(part)
         self._lightest = self._find_lightest() if added else self._lightest
         topic_id = part.topic.topic_id
         self._moves[topic_id, part.number] = Reassignment(

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.core.metadata.commands import SetBalancing
-from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.core.metadata.image import MOVES_AT_ONCE, MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
 REPLACE_AFTER_MS_MIN: Final = 10_000
@@ -35,3 +35,15 @@ def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> t
 def has_moves(image: MetadataImage) -> bool:
     """Whether any partition is getting a new replica."""
     return any(each.adding for topic in image.topics.values() for each in topic.partitions)
+
+
+def rate_of_each_move(image: MetadataImage) -> int:
+    """Return the bytes a second of each throttled move: an equal share, so a lone one gets all. Moves by hand
+    beyond `MOVES_AT_ONCE` do not lower it.
+    """
+    copies = 0
+    for topic in image.topics.values():
+        for partition in topic.partitions:
+            if partition.adding and not topic.refuses_writes(partition):
+                copies += len(set(partition.adding).difference(partition.isr))
+    return image.balancing.rate // min(max(copies, 1), MOVES_AT_ONCE)

@@ -166,6 +166,10 @@ class TopicImage:
         """Return the effective minimum ISR of a partition with this many replicas (rule 6)."""
         return min(self.min_insync, replicas)
 
+    def refuses_writes(self, partition: PartitionImage) -> bool:
+        """Whether one of its partitions has too few replicas in sync to commit anything (rule 8)."""
+        return len(partition.isr) < self.min_insync_of(len(partition.replicas))
+
     def changed_since(self, before: TopicImage | None) -> Iterator[tuple[int, PartitionImage]]:
         """Yield the partitions that have changed, by number; all of them if the topic's settings have
         changed.
@@ -229,7 +233,8 @@ class TopicSummary:
 
 
 MOVES_AT_ONCE: Final = 4
-"""How many partitions balancing copies at the same time. They share its rate."""
+"""How many partitions balancing copies at the same time. They share its rate. As many that refuse writes
+may be copied beside them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,7 +142,7 @@ class TopicConfig:
     `required`, one of the topic's own subject, and match it."""
     catch_up_rate: int | None = _integer_field(None, 1, 2**62, unlimited=True, level=REBALANCE_LEVEL)
     """How many bytes a second are copied of each partition to a replica that is new or was away. Set by
-    `millpond cluster rebalance --throttle`.
+    `millpond cluster rebalance --throttle`. It does not hold while the partition refuses writes.
     """
     restoring: int = _integer_field(0, 0, 2**62, level=RESTORING_LEVEL)
     """Set by `millpond restore` while it fills the topic: the number of the backup. Until it is 0 again,

@@ -11,6 +11,7 @@ from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.room import LogSize, Room
 from millpond_broker.core.cluster.sessions import Session
 from millpond_broker.core.metadata.apply import BrokerState
+from millpond_broker.core.metadata.balancing import rate_of_each_move
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SetBalancing
 from millpond_broker.core.metadata.image import MOVES_AT_ONCE, frozen
 from tests.support.builders.metadata import cluster, topic
@@ -153,3 +154,47 @@ def test_moves_stay_guarded_after_a_pause_until_they_have_ended():
     bench.set_partitions([whole])
     assert bench.step() == ""
     assert not bench.cluster.image.balancing.guards_moves
+
+
+def without_broker_5(*in_sync):
+    """Partitions with these replicas in sync, and one more on broker 5, which is gone. Two are needed."""
+    bench = Bench("aaaaa", *[(1, 5)] * len(in_sync))
+    topics = frozen({bench.topic.topic_id: replace(bench.topic, min_insync=2)})
+    bench.cluster.image = replace(bench.cluster.image, topics=topics)
+    bench.change(5, state=BrokerState.FENCED)
+    bench.set_partitions(
+        replace(old, replicas=(*isr, 5), isr=isr)
+        for old, isr in zip(bench.topic.partitions, in_sync, strict=True)
+    )
+    bench.step()
+    bench.now += bench.cluster.image.balancing.replace_after_ms
+    return bench
+
+
+def plan_moves(bench):
+    """Return the numbers of the partitions whose moves begin."""
+    bench.now += LOOK_MS
+    commands = bench.balancer.plan(bench.cluster.image, bench.live, bench.now)
+    for command in commands:
+        bench.cluster.must(command)
+    return [number for number, each in enumerate(bench.topic.partitions) if each.adding]
+
+
+def test_partitions_that_refuse_writes_come_first_and_then_those_with_the_fewest_copies():
+    bench = without_broker_5(*[(1, 2, 3)] * 4, (1, 2), (1, 2), (1,))
+    assert plan_moves(bench) == [0, 4, 5, 6]
+
+
+def test_a_partition_that_stops_later_waits_for_no_throttled_move():
+    bench = without_broker_5(*[(1, 2)] * 10)
+    assert plan_moves(bench) == [0, 1, 2, 3]
+    bench.set_partitions(each if each.adding else replace(each, isr=(1,)) for each in bench.topic.partitions)
+    bench.rooms[1] = ROOMY._replace(largest=(LogSize(bench.topic.topic_id, 4, 1 << 30),))
+    assert plan_moves(bench) == [0, 1, 2, 3, 5, 6, 7, 8], "four more, and small ones before the large one"
+
+
+@pytest.mark.parametrize("throttled", [1, 2, 3])
+def test_throttled_moves_share_the_whole_rate(throttled):
+    bench = without_broker_5(*[(1, 2)] * throttled, (1,))
+    assert len(plan_moves(bench)) == throttled + 1
+    assert rate_of_each_move(bench.cluster.image) == bench.cluster.image.balancing.rate // throttled
