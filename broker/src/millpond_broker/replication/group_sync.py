@@ -38,14 +38,16 @@ _log: Final = logging.getLogger(__name__)
 
 OWN_ROUNDS_MAX: Final = 16
 """How many logs are synced side by side, each by itself."""
-SYNC_THREADS: Final = OWN_ROUNDS_MAX + 3
-"""The others are for the shared round, the journal's, and writing the journal back."""
+SYNC_THREADS: Final = OWN_ROUNDS_MAX + 4
+"""The others are for the shared round, the journal's, writing the journal back, and noting its ends."""
 JOURNAL_LOGS_MIN: Final = 8
 """Fewer logs are not worth a round of the journal, which writes their bytes twice."""
 JOURNAL_LOGS_MAX: Final = 1024
 """Bounds the size of its round."""
 WRITE_BACK_SECONDS: Final = 10.0
 """How long the journal keeps its copies, also of records that were deleted meanwhile."""
+ENDS_SECONDS: Final = 1.0
+"""How often the ends of the journal's files are noted. A new file is noted at once."""
 QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
@@ -94,6 +96,8 @@ class Syncer:
         # Set when a round has ended; None unless somebody waits for that.
         self._synced: asyncio.Event | None = None
         self._has_journaled, self._is_journal_full = asyncio.Event(), asyncio.Event()
+        self._has_journal_grown = asyncio.Event()
+        self._has_journal_begun_file = asyncio.Event()
         self._was_quick = False
         self.on_synced: Callable[[float], None] = lambda _seconds: None
         """Is told how long each sync took."""
@@ -162,7 +166,7 @@ class Syncer:
         self._call_soon = partial(asyncio.get_running_loop().call_soon, context=copy_context())
         self._begin_soon()
         try:
-            await self._calls.run(self._write_journal_back)
+            await self._calls.run(self._write_journal_back, self._save_journal_ends)
         finally:
             self._call_soon, self._syncing, self._began = None, {}, {}
             self.journal.close()
@@ -250,6 +254,9 @@ class Syncer:
                 self._due[partition] = None
         if kind == "journal":
             self._has_journaled.set()
+            self._has_journal_grown.set()
+            if self.journal.has_unlisted_file:
+                self._has_journal_begun_file.set()
             if self.journal.is_full:
                 self._is_journal_full.set()
         if self._due or self._for_journal:
@@ -271,6 +278,22 @@ class Syncer:
                 self._make_due_in(AGAIN_SECONDS, partition)
             elif log.is_dirty:
                 self.request(partition)
+
+    async def _save_journal_ends(self) -> None:
+        while True:
+            await self._has_journal_grown.wait()
+            self._has_journal_grown.clear()
+            self._has_journal_begun_file.clear()
+            try:
+                await self._calls.blocking.run(self.journal.save_ends)
+            except OSError as error:
+                event(_log, logging.WARNING, "journal_ends_not_written", error=str(error))
+                self._has_journal_grown.set()
+                await asyncio.sleep(ENDS_SECONDS)
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ENDS_SECONDS):
+                        await self._has_journal_begun_file.wait()
 
     async def _write_journal_back(self) -> None:
         while True:

@@ -468,6 +468,8 @@ class LogWork:
         """
         try:
             await self._disk.run(self.inventory.complete)
+            if self._syncer.journal.has_lost:
+                await self._disk.run(self._syncer.journal.note_loss_reported)
         except OSError as error:  # the next start checks again
             event(_log, logging.WARNING, "inventory_not_written", error=str(error))
         for name in await self._disk.run(lambda: self._files.list(self._directory.partitions)):

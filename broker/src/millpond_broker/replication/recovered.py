@@ -49,8 +49,10 @@ class Recovered:
     """The logs that lost records, with their new ends."""
 
     @classmethod
-    def of(cls, partitions: Iterable[Partition]) -> Self:
-        """Collect the results of partitions whose logs have just been opened."""
+    def of(cls, partitions: Iterable[Partition], *, has_lost_journal: bool = False) -> Self:
+        """Collect the results of partitions whose logs have just been opened. Nothing tells which logs a lost
+        journal had records of, so all count as cut then (rule 72).
+        """
         epochs, cuts = set(), []
         for partition in partitions:
             log = partition.log
@@ -59,6 +61,6 @@ class Recovered:
                 continue
             report = log.recovery
             epochs.add(report.clean_epoch or 0)
-            if report.may_have_lost or partition.missing is not None:
+            if report.may_have_lost or partition.missing is not None or has_lost_journal:
                 cuts.append(TruncationReport(*partition.key, log.last_epoch, log.log_end))
         return cls(epochs.pop() if len(epochs) == 1 else 0, tuple(cuts))

@@ -325,7 +325,10 @@ class ReplicaManager:
             (topic, number), topic_id = found
             self._new_partition((bytes.fromhex(topic_id), number), topic, TopicConfig())
         await self._work.open_all(list(self._held.values()), log_options_of(TopicConfig()))
-        return Recovered.of(self._held.values())
+        has_lost_journal = self.syncer.journal.has_lost
+        if has_lost_journal:
+            event(_log, logging.WARNING, "journal_damaged", directory=str(self._directory.path))
+        return Recovered.of(self._held.values(), has_lost_journal=has_lost_journal)
 
     async def recover_missing_logs(
         self, latest: Callable[[], Awaitable[MetadataImage]]

@@ -22,6 +22,7 @@ from millpond_broker.replication.disk_stalls import FLUSH_STALL_SECONDS
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.inventory import LostRange
+from millpond_broker.storage.set_aside import DAMAGED_JOURNAL
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import ClusterClock
 
@@ -85,7 +86,9 @@ class Troubles:
         """Report the files with records that replicas had to cut (rule 5)."""
         if copies:
             more = f" and {len(copies) - 1:,} more beside it" if len(copies) > 1 else ""
-            self.report(TroubleKind.RECORDS_SET_ASIDE, reason=f"see {copies[0]}{more}")
+            is_journal = copies[0].name == DAMAGED_JOURNAL
+            cause = "this broker's journal was damaged or missing; " if is_journal else ""
+            self.report(TroubleKind.RECORDS_SET_ASIDE, reason=f"{cause}see {copies[0]}{more}")
         else:
             self.clear(TroubleKind.RECORDS_SET_ASIDE)
 

@@ -5,7 +5,7 @@
 `reading` reads it, while truncation and retention shorten it. `health` knows whether the log accepts changes,
 and `replica` verifies the batches that a leader has pushed. `document` is a small checksummed file for
 checkpoints and settings; `group_commit` makes the unsynced segments of many logs durable in one call, as
-`journal` (with `journal_file`) does for small appends, and `postponed` keeps a log's other writes for another
-thread. Only `side_by_side` starts threads and reads a clock: callers pass `now_ms` and decide where a
-blocking call runs.
+`journal` (with `journal_file` and `journal_ends`) does for small appends, and `postponed` keeps a log's other
+writes for another thread. Only `side_by_side` starts threads and reads a clock: callers pass `now_ms` and
+decide where a blocking call runs.
 """

@@ -6,6 +6,7 @@
 <directory>/pace            written only to time the disk, and never read (rule 54)
 <directory>/partitions/     one directory for each partition log
 <directory>/appends-<n>     the journal (`journal`)
+<directory>/journal-ends    document: how far the journal's files were synced (`journal_ends`)
 """
 
 from __future__ import annotations
@@ -91,6 +92,11 @@ class DataDirectory:
             lock.release()
             raise
         return cls(path, identity, lock, is_new=is_new)
+
+    @property
+    def may_have_journal(self) -> bool:
+        """False if no journal was used since the last clean stop, by any version."""
+        return bool(self._identity["layout"] != LAYOUT_WITHOUT_JOURNAL)
 
     def note_journal(self, files: Files, *, is_used: bool) -> None:
         """Durably shut out the versions that would ignore a journal, or let them in again. Raises OSError."""

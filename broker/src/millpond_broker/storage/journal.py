@@ -16,7 +16,7 @@ import errno
 import re
 import threading
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -26,6 +26,7 @@ from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.group_commit import NotJournaled, PendingSync, Synced, sync_result
+from millpond_broker.storage.journal_ends import JournalEnds, Listed, read_listed
 from millpond_broker.storage.journal_file import Piece, pack, unpack
 from millpond_broker.storage.prepared import FREE_BYTES_MIN
 from millpond_broker.storage.set_aside import mark_journal_as_damaged
@@ -67,6 +68,9 @@ class Journal:
         self._directory = directory
         self._has_threads = has_threads
         self.has_found_damage = False
+        self.has_lost = False
+        """Whether any log may lack its last records, since a start found the journal damaged or a file
+        missing. It stays so, also over restarts, until `note_loss_reported`."""
         self._prefix_length = len(str(directory.partitions)) + 1
         self.device: Final = files.device(directory.path)
         """It takes only logs on this one. Another could be absent at a start, and its logs seem deleted."""
@@ -74,18 +78,29 @@ class Journal:
         """Guards the following."""
         self._file: File | None = None
         self._size_bytes = 0
-        # The numbers of the latest file, and of the latest one that was written back.
+        self._synced_bytes: dict[int, int] = {}
+        """By number, the files that must exist, with the size that a sync has confirmed."""
         left = journal_files(files, directory.path)
-        self._latest, self._written_back = max(left.values(), default=0), 0
-        # The segments that were copied since the last write-back began.
         try:
-            self._segments = set(self._read(left))
+            listed = read_listed(files, directory.path)
+            self._ends = JournalEnds(files, directory.path, listed, self._to_be_listed)
+            if directory.may_have_journal:  # otherwise a version that keeps no list has written it back
+                self._synced_bytes.update(listed.synced_bytes)
+            # The segments that were copied since the last write-back began.
+            self._segments = set(self._read(left, self._synced_bytes))
+            self.has_lost = listed.has_lost or self.has_found_damage
+            if self.has_lost and not self.has_found_damage:
+                self._mark_damage()
+            self._ends.save()
         except OSError as error:  # it may pass, so no record is given up
             reason = f"its journal (appends-*) is unreadable, or damaged and cannot be marked so: {error}"
             raise StorageFailed(path=str(directory.path), reason=reason) from error
+        # The numbers of the latest file, and of the latest one that was written back.
+        self._latest = max([*left.values(), *self._synced_bytes], default=0)
+        self._written_back = 0
         # By the name of a log, the latest file that may have copies of it.
         self._held = dict.fromkeys(map(_log_of, self._segments), self._latest)
-        self._is_paused = bool(left)
+        self._is_paused = bool(left or self._synced_bytes)
         self._failed = 0
         """The latest file that may end in a failed write. No other may follow it: see `_read`."""
         self._writing_back = threading.Lock()
@@ -114,6 +129,34 @@ class Journal:
 
     def _path(self, number: int) -> Path:
         return self._directory.path / f"appends-{number}"
+
+    # --- the list of its files --------------------------------------------------------------------------
+
+    @property
+    def has_unlisted_file(self) -> bool:
+        """Whether a file has begun whose loss would go unnoticed until `save_ends`."""
+        return self._latest in self._synced_bytes and not self._ends.lists(self._latest)
+
+    def save_ends(self) -> None:
+        """Durably note how far its files are synced. No append waits for this. Raises OSError."""
+        self._ends.save()
+
+    def note_loss_reported(self) -> None:
+        """Durably note that the controller knows what `has_lost` has said. Raises OSError."""
+        if self.has_lost:
+            self.has_lost = False
+            self._ends.save()
+
+    def _to_be_listed(self) -> Listed:
+        return Listed(self._synced_bytes.copy(), self.has_lost)  # one step: a sync may hold the lock for long
+
+    def _unlist(self, last: int) -> None:
+        """Let the files up to this number be removed or replaced. Raises OSError."""
+        with self._writing:
+            self._synced_bytes = {
+                number: size for number, size in self._synced_bytes.items() if number > last
+            }
+        self._ends.save()
 
     # --- writing ----------------------------------------------------------------------------------------
 
@@ -151,6 +194,7 @@ class Journal:
         elif not self._file.is_at(self._path(self._latest)):
             raise OSError(errno.ENOENT, "the file was removed")
         self._size_bytes += len(record)
+        self._synced_bytes[self._latest] = self._size_bytes
 
     def _close_file(self) -> None:
         file, self._file, self._size_bytes = self._file, None, 0
@@ -222,12 +266,15 @@ class Journal:
         with self._writing:
             self._close_file()
             last, touched = self._latest, set(self._segments)
+            synced_bytes = self._synced_bytes.copy()
         paths = [path for path, at in journal_files(self._files, self._directory.path).items() if at <= last]
         # Segments are synced even if somebody has removed their copies.
-        copies: _Copies = {segment: {} for segment in sorted(touched)} | self._read(paths)
+        copies: _Copies = {segment: {} for segment in sorted(touched)} | self._read(paths, synced_bytes)
         errors = {it: error for it, error in self._write_segments(copies).items() if _log_of(it) != deleted}
         if errors:
             self._keep_apart(copies, errors, last, deleted)
+        else:
+            self._unlist(last)
         self._stuck = None
         for path in paths:
             if not (errors and path == self._path(last)):
@@ -245,7 +292,7 @@ class Journal:
         """Replace the last file by one with the copies of the failed segments. Raises OSError."""
         kept = (Piece(segment, *copy) for segment in failed for copy in copies[segment].items())
         # Damage to the last record would be taken for an interrupted write, so an empty one follows.
-        records = (pack(pieces, self._directory.directory_id) for pieces in (kept, ()))
+        records = b"".join(pack(pieces, self._directory.directory_id) for pieces in (kept, ()))
         try:
             write_beside(self._files, self._path(last), records)
         except OSError as error:
@@ -257,27 +304,40 @@ class Journal:
                     written[_log_of(segment)].append(Piece(segment, at + len(its[at]) - len(end), end))
             self._stuck = _Stuck(error, self._files.free_bytes(self._directory.path), last, written)
             raise
+        self._unlist(last)
         put_in_place(self._files, self._path(last))
+        with self._writing:
+            self._synced_bytes[last] = len(records)
+        with suppress(OSError):  # the next write-back tries again
+            self._ends.save()
 
-    def _read(self, paths: Iterable[Path]) -> _Copies:
+    def _read(self, paths: Iterable[Path], synced_bytes: Mapping[int, int]) -> _Copies:
         """Files are read as one, since only the end of the last can be an interrupted write. One that was
-        being written beside another has nothing of its own.
+        being written beside another has nothing of its own. `synced_bytes` is what the files must have.
         """
-        contents = []
+        expected = {self._path(number): size_bytes for number, size_bytes in synced_bytes.items()}
+        contents: list[bytes] = []
+        synced_to = 0
         for path in sorted((it for it in paths if not it.suffix), key=lambda it: (len(it.name), it.name)):
             with closing(self._files.open(path)) as file:
-                contents.append(file.read_at(0, file.size()))
+                content = file.read_at(0, file.size())
+            if path in expected and len(content) >= expected[path]:
+                synced_to = sum(map(len, contents)) + expected.pop(path)
+            contents.append(content)
+        is_damaged = bool(expected)  # these files are missing, or too short
         copies: _Copies = defaultdict(dict)
-        is_damaged = False
-        for piece in unpack(b"".join(contents), self._directory.directory_id):
+        for piece in unpack(b"".join(contents), self._directory.directory_id, synced_to):
             if piece is None:
                 is_damaged = True
             else:
                 copies[piece.segment][piece.position] = piece.data
         if is_damaged:
-            mark_journal_as_damaged(self._files, self._directory.path)
-            self.has_found_damage = True
+            self._mark_damage()
         return copies
+
+    def _mark_damage(self) -> None:
+        mark_journal_as_damaged(self._files, self._directory.path)
+        self.has_found_damage = True
 
     def _write_segments(self, copies: _Copies) -> dict[str, OSError]:
         """Each is synced by itself: syncfs would wait for other programs, and not say which has failed."""

@@ -35,9 +35,10 @@ def pack(pieces: Iterable[Piece], directory_id: str) -> bytes:
     return _RECORD.pack(_MARKER, _checksum(body, directory_id), len(body)) + body
 
 
-def unpack(content: bytes, directory_id: str) -> Iterator[Piece | None]:
+def unpack(content: bytes, directory_id: str, synced_bytes: int = 0) -> Iterator[Piece | None]:
     """Yield the pieces of a file, and None where records are damaged. Each record is synced before the next
-    is written, so only the last can be one that a crash has interrupted.
+    is written, so only the last can be one that a crash has interrupted, and only if it ends after the
+    `synced_bytes` that are known to have been durable.
     """
     view, at, expected = memoryview(content), 0, 0
     while 0 <= (at := content.find(_MARKER, at)) <= len(content) - _RECORD.size:
@@ -56,6 +57,8 @@ def unpack(content: bytes, directory_id: str) -> Iterator[Piece | None]:
                 content[at + _PIECE.size : start].decode(), position, view[start : start + data_bytes]
             )
             at = start + data_bytes
+    if expected < synced_bytes:
+        yield None
 
 
 def _checksum(body: bytes | memoryview, directory_id: str) -> int:

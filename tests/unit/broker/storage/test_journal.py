@@ -89,6 +89,7 @@ def test_nothing_durable_is_lost_wherever_the_power_fails(monkeypatch, dies_firs
         with suppress(SimulatedCrash):
             for turn in range(6):
                 broker.write()
+                broker.journal.save_ends()
                 if turn in (2, 4):
                     broker.journal.write_back()
             break
@@ -301,6 +302,53 @@ def test_a_damaged_record_is_reported_and_those_behind_it_are_kept():
     for log, before in zip(started.logs, whole, strict=True):
         assert log.corruption is not None
         assert files.open(log.directory / FIRST).read_at(0, len(before)).endswith(before[-100:])
+
+
+def listed_and_crashed():
+    """Return the disk after a power loss, and the size of its journal, which has two records."""
+    broker = Broker(files := disk()).open()
+    assert [broker.write(), broker.write()] == [3, 3]
+    broker.journal.save_ends()
+    files.crash()
+    return files, files.list(DATA)["appends-1"]
+
+
+LOSSES = {
+    "removed": lambda files, _size: files.unlink(DATA / "appends-1"),
+    "emptied": lambda files, _size: files.cut(DATA / "appends-1", 0),
+    "cut between records": lambda files, size: files.cut(DATA / "appends-1", size // 2),
+    "last record damaged": lambda files, size: files.flip_bit(DATA / "appends-1", 8 * size - 1),
+    "list damaged": lambda files, _size: files.cut(DATA / "journal-ends", 10),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_loss_at_the_end_is_noticed_and_remembered_until_it_is_reported(loss):
+    files, size_bytes = listed_and_crashed()
+    LOSSES[loss](files, size_bytes)
+    Broker(files).open().journal.write_back()
+    assert copies_in(files, DATA) == (DATA / "set-aside/journal.damaged",)
+    files.crash()
+    journal = Broker(files).journal
+    assert journal.has_lost
+    journal.note_loss_reported()
+    files.crash()
+    assert not Broker(files).journal.has_lost
+
+
+def test_an_interrupted_write_after_the_listed_end_is_no_loss():
+    files, size_bytes = listed_and_crashed()
+    files.open(DATA / "appends-1").write_at(size_bytes, [pack((), "disk")[:-1]])
+    assert not Broker(files).journal.has_lost
+
+
+def test_a_journal_that_an_earlier_version_has_retired_is_not_missed():
+    files, _ = listed_and_crashed()
+    files.unlink(DATA / "appends-1")
+    DataDirectory.open(files, DATA, role="broker", new_id="disk").note_journal(files, is_used=False)
+    files.crash()
+    assert not Broker(files).journal.has_lost
+    assert not files.exists(DATA / "journal-ends")
 
 
 def test_an_unreadable_journal_stops_the_start_and_stays():
