@@ -8,17 +8,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from millpond.wire.errors import MillpondError, StorageFailed
+from millpond.wire.errors import MillpondError, StorageFailed, UnsupportedFormat
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.bookkeeper import Bookkeeper
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.replication.group_sync import Syncer
+from millpond_broker.replication.last_copies import LastCopies
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.storage.directory import DataDirectory, partition_of, remove_log
 from millpond_broker.storage.files import Files
@@ -26,7 +26,6 @@ from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.mending import Mending
 from millpond_broker.storage.missing import Missing, go_on, inventory_entry_of, open_log
-from millpond_broker.storage.set_aside import copies_in, set_aside
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -80,6 +79,9 @@ class SkipMissing:
 class Delete:
     """Delete the log of a partition that was removed from this broker."""
 
+    recovering_epoch: int | None = None
+    """The partition's latest election in doubt, if its topic still exists (rule 5)."""
+
 
 Work = Open | Reopen | Truncate | Clear | Mend | SkipMissing | Delete
 
@@ -99,6 +101,7 @@ class LogWork:
         *,
         cleaner: Cleaner,
         bookkeeper: Bookkeeper,
+        last_copies: LastCopies,
         at_once: int = 1,
     ) -> None:
         """`at_once` is the number of concurrent operations; `disk` must support as many."""
@@ -116,8 +119,7 @@ class LogWork:
         self._at_once = at_once
         self._wake = asyncio.Event()
         self._inventory: Inventory | None = None
-        self.set_aside: tuple[Path, ...] = ()
-        """The files with records that were cut (rule 5)."""
+        self.last_copies: Final = last_copies
 
     def ask(self, partition: Partition, work: Work) -> None:
         """Schedule an operation. It replaces one for the same partition that has not begun yet."""
@@ -162,7 +164,7 @@ class LogWork:
 
         def read() -> list[str]:
             self._inventory = Inventory(self._files, self._directory.path)
-            self.set_aside = copies_in(self._files, self._directory.path)
+            self.last_copies.read_directory()
             return sorted({*self._files.list(self._directory.partitions), *self._inventory})
 
         return await self._disk.run(read)
@@ -274,7 +276,7 @@ class LogWork:
             return
         if isinstance(work, Delete):
             partition.log = None
-            await self._delete(partition, log)
+            await self._delete(partition, log, work)
             return
         if log is None or (isinstance(work, Reopen) and (log.failure is None or partition.is_gone)):
             return  # the log could not be opened, or the operation was requested twice
@@ -288,7 +290,8 @@ class LogWork:
             return
         try:
             if isinstance(work, Truncate | Clear) and work.sets_aside:
-                await self._set_aside(partition, log, work.offset)
+                first_removed = work.offset if isinstance(work, Truncate) else log.log_start
+                await self.last_copies.before_cut(log, first_removed)
             match work:
                 case Reopen():
                     await self._disk.run(log.reopen)
@@ -316,22 +319,13 @@ class LogWork:
                 raise log.fail(error) from error
             raise
 
-    async def _set_aside(self, partition: Partition, log: Log, offset: int) -> None:
-        path = await self._disk.run(lambda: set_aside(self._files, self._directory.path, log, offset))
-        if path is not None:
-            fields = {"from_offset": offset, "next_offset": log.log_end, "file": str(path)}
-            event(_log, logging.ERROR, "records_set_aside", log=str(partition.name), **fields)
-            self.set_aside = tuple(sorted({*self.set_aside, path}))
-
     async def forget_removed_copies(self) -> None:
-        """Drop the files from `set_aside` that an administrator has removed, and add the journal's mark."""
-        if (known := self.set_aside) or self._syncer.journal.has_found_damage:
-            with suppress(OSError):  # the next round looks again
-                there = await self._disk.run(lambda: copies_in(self._files, self._directory.path))
-                self.set_aside = tuple(sorted({*there, *(it for it in self.set_aside if it not in known)}))
+        """Bring the list of files that wait for an administrator up to date."""
+        await self.last_copies.look_again(has_journal_damage=self._syncer.journal.has_found_damage)
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
         where, name = self.directory_of(partition), partition.name
+        self.last_copies.note_opened(where)
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
 
@@ -415,10 +409,22 @@ class LogWork:
         """Return where the log of a partition is."""
         return self._directory.log_directory(partition.name, partition.topic_id.hex())
 
-    async def _delete(self, partition: Partition, log: Log | None) -> None:
+    async def _delete(self, partition: Partition, log: Log | None, work: Delete) -> None:
+        where = self.directory_of(partition)
+        try:
+            await self.last_copies.before_drop(partition, where, log, work.recovering_epoch)
+        except (OSError, UnsupportedFormat) as error:  # the next start tries again
+            event(_log, logging.ERROR, "log_not_removed", log=str(where), error=str(error))
+            may_remove = False
+        except BaseException:  # of any kind; re-raised
+            partition.log = log  # `close_all` closes its files
+            raise
+        else:
+            may_remove = True
         if log is not None:
             await self._disk.run(log.abandon)  # it waits for a postponed write that is under way
-        await self._remove_log_directory(self.directory_of(partition))
+        if may_remove:
+            await self._remove_log_directory(where)
 
     async def close_all(self, partitions: Mapping[Partition, int | None]) -> None:
         """Close the logs. Each becomes durable and is marked as complete under its broker epoch; None leaves

@@ -43,6 +43,8 @@ from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.core.metadata.topics import EPOCH_MAX
+from millpond_broker.core.replication.doubt import predates_doubt
 from millpond_broker.core.replication.follower import Follower
 from millpond_broker.core.replication.isr import Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import LeaderTerm
@@ -65,6 +67,7 @@ from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX, KeyWindows
 from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.key_loans import KeyLoans
+from millpond_broker.replication.last_copies import LastCopies, known_in
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
 from millpond_broker.replication.mender import Mender
@@ -152,7 +155,8 @@ class ReplicaManager:
         self._streams = streams
         self.cleaner = self._make_cleaner(cleaning or BlockingCleaning(files, disk))
         self.bookkeeper = Bookkeeper(disk, self.syncer, self._log_failed)
-        self._work = self._make_log_work()
+        others = OtherBrokers(streams, self._peer_address)
+        self._work = self._make_log_work(others)
         self._requests = Requests(metadata, self._me, self._state_of)
         resign = partial(self.give_up, leaves=False)
         self._stalls = DiskStalls(self.syncer, lambda: list(self), resign)
@@ -168,7 +172,7 @@ class ReplicaManager:
         self._held: dict[Key, Partition] = {}
         # The partitions whose logs the controller wants to know, with their partition epochs.
         self._compared: dict[Partition, int] = {}
-        self.mender, self.key_loans = self._make_borrowers()
+        self.mender, self.key_loans = self._make_borrowers(others)
         self._upkeep, self.scrubber = self._make_upkeep(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock, self._rate_of_move)
         self._followers = StreamsToFollowers(
@@ -199,7 +203,7 @@ class ReplicaManager:
             log_failed=failed,
         )
 
-    def _make_log_work(self) -> LogWork:
+    def _make_log_work(self, others: OtherBrokers) -> LogWork:
         return LogWork(
             self._files,
             self._directory,
@@ -208,6 +212,9 @@ class ReplicaManager:
             self._log_task_done,
             cleaner=self.cleaner,
             bookkeeper=self.bookkeeper,
+            last_copies=LastCopies(
+                self._files, self._directory.path, self._disk, others, self._lenders_in_sync
+            ),
             at_once=self._options.logs_at_once,
         )
 
@@ -226,10 +233,10 @@ class ReplicaManager:
             log_failed=self._log_failed,
             place_again=self._place_again,
             is_in_sync=lambda partition: self.broker_id in self._isr_of(partition),
+            recovering_epoch=self._recovering_epoch_of,
         )
 
-    def _make_borrowers(self) -> tuple[Mender, KeyLoans]:
-        others = OtherBrokers(self._streams, self._peer_address)
+    def _make_borrowers(self, others: OtherBrokers) -> tuple[Mender, KeyLoans]:
         mender = Mender(
             self._files,
             others,
@@ -504,6 +511,21 @@ class ReplicaManager:
         able = [at.broker_id for at in others if at.feature_level >= LENDING_LEVEL and not at.is_lost]
         return sorted(able, key=lambda member: member not in state.isr)
 
+    def _lenders_in_sync(self, key: Key) -> list[int]:
+        """Return those of `_replicas_to_borrow_from` that are in sync, the leader first."""
+        if (found := self._state_of(key)) is None:
+            return []
+        state = found[1]
+        in_sync = [member for member in self._replicas_to_borrow_from(key) if member in state.isr]
+        return sorted(in_sync, key=lambda member: member != state.leader)
+
+    def _recovering_epoch_of(self, partition: Partition) -> int | None:
+        """Return the epoch before which records may exist only here (rule 5); None if there is no doubt."""
+        if (found := self._state_of(partition.key)) is not None:
+            return found[1].recovering_epoch
+        # No topic loses a partition, unless the metadata were restored from an older copy.
+        return EPOCH_MAX if partition.topic_id in self._image.topics else None
+
     def _assign_role(self, key: Key, topic: TopicImage, state: PartitionImage) -> None:
         """Assign the role from the metadata to a replica on this broker. While an operation on its log is
         running, the replica can only keep its role; `_log_task_done` calls this again.
@@ -630,7 +652,7 @@ class ReplicaManager:
         if log.failure is not None:
             self._repair_log(partition)
             return
-        known_in = max(partition.known_in_epoch, -1 if log.last_epoch is None else log.last_epoch)
+        known_in_epoch = known_in(partition, log)
         machine = Follower(
             me,
             state.leader_epoch,
@@ -638,7 +660,7 @@ class ReplicaManager:
             max(log.log_start, partition.known_high_watermark),
             waits_for_sync=partition.options.waits_for_sync,
             partition_epoch=state.partition_epoch,
-            may_cut_committed=state.recovering_epoch is not None and known_in < state.recovering_epoch,
+            may_cut_committed=predates_doubt(known_in_epoch, state.recovering_epoch),
             last_session=self._sessions,
         )
         link = self._stream_to_leader(state.leader)
@@ -646,7 +668,7 @@ class ReplicaManager:
             partition,
             machine,
             self,
-            known_in=known_in,
+            known_in=known_in_epoch,
             on_end=lambda: self._unfollow(link, partition),
             push_again=lambda: link.push_again(partition.key),
         )
@@ -722,11 +744,15 @@ class ReplicaManager:
         if partition.state is not State.CLOSED:
             name, found = partition.name, self._state_of(partition.key)
             error: MillpondError = UnknownTopic(topic=name.topic)
+            if found is not None and found[1].leader is None:
+                # The next election may be in doubt, and this log the best that is left (rule 5).
+                self._stand_by(partition, found[1])
+                return
             if found is not None:
                 error = NotLeader(topic=name.topic, partition=name.partition, leader=found[1].leader)
             partition.close(error)
             self._requests.forget(partition)
-            self._work.ask(partition, Delete())
+            self._work.ask(partition, Delete(self._recovering_epoch_of(partition)))
 
     # --- called by partitions -------------------------------------------------------------------------
 
@@ -839,8 +865,8 @@ class ReplicaManager:
 
     @property
     def set_aside(self) -> tuple[Path, ...]:
-        """The files with records that replicas had to cut (rule 5)."""
-        return self._work.set_aside
+        """The files with records that replicas had to remove (rule 5)."""
+        return self._work.last_copies.paths
 
     def end_waits(self) -> None:
         """Stop leading partitions that need other brokers' acknowledgements, since none is left; waiting

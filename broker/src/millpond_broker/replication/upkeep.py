@@ -10,12 +10,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.idempotency import KeyWindows
 from millpond_broker.replication.log_tasks import LogWork
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.log import Log
+from millpond_broker.storage.salvage import Rescue
 from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
@@ -54,6 +55,7 @@ class Upkeep:
         log_failed: Callable[[Partition], None],
         place_again: Callable[[Key], None],
         is_in_sync: Callable[[Partition], bool],
+        recovering_epoch: Callable[[Partition], int | None],
     ) -> None:
         self._held = held
         self._work = work
@@ -63,6 +65,7 @@ class Upkeep:
         self._log_failed = log_failed
         self._place_again = place_again
         self._is_in_sync = is_in_sync
+        self._recovering_epoch = recovering_epoch
 
     async def run(self, is_needed: IsNeeded) -> None:
         """Do one round of upkeep over all partitions, yielding to other tasks in between."""
@@ -82,8 +85,11 @@ class Upkeep:
                     self._checkpoint(partition, partition.log)
                 if partition.log.has_asides and not partition.log.postponed.is_due:
                     is_in_sync = self._is_in_sync(partition)
+                    rescue = self._work.last_copies.rescue_for(
+                        partition.log, self._recovering_epoch(partition)
+                    )
                     partition.log.postponed.add(
-                        partial(self._drop_asides, partition.log, is_in_sync=is_in_sync)
+                        partial(self._drop_asides, partition.log, rescue, is_in_sync=is_in_sync)
                     )
                 self._release_idle_space(partition, partition.log)
             if partition.log is not None and partition.log.postponed.is_due:
@@ -121,10 +127,10 @@ class Upkeep:
             if partition.log is not None and partition.log.failure is not None:
                 self._log_failed(partition)
 
-    def _drop_asides(self, log: Log, *, is_in_sync: bool) -> None:
+    def _drop_asides(self, log: Log, rescue: Rescue | None, *, is_in_sync: bool) -> None:
         try:
-            log.drop_asides(is_in_sync=is_in_sync)
-        except OSError as error:  # the next round tries again
+            log.drop_asides(is_in_sync=is_in_sync, rescue=rescue)
+        except (OSError, UnsupportedFormat) as error:  # the next round tries again
             event(_log, logging.WARNING, "asides_not_removed", log=str(log.partition), error=str(error))
 
     def _release_idle_space(self, partition: Partition, log: Log) -> None:

@@ -29,7 +29,7 @@ from millpond_broker.storage.in_file import BatchesInFile, find_in_file
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.page_cache import ColdIndex
 from millpond_broker.storage.reading import Framed
-from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides
+from millpond_broker.storage.salvage import IndexEntry, Rescue, aside_paths, drop_asides
 from millpond_broker.storage.scan import BadBatch, LogDamaged, StoredBatch
 from millpond_broker.storage.segments import Appended
 
@@ -277,13 +277,13 @@ class Log(CompactingLog):
         self._append_after = self.postponed.added
         self.producers = Producers(offset)
 
-    def drop_asides(self, *, is_in_sync: bool) -> None:
+    def drop_asides(self, *, is_in_sync: bool, rescue: Rescue | None = None) -> None:
         """Delete the segments that were set aside after damage, once this log has grown past them. Raises
         OSError.
         """
         if self.has_asides and self.corruption is None:
             self.has_asides = drop_asides(
-                self._files, self.directory, self.durable_end, is_in_sync=is_in_sync
+                self._files, self.directory, self.durable_end, is_in_sync=is_in_sync, rescue=rescue
             )
 
     def trim(self, log_start: int) -> None:

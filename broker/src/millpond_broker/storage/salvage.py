@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -156,6 +156,10 @@ def _read_intact_batches(
 # --- segments that are set aside -------------------------------------------------------------------------
 
 
+Rescue = Callable[[Path], None]
+"""Saves what only this segment has, before it is deleted (rule 5). Raises OSError."""
+
+
 class _AsideSegment(NamedTuple):
     path: Path
     first_offset: int
@@ -180,6 +184,11 @@ def has_asides(files: Files, directory: Path) -> bool:
     return bool(_list_asides(files, directory))
 
 
+def aside_files(files: Files, directory: Path) -> list[Path]:
+    """Return the segments of a log that are set aside. Raises OSError."""
+    return [aside.path for aside in _list_asides(files, directory)]
+
+
 def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: int) -> dict[int, Path]:
     """Return, by base offset, the names under which the segments of a log are set aside. Raises OSError."""
     bases = [base for base, size in segment_bases(files, directory).items() if size]
@@ -192,12 +201,19 @@ def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: 
     }
 
 
-def drop_asides(files: Files, directory: Path, durable_end: int, *, is_in_sync: bool) -> bool:
+def drop_asides(
+    files: Files, directory: Path, durable_end: int, *, is_in_sync: bool, rescue: Rescue | None = None
+) -> bool:
     """Delete the set-aside segments that the new copy has grown past. Return whether any are left. Raises
-    OSError.
+    OSError. With `rescue`, the leader may lack their records, so a copy in sync may never pass them.
     """
     asides = _list_asides(files, directory)
-    passed = [at for at in asides if at.next_offset <= durable_end and (is_in_sync or not at.is_last)]
+    if rescue is not None and is_in_sync:
+        passed = asides
+    else:
+        passed = [at for at in asides if at.next_offset <= durable_end and (is_in_sync or not at.is_last)]
     for aside in passed:
+        if rescue is not None:
+            rescue(aside.path)
         files.unlink(aside.path)
     return len(passed) < len(asides)

@@ -1,4 +1,4 @@
-"""Copies of records that a replica had to cut, although they may have been acknowledged (rule 5).
+"""Copies of records that a replica had to remove, although they may have been acknowledged (rule 5).
 
 A copy is a file in `<data_dir>/set-aside`, with a line of JSON for each record, as `millpond produce --input
 json` reads it. It stays until an administrator removes it, even if the log is moved or deleted. An
@@ -10,8 +10,9 @@ from __future__ import annotations
 import errno
 import json
 from base64 import b64encode
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +20,10 @@ from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.files import Files
-from millpond_broker.storage.log import Log
+from millpond_broker.storage.salvage import walk
+from millpond_broker.storage.scan import StoredBatch
+from millpond_broker.storage.segment import segment_bases, segment_path
 
-READ_BYTES: Final = 1 << 20
 NAME_CHARACTERS_MAX: Final = 180
 """Of the log's name, so that the file's stays below 255."""
 _DIRECTORY, _SUFFIX = "set-aside", ".jsonl"
@@ -52,21 +54,38 @@ def _make_directory(files: Files, data_dir: Path) -> Path:
     return data_dir / _DIRECTORY
 
 
-def set_aside(files: Files, data_dir: Path, log: Log, offset: int) -> Path | None:
-    """Copy the records from `offset` on, except aborted ones, durably. Return the file, or None if there are
-    no records. Raises as `Log.read`. If the copy cannot be written, the log fails and keeps its records.
+def segments_from(files: Files, directory: Path, offset: int) -> list[Path]:
+    """Return the segments of a log that may have records from this offset on. Raises OSError."""
+    bases = list(segment_bases(files, directory))
+    before = {base for base, next_base in pairwise(bases) if next_base <= offset}
+    return [segment_path(directory, base) for base in bases if base not in before]
+
+
+def intact_batches(files: Files, segments: Iterable[Path]) -> Iterator[Batch]:
+    """Yield the batches of these files, also those behind damage. Raises OSError, UnsupportedFormat."""
+    for path in segments:
+        with closing(files.open(path)) as file:
+            for found in walk(file, 0, None, may_have_gaps=True):
+                if isinstance(found, StoredBatch):
+                    yield found.batch
+
+
+def set_aside(
+    files: Files, data_dir: Path, log: Path, label: str, batches: Iterable[Batch], *, offset: int = 0
+) -> Path | None:
+    """Durably copy the records of these batches from `offset` on, to a file that is named after the `log`'s
+    directory and the `label`. Return it, or None if there are no records. Raises OSError.
     """
-    offset = max(offset, log.log_start)
-    if next(_lines_from(log, offset), None) is None:
+    lines = (_lines_of(batch, offset) for batch in batches if batch.header.next_offset > offset)
+    first = next(filter(None, lines), None)
+    if first is None:
         return None
-    name = log.directory.name[-NAME_CHARACTERS_MAX:]
-    path = data_dir / _DIRECTORY / f"{name}-{offset}-{log.log_end}-epoch-{log.last_epoch}{_SUFFIX}"
-    try:
-        _make_directory(files, data_dir)
-        write_beside(files, path, _within(files.free_bytes(path.parent) // 2, _lines_from(log, offset)))
-        put_in_place(files, path)
-    except OSError as error:
-        raise log.fail(error) from error
+    path = _make_directory(files, data_dir) / f"{log.name[-NAME_CHARACTERS_MAX:]}-{label}{_SUFFIX}"
+    if files.exists(path):  # a crash has interrupted the removal, so the log may have less by now
+        files.sync_directory(path.parent)
+        return path
+    write_beside(files, path, _within(files.free_bytes(path.parent) // 2, chain([first], lines)))
+    put_in_place(files, path)
     return path
 
 
@@ -78,13 +97,10 @@ def _within(bytes_max: int, parts: Iterator[bytes]) -> Iterator[bytes]:
         yield part
 
 
-def _lines_from(log: Log, offset: int) -> Iterator[bytes]:
-    while offset < log.log_end and (found := log.read(offset, READ_BYTES, log.log_end)):
-        for stored in found:
-            header = stored.batch.header
-            if header.record_count and not log.producers.transactions.is_aborted(header):
-                yield "".join(json.dumps(each) + "\n" for each in _objects(stored.batch, offset)).encode()
-            offset = header.next_offset
+def _lines_of(batch: Batch, offset: int) -> bytes:
+    if not batch.header.record_count:
+        return b""
+    return "".join(json.dumps(each) + "\n" for each in _objects(batch, offset)).encode()
 
 
 def _objects(batch: Batch, offset: int) -> list[dict[str, object]]:

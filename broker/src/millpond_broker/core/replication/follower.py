@@ -266,6 +266,9 @@ class Follower:
     def _on_serving(self, answer: Serving) -> FollowerEffects:
         if answer.from_offset != self.position.log_end:
             return self._stop(FollowerFault.CONTRADICTION)
+        has_none_of_these = self.position.last_epoch is not None and answer.log_start >= self.position.log_end
+        if has_none_of_these and self._may_cut_committed:
+            return self._empty_log(answer.log_start, sets_aside=True)  # as in `_on_out_of_range`
         self._enter(FollowerState.FOLLOWING)
         self._may_cut_committed = False  # from now on the high watermark is this leader's
         return self._on_leaders_offsets(answer.high_watermark, answer.log_start)
@@ -290,7 +293,8 @@ class Follower:
                 return FollowerEffects(trouble=FollowerFault.BEGINS_ANEW)
             return self._empty_log(answer.starts_at)
         if answer.log_start > position.log_end:
-            return self._empty_log(answer.starts_at)
+            # A leader that has lost its log goes on after the lost offsets, which looks like retention.
+            return self._empty_log(answer.starts_at, sets_aside=self._may_cut_committed)
         if answer.log_end >= position.log_end:
             self._enter(FollowerState.IDLE)
             return self._state_position()  # one of the two logs has changed in the meantime

@@ -1,0 +1,46 @@
+"""Decides which records a replica may be the last to have, so that it must not just delete them (rule 5).
+
+A leader has every acknowledged record, unless it or a predecessor was elected in doubt. The metadata have the
+latest such epoch as `PartitionImage.recovering_epoch`.
+"""
+
+from __future__ import annotations
+
+
+def predates_doubt(epoch: int, recovering_epoch: int | None) -> bool:
+    """Whether the leader may lack acknowledged records that a leader of this epoch had."""
+    return recovering_epoch is not None and epoch < recovering_epoch
+
+
+class SharedEndSearch:
+    """Finds the offset up to which another replica has the batches of a log, by asking about single offsets.
+
+    It goes back from the end in growing steps and then bisects. So one question is enough if nothing is
+    missing, and it hardly matters that retention has taken the other replica's first records.
+    """
+
+    def __init__(self, log_start: int, log_end: int) -> None:
+        self.shared_end = log_start
+        """The other replica is known to have what lies below, or to have deleted it by retention."""
+        self._lacks_from = log_end
+        self._step: int | None = 1
+        """None once a shared batch was found."""
+
+    @property
+    def next_offset(self) -> int | None:
+        """The offset to ask about; None when `shared_end` is final."""
+        if self.shared_end >= self._lacks_from:
+            return None
+        if self._step is None:
+            return (self.shared_end + self._lacks_from) // 2
+        return max(self.shared_end, self._lacks_from - self._step)
+
+    def answered(self, offset: int, *, is_shared: bool) -> None:
+        """Note whether the other replica has this offset from the same leader epoch."""
+        if is_shared:
+            self.shared_end = offset + 1
+            self._step = None
+        else:
+            self._lacks_from = offset
+            if self._step is not None:
+                self._step *= 2

@@ -1,0 +1,222 @@
+"""Saves the records that a replica is about to remove, if it may be the last to have them (rule 5).
+
+Apart from retention, compaction, trims and the deletion of a topic, records leave a broker in three ways, and
+each passes through here first:
+
+    before_cut     a follower truncates or empties its log
+    before_drop    the partition was moved away, and its log is deleted
+    rescue_for     a damaged log was copied anew, and its old segments are deleted
+
+Records are read from the files, so it does not matter whether the log is damaged or could be opened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.header import BatchHeader, parse_header
+from millpond_broker.core.replication.doubt import SharedEndSearch, predates_doubt
+from millpond_broker.core.storage.mending import Loan
+from millpond_broker.observe.logs import event
+from millpond_broker.peers.control_messages import Borrow
+from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.salvage import Rescue, aside_files
+from millpond_broker.storage.set_aside import copies_in, intact_batches, segments_from, set_aside
+from millpond_broker.system import Blocking
+
+_log: Final = logging.getLogger(__name__)
+
+ATTEMPTS_MAX: Final = 3
+"""How often the replicas in sync are asked for one batch. Other operations on logs wait meanwhile."""
+AGAIN_SECONDS: Final = 0.5
+
+
+def known_in(partition: Partition, log: Log | None) -> int:
+    """Return the latest epoch whose leader is known to have had all that is committed in this replica."""
+    last_epoch = None if log is None else log.last_epoch
+    return max(partition.known_in_epoch, -1 if last_epoch is None else last_epoch)
+
+
+class LastCopies:
+    """Sets records aside, and knows the files that wait for an administrator."""
+
+    def __init__(
+        self,
+        files: Files,
+        data_dir: Path,
+        disk: Blocking,
+        others: OtherBrokers,
+        in_sync: Callable[[Key], Sequence[int]],
+    ) -> None:
+        """`in_sync` returns the other replicas of a partition that are in sync and can lend batches."""
+        self._files = files
+        self._data_dir = data_dir
+        self._disk = disk
+        self._others = others
+        self._in_sync = in_sync
+        self.paths: tuple[Path, ...] = ()
+        """The files in `set-aside`, and the logs that stay because their records could not be copied."""
+        self._kept_logs: set[Path] = set()
+        self._has_rescued = False
+        """Whether `rescue_for` has ever written a file. It runs in another thread."""
+
+    def read_directory(self) -> None:
+        """Find the files of earlier starts. It blocks. Raises OSError."""
+        self.paths = copies_in(self._files, self._data_dir)
+
+    async def look_again(self, *, has_journal_damage: bool) -> None:
+        """Drop the `paths` that an administrator has removed, and add those that other threads have made."""
+        known = self.paths
+        if not (known or has_journal_damage or self._has_rescued):
+            return
+        kept_logs = list(self._kept_logs)
+
+        def existing() -> list[Path]:
+            return [*copies_in(self._files, self._data_dir), *filter(self._files.exists, kept_logs)]
+
+        with suppress(OSError):  # the next round looks again
+            there = await self._disk.run(existing)
+            added_meanwhile = set(self.paths).difference(known)
+            self.paths = tuple(sorted({*there, *added_meanwhile}))
+
+    def note_opened(self, directory: Path) -> None:
+        """Note that a log is in use again, if it had to stay after a move."""
+        self._kept_logs.discard(directory)
+
+    # --- the three ways -------------------------------------------------------------------------------
+
+    async def before_cut(self, log: Log, offset: int) -> None:
+        """Copy the records from `offset` on. If that is impossible, the log fails and keeps its records."""
+        try:
+            self._add(await self._disk.run(partial(self._copy_segments, log.directory, log, offset)))
+        except OSError as error:
+            raise log.fail(error) from error
+
+    async def before_drop(
+        self, partition: Partition, directory: Path, log: Log | None, recovering_epoch: int | None
+    ) -> None:
+        """Copy what the remaining replicas may lack. After an ordinary move that is nothing, and nobody is
+        asked. Raises OSError and UnsupportedFormat; the directory must stay then.
+        """
+        if recovering_epoch is None:
+            return
+        is_in_doubt = predates_doubt(known_in(partition, log), recovering_epoch)
+        if log is None:
+            shared_end = 0
+        elif is_in_doubt:
+            shared_end = await self._find_shared_end(partition.key, log)
+        else:
+            shared_end = log.log_end
+
+        def copy() -> list[Path | None]:
+            if not self._files.exists(directory):
+                return []
+            copies = [self._copy_segments(directory, log, shared_end)] if is_in_doubt else []
+            for aside in aside_files(self._files, directory):
+                copies.append(self._copy_old_segment(aside, log, shared_end, recovering_epoch))
+            return copies
+
+        try:
+            self._add(*await self._disk.run(copy))
+        except (OSError, UnsupportedFormat):
+            self._kept_logs.add(directory)
+            self._add(directory)
+            raise
+
+    def rescue_for(self, log: Log, recovering_epoch: int | None) -> Rescue | None:
+        """Return what must be called before an old segment of a log that was copied anew is deleted."""
+        if recovering_epoch is None:
+            return None
+
+        def rescue(aside: Path) -> None:
+            if self._copy_old_segment(aside, log, log.durable_end, recovering_epoch) is not None:
+                self._has_rescued = True
+
+        return rescue
+
+    # --- which records --------------------------------------------------------------------------------
+
+    async def _find_shared_end(self, key: Key, log: Log) -> int:
+        """Return the offset below which the replicas in sync have this log, as far as they answer."""
+        search = SharedEndSearch(log.log_start, log.log_end)
+        while (offset := search.next_offset) is not None:
+            loan = await self._borrow(key, offset)
+            if loan is None:
+                break
+            # An epoch has one leader, which gives out no offset twice (rule 12).
+            epoch = parse_header(loan.framed, FRAME_BYTES).leader_epoch if loan.framed else -1
+            search.answered(offset, is_shared=epoch == log.epochs.at(offset))
+        return search.shared_end
+
+    async def _borrow(self, key: Key, offset: int) -> Loan | None:
+        for attempt in range(ATTEMPTS_MAX):
+            lenders = self._in_sync(key)
+            if not lenders:
+                break
+            try:
+                return Loan.decode(
+                    await self._others.ask(lenders[attempt % len(lenders)], Borrow(*key, offset))
+                )
+            except MillpondError:
+                await asyncio.sleep(AGAIN_SECONDS)
+        return None
+
+    # --- copying, in another thread -------------------------------------------------------------------
+
+    def _copy_segments(self, directory: Path, log: Log | None, offset: int) -> Path | None:
+        """Copy a log's records from `offset` on, except aborted ones."""
+        label = "unopened"
+        if log is not None:
+            with suppress(OSError):  # the files then are as after a crash, and have all records too
+                log.postponed.catch_up()
+            offset = max(offset, log.log_start)
+            label = f"{offset}-{log.log_end}-epoch-{log.last_epoch}"
+        batches = intact_batches(self._files, segments_from(self._files, directory, offset))
+        if log is not None:
+            is_aborted = log.producers.transactions.is_aborted
+            batches = (batch for batch in batches if not is_aborted(batch.header))
+        path = set_aside(self._files, self._data_dir, directory, label, batches, offset=offset)
+        if path is not None:
+            _report(
+                path, directory, log, from_offset=offset, next_offset=None if log is None else log.log_end
+            )
+        return path
+
+    def _copy_old_segment(
+        self, aside: Path, log: Log | None, shared_end: int, recovering_epoch: int
+    ) -> Path | None:
+        """Copy the batches from before an election in doubt that the new log lacks below `shared_end`."""
+
+        def may_be_last(header: BatchHeader) -> bool:
+            if not predates_doubt(header.leader_epoch, recovering_epoch):
+                return False
+            if log is None or header.next_offset > shared_end:
+                return True
+            return log.epochs.at(header.base_offset) != header.leader_epoch
+
+        batches = (batch for batch in intact_batches(self._files, [aside]) if may_be_last(batch.header))
+        first_offset, next_offset, *_, truncations = map(int, aside.stem.split("-"))
+        label = f"{first_offset}-{next_offset}-damaged-{truncations}"
+        path = set_aside(self._files, self._data_dir, aside.parent, label, batches)
+        if path is not None:
+            _report(path, aside.parent, log, from_offset=first_offset, next_offset=next_offset)
+        return path
+
+    def _add(self, *paths: Path | None) -> None:
+        self.paths = tuple(sorted({*self.paths, *filter(None, paths)}))
+
+
+def _report(copy: Path, directory: Path, log: Log | None, **offsets: int | None) -> None:
+    name = directory.name if log is None else str(log.partition)
+    event(_log, logging.ERROR, "records_set_aside", log=name, file=str(copy), **offsets)

@@ -1,0 +1,146 @@
+"""Whole simulated brokers in which one replica is the last to have some records (rule 5)."""
+
+import asyncio
+import json
+
+import pytest
+
+from millpond_broker.replication import mender
+from millpond_broker.storage.set_aside import copies_in
+from tests.sim.cluster.disks import forgettable
+from tests.sim.cluster.process import DATA_DIR
+from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
+
+VALUES = [b"%d" % number for number in range(9)]
+FORGETFUL, WHOLE = 2, 3
+
+
+async def send(client, *values):
+    async with client.producer(delivery_timeout=60) as producer:
+        for value in values:
+            await producer.send("orders", value)
+
+
+async def fill(client, **settings):
+    await client.admin.create_topic("orders", partitions=1, replicas=2, **settings)
+    await client.admin.reassign("orders", {0: [FORGETFUL, WHOLE]}, wait=True)
+    await send(client, *VALUES)
+
+
+async def elect_in_doubt(world, *, forgotten):
+    """The power fails, one disk forgets so many records, and the other replica stays off."""
+    places = forgettable(replica(world, FORGETFUL, "orders").log)
+    for host in world.hosts.values():
+        host.kill(power=True)
+    if forgotten:
+        world.hosts[FORGETFUL].disk.cut(*places[-forgotten])
+    world.hosts[1].start()
+    world.hosts[FORGETFUL].start()
+    await within(60, lambda: state_of(world, "orders").recovering_epoch is not None)
+
+
+def values_set_aside(world):
+    values = []
+    for host in world.hosts.values():
+        for path in copies_in(host.disk, DATA_DIR):
+            file = host.disk.open(path)
+            values += [
+                json.loads(line)["value"].encode() for line in file.read_at(0, file.size()).splitlines()
+            ]
+            file.close()
+    return values
+
+
+@pytest.mark.parametrize("forgotten", [0, 3])
+def test_a_replaced_replica_sets_aside_exactly_what_the_others_lack(forgotten):
+    async def story(world, client):
+        await fill(client)
+        directory = replica(world, WHOLE, "orders").log.directory
+        await elect_in_doubt(world, forgotten=forgotten)
+        await client.admin.reassign("orders", {0: [FORGETFUL, 1]}, wait=True)
+        await send(client, b"later", b"and later")
+        world.hosts[WHOLE].start()
+        await within(20, lambda: not world.hosts[WHOLE].disk.exists(directory))
+        assert values_set_aside(world) == VALUES[len(VALUES) - forgotten :]
+        await within(5, lambda: (WHOLE in troubles(world, "records_set_aside")) == bool(forgotten))
+
+    play(story)
+
+
+def test_a_replaced_replica_without_room_keeps_its_log_until_a_later_start(monkeypatch):
+    async def story(world, client):
+        await fill(client)
+        host, directory = world.hosts[WHOLE], replica(world, WHOLE, "orders").log.directory
+        await elect_in_doubt(world, forgotten=1)
+        await client.admin.reassign("orders", {0: [FORGETFUL, 1]}, wait=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(host.disk, "free_bytes", lambda path: 10 if path.name == "set-aside" else 1 << 40)
+            host.start()
+            await asyncio.sleep(10)
+            assert str(directory) in troubles(world, "records_set_aside")[WHOLE]
+        host.kill()
+        host.start()
+        await within(20, lambda: not host.disk.exists(directory))
+        assert values_set_aside(world) == VALUES[-1:]
+
+    play(story)
+
+
+def test_a_replaced_replica_keeps_its_log_while_the_partition_has_no_leader():
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, replicas=2, min_insync=1)
+        await client.admin.reassign("orders", {0: [4, 5]}, wait=True)
+        await send(client, *VALUES)
+        directory = replica(world, 4, "orders").log.directory
+        world.hosts[5].kill()
+        await client.admin.reassign("orders", {0: [4]}, wait=True)
+        world.hosts[4].kill()
+        remove_segments(world.hosts[4], directory)
+        await within(20, lambda: state_of(world, "orders").leader is None)
+        world.hosts[5].start()
+        await asyncio.sleep(10)
+        world.hosts[4].start()
+        await within(20, lambda: not world.hosts[5].disk.exists(directory))
+        assert values_set_aside(world) == VALUES
+
+    play(story, brokers=5)
+
+
+def remove_segments(host, directory):
+    for name in host.disk.list(directory):
+        if name.endswith(".log"):
+            host.disk.unlink(directory / name)
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_a_leader_that_skips_its_lost_records_does_not_make_a_follower_delete_them(end):
+    async def story(world, client):
+        await fill(client, min_insync=1, config={"unclean_election": "true"})
+        directory = replica(world, FORGETFUL, "orders").log.directory
+        for broker in WHOLE, FORGETFUL:
+            getattr(world.hosts[broker], end)()
+            await asyncio.sleep(20)
+        remove_segments(world.hosts[FORGETFUL], directory)
+        world.hosts[FORGETFUL].start()
+        await send(client, b"later")
+        world.hosts[WHOLE].start()
+        await within(30, world.is_whole)
+        assert values_set_aside(world) == VALUES
+
+    play(story)
+
+
+def test_a_damaged_replica_that_is_copied_anew_sets_aside_what_the_leader_lacks(monkeypatch):
+    async def story(world, client):
+        await fill(client)
+        log, disk = replica(world, WHOLE, "orders").log, world.hosts[WHOLE].disk
+        await elect_in_doubt(world, forgotten=2)
+        disk.flip_bit(log._segments.last.path, 8 * 40)
+        world.hosts[WHOLE].start()
+        await within(30, lambda: world.is_whole() and WHOLE in troubles(world, "records_set_aside"))
+        assert values_set_aside(world) == VALUES[-2:]
+        assert await values_of(client, "orders") == VALUES[:-2]
+        await within(5, lambda: not any(name.endswith(".aside") for name in disk.list(log.directory)))
+
+    monkeypatch.setattr(mender, "ATTEMPTS_BEFORE_COPY", 0)
+    play(story)
