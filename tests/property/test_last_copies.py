@@ -6,6 +6,7 @@ import json
 import pytest
 
 from millpond_broker.replication import mender
+from millpond_broker.replication import troubles as troubles_module
 from millpond_broker.storage.set_aside import copies_in
 from tests.sim.cluster.disks import forgettable
 from tests.sim.cluster.process import DATA_DIR
@@ -64,6 +65,24 @@ def test_a_replaced_replica_sets_aside_exactly_what_the_others_lack(forgotten):
         assert values_set_aside(world) == VALUES[len(VALUES) - forgotten :]
         await within(5, lambda: (WHOLE in troubles(world, "records_set_aside")) == bool(forgotten))
 
+    play(story)
+
+
+def test_an_election_in_doubt_is_reported_for_a_while_and_another_is_not(monkeypatch):
+    async def story(world, client):
+        await fill(client)
+        world.hosts[FORGETFUL].kill()
+        await within(10, lambda: state_of(world, "orders").leader == WHOLE)
+        world.hosts[FORGETFUL].start()
+        await within(20, world.is_whole)
+        assert not troubles(world, "election_in_doubt")
+        await elect_in_doubt(world, forgotten=0)
+        await asyncio.sleep(2)
+        reported = (await client.admin.status()).troubles[FORGETFUL]
+        assert [each.kind for each in reported if "(orders-0)" in each.text].count("election_in_doubt") == 1
+        await within(10, lambda: not troubles(world, "election_in_doubt"))
+
+    monkeypatch.setattr(troubles_module, "DOUBT_LOOKS", 10)
     play(story)
 
 

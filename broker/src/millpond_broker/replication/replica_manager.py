@@ -44,7 +44,7 @@ from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.metadata.topics import EPOCH_MAX
-from millpond_broker.core.replication.doubt import predates_doubt
+from millpond_broker.core.replication.doubt import elections_in_doubt, predates_doubt
 from millpond_broker.core.replication.follower import Follower
 from millpond_broker.core.replication.isr import Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import LeaderTerm
@@ -437,9 +437,15 @@ class ReplicaManager:
         if self._me() is not None:
             if not was_registered:
                 self._note_losses_reported()
+            self._report_elections_in_doubt(before if was_registered else None)
             has_new_level = image.feature_level != before.feature_level
             self._follow_changes(before if was_registered and not has_new_level else EMPTY)
         self._signal_progress()
+
+    def _report_elections_in_doubt(self, before: MetadataImage | None) -> None:
+        for topic, number in elections_in_doubt(before, self._image, self.broker_id):
+            name = TopicPartition(shown_name(topic), number)
+            self.troubles.report_election_in_doubt(name, topic.partitions[number].recovering_epoch)
 
     def _follow_changes(self, before: MetadataImage) -> None:
         """Assign the roles that may have changed since an image, and drop the replicas that are gone."""

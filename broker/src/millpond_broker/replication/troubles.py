@@ -33,6 +33,8 @@ POLL_SECONDS: Final = 1.0
 FEW_LOOKS_MIN: Final = 3
 """How many checks in a row must find too few in-sync replicas before that is reported: it happens for a
 moment when brokers stop or leaders change."""
+DOUBT_LOOKS: Final = 3600
+"""For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
 
 
 class Troubles:
@@ -46,6 +48,9 @@ class Troubles:
         # found it.
         self._few: dict[Key, int] = {}
         self._unreached: dict[int, int] = {}  # likewise, by broker id
+        self._looks = 0
+        # The elections in doubt, at most one for each partition, with the last check that reports each.
+        self._doubts: dict[Problem, int] = {}
         self._current: tuple[Trouble, ...] = ()
 
     @property
@@ -65,9 +70,17 @@ class Troubles:
         if self._reported.pop((kind, _partition_label(partition)), None) is not None:
             self._update()
 
+    def report_election_in_doubt(self, partition: TopicPartition, leader_epoch: int | None) -> None:
+        """Warn that a partition has got a leader that may lack acknowledged records (rule 5)."""
+        name = _partition_label(partition)
+        event(_log, logging.WARNING, "election_in_doubt", log=name, leader_epoch=leader_epoch)
+        self._doubts[Problem(TroubleKind.ELECTION_IN_DOUBT, name, "")] = self._looks + DOUBT_LOOKS
+
     def look(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
         """Check the disk and all partitions. There may be thousands, most of them without problems."""
-        seen = list(_disk_problems(syncer, files))
+        self._looks += 1
+        self._doubts = {problem: until for problem, until in self._doubts.items() if self._looks <= until}
+        seen = [*_disk_problems(syncer, files), *self._doubts]
         few: dict[Key, int] = {}
         for partition in partitions:
             log, leader = partition.log, partition.leader
@@ -129,7 +142,8 @@ class Troubles:
         was, now = ({trouble.kind for trouble in troubles} for troubles in (before, self._current))
         for trouble in self._current:
             if trouble.kind not in was:
-                event(_log, logging.ERROR, "trouble", kind=trouble.kind.value, reason=trouble.text)
+                level = logging.WARNING if trouble.kind is TroubleKind.ELECTION_IN_DOUBT else logging.ERROR
+                event(_log, level, "trouble", kind=trouble.kind.value, reason=trouble.text)
         for trouble in before:
             if trouble.kind not in now:
                 event(_log, logging.INFO, "trouble_over", kind=trouble.kind.value)

@@ -144,7 +144,7 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
             text = f"Broker {broker.id} reports a problem: {each.kind.replace('_', ' ')}."
             yield Finding(
                 "broker_trouble",
-                "critical",
+                "warning" if each.kind == "election_in_doubt" else "critical",
                 text,
                 each.text,
                 each.partitions,

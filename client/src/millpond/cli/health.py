@@ -428,6 +428,10 @@ _TROUBLE_TEXTS: Final = {
         "that had records which the leader lacks",
         'see "Records were set aside" in the runbook',
     ),
+    "election_in_doubt": (
+        "that saw a leader elected which may lack records",
+        'see "An election was in doubt" in the runbook',
+    ),
     "peer_unreachable": (
         "that cannot connect to another broker",
         "check the firewall and cluster.peer_advertise of that broker",
@@ -444,8 +448,8 @@ _TROUBLE_TEXTS: Final = {
 """The troubles that brokers report about themselves, by kind: in words, and what to do."""
 _DUPLICATE_TROUBLE: Final = "too_few_in_sync"
 """A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
-_POSSIBLY_HARMLESS_TROUBLE: Final = "address_unreachable"
-"""A kind of trouble that may be harmless, as clients may use another route than the broker itself."""
+_POSSIBLY_HARMLESS_TROUBLES: Final = ("address_unreachable", "election_in_doubt")
+"""Clients may use another route than the broker itself, and a leader in doubt may have all records."""
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
 """Behind mapped ports every broker reports this, and only the rest differs."""
 
@@ -462,7 +466,7 @@ def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
         says, do = _TROUBLE_TEXTS.get(kind, ("with a problem", "see the log of that broker"))
         says = f"{counted(len(told), 'broker')} {says}"
         named = tuple(told[:NAMED_MAX])
-        harmful = kind != _POSSIBLY_HARMLESS_TROUBLE
+        harmful = kind not in _POSSIBLY_HARMLESS_TROUBLES
         yield Problem(name=kind, count=len(told), says=says, do=do, first=named, harmful=harmful)
 
 

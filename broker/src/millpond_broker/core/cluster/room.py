@@ -17,6 +17,7 @@ LASTING: Final = frozenset(
     {
         TroubleKind.RECORDS_LOST,
         TroubleKind.RECORDS_SET_ASIDE,
+        TroubleKind.ELECTION_IN_DOUBT,
         TroubleKind.TOO_FEW_IN_SYNC,
         TroubleKind.ADDRESS_UNREACHABLE,
         TroubleKind.CERTIFICATE,

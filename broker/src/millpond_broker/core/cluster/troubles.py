@@ -27,6 +27,7 @@ class TroubleKind(enum.StrEnum):
     LOG_DAMAGED = "log_damaged"
     RECORDS_LOST = "records_lost"
     RECORDS_SET_ASIDE = "records_set_aside"
+    ELECTION_IN_DOUBT = "election_in_doubt"
     DISK_SLOW = "disk_slow"
     CLOCK = "clock"
     PEER_UNREACHABLE = "peer_unreachable"
@@ -62,6 +63,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.LOG_DAMAGED: "the log is damaged",
         TroubleKind.RECORDS_LOST: "records were lost",
         TroubleKind.RECORDS_SET_ASIDE: "the leader lacks records that may have been acknowledged",
+        TroubleKind.ELECTION_IN_DOUBT: "a leader that may lack acknowledged records was elected within an hour",
         TroubleKind.DISK_SLOW: "the disk is far slower than those of the other brokers",
         TroubleKind.CLOCK: "the clock needs attention",
         TroubleKind.PEER_UNREACHABLE: "the peer port of a running broker cannot be reached from here",

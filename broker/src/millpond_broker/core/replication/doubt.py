@@ -6,10 +6,37 @@ latest such epoch as `PartitionImage.recovering_epoch`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.metadata.topic_changes import changed_topics
+
 
 def predates_doubt(epoch: int, recovering_epoch: int | None) -> bool:
     """Whether the leader may lack acknowledged records that a leader of this epoch had."""
     return recovering_epoch is not None and epoch < recovering_epoch
+
+
+def elections_in_doubt(
+    before: MetadataImage | None, image: MetadataImage, broker_id: int
+) -> Iterator[tuple[TopicImage, int]]:
+    """Yield the partitions, by topic and number, whose election in doubt this broker is to report now. All
+    replicas and the controller do, since any of them may die next. `before` is None for the first image of a
+    start, in which only the broker's own election is certain to be new.
+    """
+    for topic_id in image.topics if before is None else changed_topics(before, image):
+        if (topic := image.topics.get(topic_id)) is None:
+            continue
+        old = None if before is None else before.topics.get(topic_id)
+        for number, state in topic.changed_since(old):
+            if state.recovering_epoch is None:
+                continue
+            if old is not None and number < len(old.partitions):
+                is_new = state.recovering_epoch != old.partitions[number].recovering_epoch
+            else:
+                is_new = state.leader == broker_id and state.leader_epoch == state.recovering_epoch
+            if is_new and broker_id in (image.controller_id, *state.replicas):
+                yield topic, number
 
 
 class SharedEndSearch:
