@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
@@ -62,7 +61,7 @@ from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import compacting
 from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.coordinator import Transactions
-from tests.sim.mixed.run import MixedReport, run
+from tests.sim.mixed.planting import Mutant, around
 from tests.sim.mixed.stories import (
     Story,
     a_disk_is_slow,
@@ -78,36 +77,6 @@ from tests.sim.mixed.stories import (
     the_leader_of_the_keys_is_cut_off,
     the_members_are_replaced,
 )
-
-Change = tuple[Any, str, Any]
-"""A class or module, an attribute of it, and what is put there."""
-
-
-@dataclass(frozen=True)
-class Mutant:
-    """A planted bug, and a story that makes it show.
-
-    `anomalies`: the names by which it may be found. `found_by`: a seed that did.
-    """
-
-    name: str
-    anomalies: tuple[str, ...]
-    changes: tuple[Change, ...]
-    story: Story
-    found_by: int = 0
-
-    def run(self, seed: int) -> MixedReport:
-        """One seed of its story."""
-        with ExitStack() as stack:
-            for change in self.changes:
-                stack.enter_context(patch.object(*change))
-            return run(self.story(seed))
-
-
-def around(owner: Any, attribute: str, wrong: Any) -> Change:
-    """`wrong` is called in place of a function, and gets that before its arguments."""
-    sound = getattr(owner, attribute)
-    return owner, attribute, lambda *arguments, **options: wrong(sound, *arguments, **options)
 
 
 def _nothing(*_arguments: Any, **_options: Any) -> None:
