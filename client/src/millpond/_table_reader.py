@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ from millpond._core.held_batches import HeldBatches, Offsets
 from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.ends import find_ends, written_ends
-from millpond._transport.admin.offsets import OffsetQuestion
+from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.look_ahead import LookAhead
 from millpond._transport.retry import is_transient
@@ -131,6 +131,25 @@ class TableReader(Consumer[Any, Any]):
         """Whether `step` has returned all records below `end`, or those that have replaced them."""
         cursor = self._fetcher.cursors.get(key)
         return cursor is not None and self.shown_to(key.partition) >= max(end, cursor.compacted_to)
+
+    async def has_lost_records(self, partitions: Iterable[int], deadline: Deadline) -> bool:
+        """Whether one of these logs lacks records that were fetched. The reader's offsets then say nothing
+        about records that were written since. Only a leader that has sent no record yet is asked.
+        """
+        topic = self._connection.view.topics.get(self._topic.name)
+        if topic is None or topic.topic_id != self.topic_id:
+            return False
+        keys = (TopicPartition(topic.name, number) for number in partitions)
+        cursors = [self._fetcher.cursors[key] for key in keys if key in self._fetcher.cursors]
+        questions = []
+        for cursor in cursors:
+            number, epoch = cursor.key.partition, cursor.fetched_epoch
+            if epoch is not None and epoch < topic.partitions[number].leader_epoch:
+                asked = OffsetQuestion(topic, number, uncommitted=True)
+                questions.append(asked._replace(next_offset=cursor.fetch_offset, leader_epoch=epoch))
+        answers = await list_offsets(self._connection, questions, deadline) if questions else {}
+        was_told = any(cursor.has_diverged for cursor in cursors)
+        return was_told or any(answer.diverged_at is not None for answer in answers.values())
 
     def note_log_start(self, partition: int, offset: int) -> None:
         """Adopt a log start that a leader has told."""

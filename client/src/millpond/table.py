@@ -289,6 +289,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             for partition, timestamp in older:
                 await send(partition=partition, timestamp=timestamp, timeout=deadline.timeout)
             if not self._is_caller_in_on_change:
+                await self._wait_past_losses([ack.partition], deadline)
                 await self._wait_until(lambda: self._consumer.shown_to(ack.partition) > ack.offset, deadline)
         except MillpondError as ended:
             if ended.outcome is Outcome.UNKNOWN:
@@ -311,7 +312,9 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         doubts = self._part.doubts
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
-        for key, log in (await find_ends(self._connection, questions, deadline)).items():
+        ends = await find_ends(self._connection, questions, deadline)
+        await self._wait_past_losses(range(len(topic.partitions)), deadline)
+        for key, log in ends.items():
             await self._wait_until(partial(self._has_reached, topic, key, log), deadline)
         self._part.doubts_settled = max(self._part.doubts_settled, doubts)
 
@@ -328,6 +331,12 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         reader.note_log_start(key.partition, log.log_start)
         is_trimmed = self._values.log_starts.get(key.partition, 0) >= log.log_start
         return is_trimmed and reader.has_shown(key, log.high_watermark)
+
+    async def _wait_past_losses(self, partitions: Iterable[int], deadline: Deadline) -> None:
+        """Wait until the table is read again, if its logs have lost records that it has (rule 63)."""
+        reader = self._consumer
+        if await reader.has_lost_records(partitions, deadline):
+            await self._wait_until(lambda: self._consumer is not reader, deadline)
 
     async def _wait_until(self, is_applied: Callable[[], bool], deadline: Deadline) -> None:
         while not is_applied():

@@ -71,8 +71,11 @@ class LeaderEpochs:
         The reader is at `offset`, and has seen records of `epoch` but of no later epoch.
         """
         found = self.end_offset_for(epoch, log_end)
-        end = self.start if found is None else found[1]
-        if end is None or offset <= max(end, log_start):
+        if found is not None:
+            _, end = found
+        else:  # the log has only later epochs, or has lost all its records
+            end = log_end if self.start is None else self.start
+        if offset <= max(end, log_start):
             return None
         return max(end, log_start)
 

@@ -93,6 +93,8 @@ class Cursor:
     """The last `FetchedPart.ends`."""
     is_doubtful: bool = False
     """Whether a leader has yet to say that the log still has the records before the position."""
+    has_diverged: bool = False
+    """Whether a leader has ever said that its log lacks records that were fetched."""
     lost: range = range(0)
     """The offsets of the records that were last read and then lost."""
 

@@ -525,6 +525,7 @@ class Fetcher:
         del session.cursors[cursor.handle]
         cursor.session = None
         cursor.place = None
+        cursor.has_diverged = True
         self.replan = True
         self.buffer.push(FetchedDivergence(cursor, cursor.generation, cursor.fetch_offset, resumed_at))
         cursor.fetch_offset = resumed_at
