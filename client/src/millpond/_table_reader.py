@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -132,20 +132,17 @@ class TableReader(Consumer[Any, Any]):
         cursor = self._fetcher.cursors.get(key)
         return cursor is not None and self.shown_to(key.partition) >= max(end, cursor.compacted_to)
 
-    async def has_lost_records(self, partitions: Iterable[int], deadline: Deadline) -> bool:
-        """Whether one of these logs lacks records that were fetched. The reader's offsets then say nothing
-        about records that were written since. Only a leader that has sent no record yet is asked.
+    async def has_lost_records(self, epochs: Mapping[int, int], deadline: Deadline) -> bool:
+        """Whether a log lacks records that were fetched. The reader's offsets then say nothing about later
+        records. `epochs`: by partition, a leader epoch that the log has reached.
         """
-        topic = self._connection.view.topics.get(self._topic.name)
-        if topic is None or topic.topic_id != self.topic_id:
-            return False
-        keys = (TopicPartition(topic.name, number) for number in partitions)
+        keys = [TopicPartition(self._topic.name, number) for number in epochs]
         cursors = [self._fetcher.cursors[key] for key in keys if key in self._fetcher.cursors]
         questions = []
         for cursor in cursors:
             number, epoch = cursor.key.partition, cursor.fetched_epoch
-            if epoch is not None and epoch < topic.partitions[number].leader_epoch:
-                asked = OffsetQuestion(topic, number, uncommitted=True)
+            if epoch is not None and epoch < epochs[number]:  # a leader loses nothing within its epoch
+                asked = OffsetQuestion(self._topic, number, uncommitted=True)
                 questions.append(asked._replace(next_offset=cursor.fetch_offset, leader_epoch=epoch))
         answers = await list_offsets(self._connection, questions, deadline) if questions else {}
         was_told = any(cursor.has_diverged for cursor in cursors)

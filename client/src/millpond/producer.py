@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, tzinfo
 from functools import partial
@@ -261,6 +261,11 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
             self._connection.release(self)
             await self._requests.close()
             await pipeline.stop(None if deadline is None else self._connection.left_s(deadline))
+
+    def _keep_epochs(self) -> Mapping[tuple[bytes, int], int]:
+        """Return the `Sender.acked_in` of this producer, which is kept up to date from now on."""
+        self._pipeline.sender.acked_in = {}
+        return self._pipeline.sender.acked_in
 
     def _follow(self, view: ClusterView) -> None:
         for bound in self._topics.values():

@@ -138,6 +138,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self._producer: Producer[K, V] = Producer(
             connection, key_serializer=key_serializer, value_serializer=value_serializer
         )
+        self._acked_in = self._producer._keep_epochs()  # noqa: SLF001 - only for tables
         self._values = TableValues(is_read=False)
         self._is_kafkas = False
         """Whether the topic has one of the hashes of Kafka's clients."""
@@ -289,7 +290,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             for partition, timestamp in older:
                 await send(partition=partition, timestamp=timestamp, timeout=deadline.timeout)
             if not self._is_caller_in_on_change:
-                await self._wait_past_losses([ack.partition], deadline)
+                epoch = self._acked_in.get((self._consumer.topic_id, ack.partition), 0)
+                await self._wait_past_losses({ack.partition: epoch}, deadline)
                 await self._wait_until(lambda: self._consumer.shown_to(ack.partition) > ack.offset, deadline)
         except MillpondError as ended:
             if ended.outcome is Outcome.UNKNOWN:
@@ -313,7 +315,9 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
         ends = await find_ends(self._connection, questions, deadline)
-        await self._wait_past_losses(range(len(topic.partitions)), deadline)
+        if self._consumer.topic_id == topic.topic_id:
+            epochs = {key.partition: log.epoch_for(log.high_watermark) or 0 for key, log in ends.items()}
+            await self._wait_past_losses(epochs, deadline)
         for key, log in ends.items():
             await self._wait_until(partial(self._has_reached, topic, key, log), deadline)
         self._part.doubts_settled = max(self._part.doubts_settled, doubts)
@@ -332,10 +336,10 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         is_trimmed = self._values.log_starts.get(key.partition, 0) >= log.log_start
         return is_trimmed and reader.has_shown(key, log.high_watermark)
 
-    async def _wait_past_losses(self, partitions: Iterable[int], deadline: Deadline) -> None:
+    async def _wait_past_losses(self, epochs: Mapping[int, int], deadline: Deadline) -> None:
         """Wait until the table is read again, if its logs have lost records that it has (rule 63)."""
         reader = self._consumer
-        if await reader.has_lost_records(partitions, deadline):
+        if await reader.has_lost_records(epochs, deadline):
             await self._wait_until(lambda: self._consumer is not reader, deadline)
 
     async def _wait_until(self, is_applied: Callable[[], bool], deadline: Deadline) -> None:

@@ -127,6 +127,8 @@ def _encode_result(result: Result, into: produce_pb2.ProduceResult) -> None:
         into.append_time = result.append_time
     if result.log_start is not None:
         into.log_start = result.log_start
+    if result.leader_epoch:
+        into.leader_epoch = result.leader_epoch
 
 
 class ProducerService:

@@ -52,6 +52,7 @@ class Result(NamedTuple):
     append_time: int | None = None
     """The timestamp that the broker gave the records, if it replaced the client's."""
     log_start: int | None = None
+    leader_epoch: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +116,7 @@ class _PendingBatch:
         "appended_at",
         "base_offset",
         "batch_id",
+        "leader_epoch",
         "log_start",
         "next_offset",
         "partition",
@@ -131,15 +133,18 @@ class _PendingBatch:
         self.size_bytes = size_bytes
         self.received_at = received_at
         # Set right after the append, before the result can be known.
-        self.base_offset = self.next_offset = self.received_ms = self.log_start = 0
+        self.base_offset = self.next_offset = self.received_ms = self.log_start = self.leader_epoch = 0
         self.append_time: int | None = None
         self.appended_at = received_at
         self.partition: Key = (b"", 0)
         self.topic = ""
 
     def result(self, error: MillpondError | None) -> Result:
-        log_start = self.log_start if error is None else None
-        return Result(self.batch_id, self.base_offset, error, self.append_time, log_start)
+        if error is not None:
+            return Result(self.batch_id, self.base_offset, error, self.append_time)
+        return Result(
+            self.batch_id, self.base_offset, None, self.append_time, self.log_start, self.leader_epoch
+        )
 
     def settle(self, error: MillpondError | None) -> None:
         self.session.settled(self, error)
@@ -266,6 +271,7 @@ class ProduceSession:
         waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
         waiting.base_offset, waiting.append_time = appended.base_offset, appended.append_time
         waiting.log_start, waiting.topic = appended.log_start, partition.name.topic
+        waiting.leader_epoch = partition.last_epoch
         waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
         if appended.settled:

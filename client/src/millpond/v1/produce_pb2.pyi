@@ -52,18 +52,20 @@ class ProduceResponse(_message.Message):
     def __init__(self, throttled_ms: _Optional[int] = ..., results: _Optional[_Iterable[_Union[ProduceResult, _Mapping]]] = ...) -> None: ...
 
 class ProduceResult(_message.Message):
-    __slots__ = ("id", "base_offset", "error", "append_time", "log_start")
+    __slots__ = ("id", "base_offset", "error", "append_time", "log_start", "leader_epoch")
     ID_FIELD_NUMBER: _ClassVar[int]
     BASE_OFFSET_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     APPEND_TIME_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     id: int
     base_offset: int
     error: _errors_pb2.ErrorDetail
     append_time: int
     log_start: int
-    def __init__(self, id: _Optional[int] = ..., base_offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., append_time: _Optional[int] = ..., log_start: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, id: _Optional[int] = ..., base_offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., append_time: _Optional[int] = ..., log_start: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class InitProducerRequest(_message.Message):
     __slots__ = ()

@@ -190,6 +190,8 @@ class Sender:
         """What was written in the open transaction."""
         self.flush_up_to = 0
         """Batches up to this number are sent without lingering."""
+        self.acked_in: dict[tuple[bytes, int], int] | None = None
+        """For a table: by topic id and partition, the latest leader epoch that has acknowledged a batch."""
         self.throttled_ms = 0
         """Total ms for which brokers have delayed responses because of a quota."""
         self._jitter = jitter
@@ -497,6 +499,14 @@ class Sender:
         return Attempt(self._attempts, batch, encoded.data)
 
     # --- answers ----------------------------------------------------------------------------------------
+
+    def note_epochs(self, session: Session, epochs: Iterable[tuple[int, int]]) -> None:
+        """Add to `acked_in` the leader epoch in which each of these attempts was acknowledged."""
+        assert self.acked_in is not None, "somebody wants them"
+        for attempt, epoch in epochs:
+            if (batch := session.outstanding.get(attempt)) is not None:
+                place = batch.queue.topic_id, batch.queue.partition
+                self.acked_in[place] = max(epoch, self.acked_in.get(place, 0))
 
     def answered(self, session: Session, answers: Iterable[Answer], now: float) -> None:
         """Handle the answers that a session received. Answers to forgotten attempts are ignored."""

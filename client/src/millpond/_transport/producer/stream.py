@@ -270,6 +270,9 @@ class ProduceStreams:
         ]
         with self._lock:
             self._sender.throttled_ms += response.throttled_ms
+            if self._sender.acked_in is not None:
+                epochs = [(result.id, result.leader_epoch) for result in response.results]
+                self._sender.note_epochs(stream.session, epochs)
             self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
             stream.outlet.flush()  # before tasks that waited for room go on
