@@ -15,6 +15,8 @@ high watermark are compared once on each replica, and again, all of them, on eac
     log-start               a log begins where somebody had it trimmed, and not further on; brokers trim
                             those of their coordinators by themselves
     stale-leader            one that was paused, and fenced for it, acknowledges nothing (rule 39)
+
+In a run that may lose records, a new leader of a user's topic decides anew what is committed.
 """
 
 from __future__ import annotations
@@ -116,6 +118,12 @@ class Invariants:
         """Brokers are paused, and nothing else happens to them: then stale leaders are silent."""
         self.on_leader: Callable[[BrokerHost, Partition], None] = lambda *_told: None
         """Told of each leader whose log or high watermark has moved."""
+        self.may_lose = False
+        """Whether users' topics may lose committed records."""
+        self.on_lost: Callable[[BrokerHost, Partition, int], None] = lambda *_told: None
+        """Told of each new leader that lacks the committed records from an offset on."""
+        self.on_deposed: Callable[[BrokerHost, Partition], None] = lambda *_told: None
+        """As `on_leader`, for one that has a successor: what it still commits is lost."""
         world.on_answered = self.answered
         world.on_gone.append(self._gone)
 
@@ -173,6 +181,11 @@ class Invariants:
         if log.log_start > self.trimmed.get(key, 0) and not is_internal(key[0]):
             told = f"{where} begins at {log.log_start}, trimmed to {self.trimmed.get(key, 0)}"
             raise Anomaly("log-start", told)
+        if self._is_outdated(partition, truth):
+            if leader is not None:
+                self.on_deposed(host, partition)
+            seen.note(partition)
+            return
         start = max(min(seen.compared_to, log.log_end), log.log_start)
         self._compare(log, start, min(high_watermark, truth.high_watermark), truth, where)
         if leader is not None:
@@ -182,6 +195,32 @@ class Invariants:
             self.on_leader(host, partition)
         seen.compared_to = max(start, high_watermark)
         seen.note(partition)
+
+    def _may_lose(self, key: Key) -> bool:
+        return self.may_lose and not is_internal(key[0])
+
+    def _is_outdated(self, partition: Partition, truth: _Truth) -> bool:
+        """Whether a replica may have records below its high watermark that the partition has lost."""
+        if not self._may_lose(partition.key):
+            return False
+        if partition.leader is None:
+            return True  # it is compared when it leads
+        return partition.leader.term.leader_epoch < max(truth.leaders)
+
+    def _forget_lost(self, host: BrokerHost, partition: Partition, truth: _Truth) -> None:
+        """Take a new leader's log for the truth, from where it differs."""
+        log = partition.log
+        assert log is not None, "it was opened"
+        differs = (
+            base
+            for base, batch in truth.batches.items()
+            if base >= log.log_start and log.epochs.at(base) != batch.leader_epoch
+        )
+        end = min([log.log_end, *differs])
+        if end < truth.high_watermark:
+            truth.batches = {base: batch for base, batch in truth.batches.items() if base < end}
+            truth.high_watermark = end
+            self.on_lost(host, partition, end)
 
     def _look_at_leader(self, host: BrokerHost, partition: Partition, seen: _Seen, where: str) -> None:
         log, leader = partition.log, partition.leader
@@ -193,7 +232,9 @@ class Invariants:
         who = truth.leaders.setdefault(epoch, host.owner.name)
         if who != host.owner.name:
             raise Anomaly("one-leader", f"{where}: epoch {epoch} is led by {who} and {host.owner.name}")
-        if epoch not in truth.by_epoch:
+        if epoch not in truth.by_epoch and not self._is_outdated(partition, truth):
+            if self._may_lose(partition.key):
+                self._forget_lost(host, partition, truth)
             self._complete(log, truth, f"{where}, new leader of epoch {epoch}")
             seen.compared_to = truth.high_watermark
         known = truth.by_epoch.get(epoch, 0)
@@ -240,7 +281,7 @@ class Invariants:
             self._look_at_maximal(topic, state, key)
 
     def _look_at_ends(self, image: MetadataImage, topic: TopicImage, state: PartitionImage, key: Key) -> None:
-        if topic.config.flush != "commit":
+        if topic.config.flush != "commit" or self._may_lose(key):
             return
         truth = self._truth(key)
         cut = {cut.broker_id for cut in state.cuts}

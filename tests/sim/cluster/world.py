@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from random import Random
 from typing import Any, Final
@@ -71,6 +71,8 @@ class World:
         """Likewise of a worker's stream."""
         self.on_round: list[Callable[[], None]] = []
         """Called after each round of callbacks; may raise Anomaly."""
+        self.on_warning: list[Callable[[str, Mapping[str, Any]], None]] = []
+        """Told of the event and the fields of each warning or error that a broker logs."""
         self.may_be_logged: Callable[[str], bool] = lambda _message: False
         """Whether the SDK has a reason to log this as an error."""
         self.scrub_pause_ms: int | None = None
@@ -218,6 +220,8 @@ class _Logs(logging.Handler):
         if owner is None or not owner.is_dead:
             fields = getattr(record, "millpond_fields", {})
             self._world.note(f"{owner} {record.getMessage()} {fields}")
+            for hear in self._world.on_warning if record.levelno >= logging.WARNING else ():
+                hear(record.getMessage(), fields)
             error = fields.get("trace")  # brokers log so what they did not expect, and go on
             if error is not None and not self._world.is_crashing(owner):
                 self._world.client_failed(

@@ -94,7 +94,7 @@ def _queues(stage: Stage) -> None:
     if _is_alone_too(stage) or is_operated:
         team = stage.team("work", is_queue=True, is_transactional=False)
         pauses = Pauses(stage, team)
-        _cast(stage, "hand", partial(PickyHand, team=team, pauses=pauses, refused=set()), 1)
+        _cast(stage, "hand", partial(PickyHand, team=team, pauses=pauses, refused=team.refused), 1)
         if is_operated:
             Operator(stage, team, pauses)
 

@@ -39,6 +39,8 @@ Single keys are linearizable registers: see `registers`. Slots and cancellations
 dead letters, priorities and pauses in `queues`, and schedules that recur in `cron`. Sums of
 balances, and restores to a new cluster, are in `ledger`; order, turns, rates and long waits in `backlogs`.
 
+What a run that loses committed records has to keep is in `losses`.
+
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """
 
@@ -69,7 +71,7 @@ def outstanding(model: Model) -> Iterator[Anomaly]:
     for write in model.writes.values():
         if write.act.told_at == inf:
             yield Anomaly("stuck", f"{write.act} does not end")
-        if write.is_scheduled and not write.entries and _is_due(model, write):
+        if write.is_scheduled and not (write.entries or write.is_lost) and _is_due(model, write):
             yield Anomaly("schedule-lost", f"{write}")
     for team in model.teams:
         yield from _undone(model, team)
@@ -80,7 +82,7 @@ def wrong(model: Model, *, is_calm: bool) -> Iterator[Anomaly]:
     for act in model.acts:
         yield from _wrong_with_act(model, act, is_calm=is_calm)
     for entry, who in model.given.items():
-        if entry.part is not None and entry.part.is_committed is False:
+        if entry.part is not None and entry.part.is_committed is False and not entry.write.act.is_torn:
             yield Anomaly("aborted-read", f"{who} was given {entry}")
     for team in model.teams:
         if team.is_transactional:
@@ -91,6 +93,8 @@ def wrong(model: Model, *, is_calm: bool) -> Iterator[Anomaly]:
 
 
 def _wrong_with_act(model: Model, act: Act, *, is_calm: bool) -> Iterator[Anomaly]:
+    if act.is_torn:
+        return
     marks = act.marks if act.is_transaction else set()
     if len(marks) > 1:
         yield Anomaly("torn-transaction", f"{[write.entries for write in act.writes]}")
@@ -112,7 +116,7 @@ def _wrong_with_act(model: Model, act: Act, *, is_calm: bool) -> Iterator[Anomal
         if visible and act.told is Told.NOT_DONE:
             yield Anomaly("refused-write", f"{visible}")
         is_promised = act.told is Told.DONE or True in marks
-        if is_promised and not (visible or is_open or _was_deleted(model, write)):
+        if is_promised and not (visible or is_open or write.is_lost or _was_deleted(model, write)):
             yield Anomaly("false-commit" if act.is_transaction else "lost-write", f"{write} does not count")
         for entry in write.entries if is_calm and act.is_transaction and act.told is Told.DONE else ():
             if entry.log.topic.deleted_at + HEARD_SECONDS < act.ending_at:
@@ -182,6 +186,7 @@ def _is_done(model: Model, team: Team, entry: Entry) -> bool:
 def _leaves_no_trace(model: Model, act: Act) -> bool:
     return all(
         write.is_scheduled
+        or act.is_torn
         or _was_deleted(model, write)
         or any(each.log.topic.is_deleted for each in write.entries)
         for write in act.writes
@@ -193,9 +198,11 @@ def _missed(model: Model, team: Team, entry: Entry) -> str | None:
     log = entry.log
     if entry.at > model.owed_until or (team.starts_at_end and entry.at <= team.began_at):
         return None
+    if entry in team.refused and entry.at < model.letters_lost_at:
+        return None
     if team.rejected_key is not None and entry.key == team.rejected_key:
         return None
-    if log.topic.is_compacted and not team.is_queue and (entry.value is None or log.after(entry)):
+    if log.topic.is_compacted and not team.is_queue and (entry.value is None or _is_replaced(entry)):
         return None
     if any(gone is each.log and each.offset in gap for gone, gap in team.gaps for each in entry.lineage()):
         return None
@@ -203,6 +210,11 @@ def _missed(model: Model, team: Team, entry: Entry) -> str | None:
         return "job-lost" if team.is_queue else "skipped"
     is_owed = team.hears_of_gaps and entry.at > team.began_at and log.topic.restored_from is None
     return "silent-gap" if is_owed else None
+
+
+def _is_replaced(entry: Entry) -> bool:
+    """Whether compaction may have removed a record."""
+    return bool(entry.log.after(entry) or entry.log.lost_after(entry))
 
 
 def _done_twice(team: Team) -> Iterator[Anomaly]:
@@ -245,10 +257,10 @@ def judge_read(name: str, who: str, promised: Iterable[Entry], got: Collection[E
     """A reader has reached the end. Raises Anomaly with that name."""
     for entry in promised:
         log = entry.log
-        if entry in got or entry.offset < log.start:
+        if entry in got or entry.offset < log.start or entry.is_lost or entry.write.act.is_torn:
             continue
         if log.topic.is_compacted:
-            later = log.after(entry)
+            later = log.after(entry) + log.lost_after(entry)
             is_gone = log.topic.forgets_deletions and any(each.value is None for each in (entry, *later))
             if is_gone or any(each in got or each.offset < log.start for each in later):
                 continue
@@ -267,7 +279,9 @@ def judge_whole(who: str, backups: Mapping[Topic, Backup]) -> None:
 def judge_table(who: str, topic: Topic, promised: Iterable[Entry], table: Mapping[bytes, bytes]) -> None:
     """A table has these records, or later ones. Raises Anomaly."""
     for entry in promised:
-        allowed = [entry, *entry.log.after(entry)]
+        if entry.is_lost or entry.write.act.is_torn:
+            continue
+        allowed = [entry, *entry.log.after(entry), *entry.log.lost_after(entry)]
         # Between partitions the later timestamp counts, and a broker's clock stamps what was scheduled.
         by_brokers = [each.timestamp for each in allowed if each.write.is_scheduled]
         allowed += [

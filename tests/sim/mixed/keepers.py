@@ -241,7 +241,7 @@ class Archivist(Keeper):
 
         await self.insist(bring_back)
         for restored in self.model.living(name):
-            got = {entry.origin for log in restored.logs for entry in log.entries.values()}
+            got = {entry.origin for log in restored.logs for entry in (*log.entries.values(), *log.lost)}
             if lacking := [entry for entry in backup.entries.values() if entry not in got]:
                 raise Anomaly("restore-differs", f"{restored} lacks {lacking[0]}")
         stage.restoring.remove(name)

@@ -47,6 +47,10 @@ class Act:
     """When its block was left."""
     writes: list[Write] = field(default_factory=list)
     features: set[str] = field(default_factory=set)
+    is_torn: bool = False
+    """Whether it is a transaction of which a log has lost a record or a marker."""
+    counted: bool | None = None
+    """Whether a lost marker had committed it."""
 
     def __repr__(self) -> str:
         return f"<{self.name}: told {self.told.value}>"
@@ -60,7 +64,10 @@ class Act:
     @property
     def counts(self) -> bool | None:
         """Whether it has taken effect. None: nobody can say."""
-        if marks := self.marks:
+        if self.counted:
+            return True
+        marks = self.marks
+        if True in marks or (marks and not self.is_torn):
             return True in marks
         return None if self.told is Told.UNKNOWN else self.told is Told.DONE
 
@@ -83,6 +90,8 @@ class Write:
     """Of a schedule, which has an entry for each run: when its program began to cancel it."""
     entries: list[Entry] = field(default_factory=list)
     """Where it is in logs, but for copies that were restored."""
+    is_lost: bool = False
+    """Whether a log has lost it after it was committed there."""
 
     def __repr__(self) -> str:
         return f"<{self.name.decode()} to {self.topic} of {self.act}>"
@@ -94,6 +103,9 @@ class Part:
 
     first_offset: int
     is_committed: bool | None = None
+    name: tuple[int, int] = (0, 0)
+    """Its producer id and epoch."""
+    marker_offset: int = -1
 
 
 @dataclass(eq=False)
@@ -113,9 +125,16 @@ class Entry:
     origin: Entry | None = None
     """That of which it is a restored copy."""
     headers: Headers = NO_HEADERS
+    batch: bytes = b""
+    """The stored batch that it is in."""
+    lost_at: float = inf
 
     def __repr__(self) -> str:
         return f"<{self.log}@{self.offset} {self.key.decode()}: {self.write}>"
+
+    @property
+    def is_lost(self) -> bool:
+        return self.lost_at < inf
 
     @property
     def is_visible(self) -> bool:
@@ -142,6 +161,10 @@ class Log:
     by_key: dict[bytes, list[Entry]] = field(default_factory=dict)
     open: dict[tuple[int, int], Part] = field(default_factory=dict)
     """By producer id and epoch."""
+    lost: list[Entry] = field(default_factory=list)
+    """What was committed and then lost. It is no longer in the other fields."""
+    restored_to: float = inf
+    """Where a loss has cut what a restore had written."""
 
     def __repr__(self) -> str:
         return f"{self.topic}-{self.number}"
@@ -153,6 +176,40 @@ class Log:
             for later in self.by_key[entry.key]
             if later.offset > entry.offset and (later.part is None or later.part.is_committed is not False)
         ]
+
+    def lost_after(self, entry: Entry) -> list[Entry]:
+        """The records with its key that came after it, and were lost."""
+        same = (each for each in self.lost if each.key == entry.key)
+        return [each for each in same if each.offset > entry.offset and each.lost_at > entry.stored_at]
+
+    def lose_from(self, offset: int, now: float) -> list[Entry]:
+        """Forget the records and markers from this offset on. Return the records."""
+        for entry in self.entries.values():
+            part = entry.part
+            if part is not None and (entry.offset >= offset or part.marker_offset >= offset):
+                entry.write.act.is_torn = True
+                entry.write.act.counted = entry.write.act.counted or part.is_committed
+        lost = [entry for entry in self.entries.values() if entry.offset >= offset]
+        for entry in lost:
+            del self.entries[entry.offset]
+            self.by_key[entry.key].remove(entry)
+            if entry in entry.write.entries:
+                entry.write.entries.remove(entry)
+            self.add_lost(entry, now)
+        self.open = {name: part for name, part in self.open.items() if part.first_offset < offset}
+        for part in {entry.part: None for entry in self.entries.values() if entry.part is not None}:
+            if part.marker_offset >= offset:
+                part.is_committed, part.marker_offset = None, -1
+                self.open[part.name] = part
+        self.start, self.end = min(self.start, offset), min(self.end, offset)
+        return lost
+
+    def add_lost(self, entry: Entry, now: float) -> None:
+        """Note a record that readers may have got, and that the log does not have."""
+        entry.lost_at, entry.write.is_lost = now, True
+        entry.write.act.is_torn |= entry.part is not None
+        self.by_key.setdefault(entry.key, [])
+        self.lost.append(entry)
 
 
 @dataclass(eq=False)
@@ -222,6 +279,8 @@ class Team:
     done: dict[Entry, list[Act]] = field(default_factory=dict)
     gaps: list[tuple[Log, range]] = field(default_factory=list)
     """The offsets that it was told it has missed."""
+    refused: set[Entry] = field(default_factory=set)
+    """The messages that a worker has made dead letters."""
     rejected_key: bytes | None = None
     """The key of the records that the queue's filter rejects."""
 
@@ -270,6 +329,8 @@ class Model:
         """Whatever a reader was given, with one who was."""
         self.owed_until = inf
         """Teams end at some time. A write whose outcome was unknown may come later."""
+        self.letters_lost_at = -inf
+        """When a topic of dead letters last lost records."""
         self.restoring: dict[str, Backup] = {}
         """What a topic of this name comes from, if a restore makes it."""
 
@@ -309,9 +370,10 @@ class Model:
         for topic in reversed(self.topics.values()):
             if topic.name == record.topic and topic_id in (None, topic.id):
                 logs = topic.logs[record.partition : record.partition + 1]
-                entry = logs[0].entries.get(record.offset) if logs else None
-                if entry is not None and entry.write.name == name_of(record.key, record.value):
-                    return entry
+                for entry in (logs[0].entries.get(record.offset), *logs[0].lost) if logs else ():
+                    is_there = entry is not None and entry.offset == record.offset
+                    if is_there and entry.write.name == name_of(record.key, record.value):
+                        return entry
         raise Anomaly("phantom-read", f"{who} was given {record}, which no log has there")
 
     def did(self, team: Team, entry: Entry, act: Act) -> None:

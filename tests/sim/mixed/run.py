@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
@@ -25,7 +25,7 @@ from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.sim.mixed import features, judge, ledger
+from tests.sim.mixed import features, judge, ledger, losses
 from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.keepers import Founder
@@ -61,6 +61,8 @@ class Plan:
     story: Callable[[Stage], None] | None = None
     """Called as the programs begin, to bring about more."""
     patience_seconds: float = PATIENCE_SECONDS
+    loss: str | None = None
+    """One of `losses.KINDS`. It is drawn only together with the features."""
 
 
 @dataclass(frozen=True)
@@ -77,8 +79,13 @@ class Run:
         self._plan = plan
         self._world = world
         chosen = features.drawn(plan.seed) if plan.features is None else features.whole(plan.features)
+        mix = plan.mix or _mix_of(plan.seed)
+        if plan.loss is not None:
+            chosen -= losses.LEFT_OUT_FEATURES
+            mix = replace(mix, kinds=tuple(it for it in mix.kinds if it not in losses.LEFT_OUT_FAULTS))
         self.stage = Stage(world, chosen, dict(plan.habits))
-        self._nemesis = Nemesis(world, plan.mix or _mix_of(plan.seed))
+        self._losses = None if plan.loss is None else losses.Losses(self.stage, plan.loss)
+        self._nemesis = Nemesis(world, mix)
         self.stage.faults = self._nemesis.mix.kinds
         self._nemesis.on_client_crash = self._crash_one
         world.may_be_logged = self._is_table_of_deleted
@@ -97,11 +104,15 @@ class Run:
             host.start()
         self._until(START_SECONDS, world.is_ready, "brokers do not start")
         features.shape(stage)
+        if self._losses is not None:
+            self._losses.shape()
         founder = Founder(stage)
         self._until(START_SECONDS, lambda: founder.has_ended, "the topics are not made")
         features.begin(stage)
         if self._nemesis.mix.kinds:
             self._nemesis.begin()
+        if self._losses is not None:
+            self._losses.begin()
         if self._plan.story is not None:
             self._plan.story(stage)
         world.run(self._plan.seconds)
@@ -121,6 +132,8 @@ class Run:
         inspector = Inspector(stage)
         self._until(HEAL_SECONDS, lambda: inspector.has_ended, "the inspection does not end")
         self._judge()
+        for anomaly in () if self._losses is None else self._losses.wrong():
+            raise anomaly
         if "backlogs" in stage.features and not world.counts.get("messages woken"):
             raise Anomaly("within-bounds", "no message was shelved and woken")
 
@@ -149,7 +162,7 @@ class Run:
             self._world.run(POLL_SECONDS + (loop.time() - since) / 4)
 
     def _judge(self) -> None:
-        is_calm = not self._nemesis.mix.kinds and self._plan.story is None
+        is_calm = not self._nemesis.mix.kinds and self._plan.story is None and self._losses is None
         for anomaly in judge.wrong(self.stage.model, is_calm=is_calm):
             raise anomaly
         for anomaly in wrong_with_runs(self.stage.model):
@@ -188,6 +201,8 @@ def _mix_of(seed: int) -> Mix:
 def run(plan: Plan) -> MixedReport:
     """Simulate all features under faults from one seed, and judge the outcome."""
     began = time.process_time()
+    if plan.features is None and (loss := losses.drawn(plan.seed)):
+        plan = replace(plan, loss=loss, seconds=plan.seconds + losses.EXTRA_SECONDS)
     anomaly: Anomaly | None = None
 
     def make(loop: SimLoop) -> World:
@@ -202,6 +217,7 @@ def run(plan: Plan) -> MixedReport:
         small_coordinators(plan.seed),
         busy_journal(plan.seed),
         _small(),
+        nullcontext() if plan.loss is None else losses.small_margins(),
         running(make) as world,
         installed(world),
     ):

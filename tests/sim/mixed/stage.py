@@ -65,6 +65,8 @@ class Stage:
         """Topics that are being replaced. Nobody else does that meanwhile."""
         self.restoring: set[str] = set()
         """Those of them which teams leave, as the manual asks."""
+        self.teams_are_away = False
+        """Whether the teams of `topics` do nothing until the faults end."""
         self.takers: Counter[str] = Counter()
         """How many producers have asked for each transactional id."""
         self.faults: tuple[str, ...] = ()
@@ -148,7 +150,11 @@ class Program(SdkProcess):
 
     def may_work(self, team: Team | None) -> bool:
         """Whether it goes on as a member of that team."""
-        return self.goes_on and (team is None or self.stage.restoring.isdisjoint(team.topics))
+        if team is None:
+            return self.goes_on
+        stage = self.stage
+        is_away = stage.teams_are_away and stage.phase is Phase.BUSY and team.topics[0] in stage.topics
+        return self.goes_on and not is_away and stage.restoring.isdisjoint(team.topics)
 
     def known(self, client: Client, name: str) -> Topic | None:
         """The topic that its client knows by this name."""

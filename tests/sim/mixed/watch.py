@@ -38,6 +38,8 @@ class Watch:
         """Not that of the last inspection."""
         self.on_internal: Callable[[BrokerHost, Partition], None] = lambda *_told: None
         """Told of the leader of an internal topic whose log or high watermark has moved."""
+        self.on_lost: Callable[[Log, list[Entry], BrokerHost], None] = lambda *_told: None
+        """Told of the committed records that a new leader lacks."""
         self._world = world
         self._model = model
         self._invariants = invariants
@@ -46,6 +48,8 @@ class Watch:
         self._appended: dict[tuple[int, str], list[Batch]] = {}
         """By broker and directory: what is not in the model yet."""
         invariants.on_leader = self._leader_moved
+        invariants.on_lost = self._lost
+        invariants.on_deposed = self._deposed_moved
         world.on_round.append(self._look_at_metadata)
         world.on_round.append(invariants.look)
 
@@ -153,6 +157,39 @@ class Watch:
         if stored.log_start > log.start:
             self._begins_later(log, stored.log_start, batches)
 
+    def _lost(self, host: BrokerHost, partition: Partition, offset: int) -> None:
+        topic, stored, now = self._model.topics.get(partition.key[0]), partition.log, self._model.now()
+        self._world.note(f"{partition.name} has lost its records from {offset} on")
+        if topic is None or stored is None:
+            self._model.letters_lost_at = now
+            return
+        log = topic.logs[partition.key[1]]
+        if not topic.image.config.restoring:
+            log.restored_to = min(log.restored_to, offset)
+        # After a second loss, the log may have records again that were lost in the first.
+        later = (
+            stored._segments.batches_from(max(offset, stored.log_start)) if offset < stored.log_end else ()
+        )
+        self._appended[host.broker_id, stored.directory.name] = [each.batch for each in later]
+        if entries := log.lose_from(offset, now):
+            self.on_lost(log, entries, host)
+
+    def _deposed_moved(self, host: BrokerHost, partition: Partition) -> None:
+        topic, stored = self._model.topics.get(partition.key[0]), partition.log
+        if topic is None or stored is None:
+            return
+        log = topic.logs[partition.key[1]]
+        for batch in self._appended.get((host.broker_id, stored.directory.name), []):
+            header = batch.header
+            if header.next_offset > partition.high_watermark or header.attributes & Attributes.CONTROL:
+                continue
+            for record in decode_batch(batch).records(topic.name, log.number):
+                write = self._model.writes[name_of(record.key or b"", record.value)]
+                if not write.entries and not write.is_lost:
+                    part = Part(header.base_offset) if header.attributes & Attributes.TRANSACTIONAL else None
+                    now = self._model.now()
+                    log.add_lost(Entry(log, record.offset, record.key, record.value, write, part, now), now)
+
     def _begins_later(self, log: Log, start: int, ahead: Sequence[Batch]) -> None:
         log.start = start
         topic = log.topic
@@ -171,10 +208,11 @@ class Watch:
         if header.attributes & Attributes.CONTROL:
             if header.attributes & Attributes.TRANSACTIONAL and (part := log.open.pop(_name(header), None)):
                 part.is_committed = header.base_sequence == 1
+                part.marker_offset = header.base_offset
                 log.topic.features.add("transactions")
             return
         if header.attributes & Attributes.TRANSACTIONAL:
-            part = log.open.setdefault(_name(header), Part(header.base_offset))
+            part = log.open.setdefault(_name(header), Part(header.base_offset, name=_name(header)))
         for record in decode_batch(batch).records(log.topic.name, log.number):
             write = self._model.writes.get(name_of(record.key or b"", record.value))
             if record.key in EXPIRING:
@@ -184,7 +222,7 @@ class Watch:
                 raise Anomaly("phantom-write", f"{log} has {record}, which nobody has sent there")
             entry = Entry(log, record.offset, record.key, record.value, write, part, self._model.now())
             entry.timestamp, entry.stored_at = record.timestamp, entry.at
-            entry.headers = record.headers
+            entry.headers, entry.batch = record.headers, bytes(batch.data)
             if log.topic.owner is not None:
                 log.topic.owner.features.add("priorities")
             log.entries[entry.offset] = entry
@@ -201,7 +239,8 @@ class Watch:
 
     def _trace_back(self, entry: Entry) -> None:
         log, backup = entry.log, entry.log.topic.restored_from
-        if backup is None or log.number >= len(backup.ends) or entry.offset >= backup.ends[log.number]:
+        has_copy = backup is not None and log.number < len(backup.ends)
+        if not has_copy or entry.offset >= min(backup.ends[log.number], log.restored_to):
             entry.write.entries.append(entry)
             if entry.write.is_scheduled:
                 log.topic.features.add("cron" if entry.write.recurs_until else "schedules")

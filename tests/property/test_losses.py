@@ -1,0 +1,305 @@
+"""After a log has lost committed records, whatever is acknowledged later is delivered (rules 3, 25 and Q1).
+
+Each story loses the unsynced end of a log on one simulated broker. Its offsets are then given out again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from millpond.backup import back_up, restore
+from millpond.backup.writing import _BackupRun
+from millpond.wire.record import TopicPartition
+from tests.sim.cluster.script import play, replica, values_of, within
+from tests.sim.mixed.keepers import Shelf
+
+pytestmark = pytest.mark.simulated
+
+NEVER_SYNCED = {"flush": "interval", "flush_interval_ms": 3_600_000}
+JOBS = TopicPartition("jobs", 0)
+
+
+def story(told):
+    """Make a test of a story that gets the world, a client, and the empty topic `jobs`."""
+
+    async def with_topic(world, client):
+        await client.admin.create_topic("jobs", partitions=1, config=NEVER_SYNCED)
+        await told(world, client)
+
+    def test():
+        play(with_topic, brokers=1, voters=1)
+
+    return test
+
+
+async def send(client, name, count, **options):
+    values = [f"{name} {number}".encode() for number in range(count)]
+    async with client.producer() as producer:
+        await producer.send_many("jobs", values, **options)
+    return values
+
+
+def end_of_file(world, topic="jobs"):
+    segment = replica(world, 1, topic).log._segments.last
+    return segment.path, segment.size_bytes
+
+
+async def lose_since(world, end):
+    """Kill the broker, and start it again with only so much of a log."""
+    host = world.hosts[1]
+    host.kill()
+    host.disk.cut(*end)
+    host.start()
+    await within(30, world.is_whole)
+
+
+@asynccontextmanager
+async def losing(world, topic="jobs"):
+    """What the block writes to the topic is lost."""
+    end = end_of_file(world, topic)
+    yield
+    await lose_since(world, end)
+
+
+async def work(client, seconds=15.0, **options):
+    done = []
+
+    async def handle(message):
+        done.append(message.value)
+
+    async with client.worker("jobs", group="g", **options) as worker:
+        running = asyncio.create_task(worker.run(handle))
+        await asyncio.sleep(seconds)
+    await running
+    return done
+
+
+async def read_as_group(client, **options):
+    async with client.consumer("jobs", group="g", stop="end", **options) as consumer:
+        return [record.value async for record in consumer]
+
+
+# --- queues -----------------------------------------------------------------------------------------------
+
+
+@story
+async def test_a_queue_without_workers_counts_the_new_jobs_and_retention_keeps_them(world, client):
+    await send(client, "kept", 1)
+    async with losing(world):
+        await send(client, "lost", 30)
+        await work(client, 1)
+    new = await send(client, "new", 20)
+    assert (await client.admin.describe_queue("jobs", "g")).ready == 20
+    await client.admin.alter_topic("jobs", config={"retention_ms": 1000})
+    await asyncio.sleep(30)
+    assert await work(client) == new
+
+
+@story
+async def test_what_a_filter_has_settled_without_a_lease_is_forgotten(world, client):
+    await client.admin.alter_queue("jobs", "g", filter="key = wanted")
+    await send(client, "first", 1, keys=[b"wanted"])
+    await work(client, 1)
+    waiting = await send(client, "waiting", 1, keys=[b"wanted"])
+    await send(client, "other", 3000, keys=[b"other"] * 3000)
+    async with losing(world):
+        await send(client, "lost", 30, keys=[b"other"] * 30)
+        await asyncio.sleep(3)
+    new = await send(client, "new", 20, keys=[b"wanted"] * 20)
+    assert set(await work(client)) == {*waiting, *new}
+
+
+@story
+async def test_a_queue_that_has_lost_all_its_records_does_not_begin_at_the_end_again(world, client):
+    await work(client, 1, start="end")
+    async with losing(world):
+        await send(client, "lost", 5)
+        await work(client, 1, start="end")
+    await client.admin.purge("jobs", "g", state="ready")  # which loads the queue's state, and cuts it
+    new = await send(client, "new", 3)
+    assert await work(client, start="end") == new
+
+
+@story
+async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client):
+    async def reject_all():
+        async with client.worker("jobs", group="g") as worker:
+            running = asyncio.create_task(worker.run(reject))
+            await asyncio.sleep(15)
+        await running
+
+    async def reject(message):
+        await message.reject("no")
+
+    first = await send(client, "first", 1)
+    await reject_all()
+    async with losing(world, "jobs.dlq"):
+        await send(client, "lost", 2)
+        await reject_all()
+    new = await send(client, "new", 2)
+    await reject_all()
+    assert await values_of(client, "jobs.dlq") == first + new
+
+
+# --- producers --------------------------------------------------------------------------------------------
+
+
+@story
+async def test_an_idempotency_key_of_a_lost_record_is_forgotten_with_it(world, client):
+    async with client.producer() as producer:
+        async with losing(world):
+            await producer.send_many("jobs", [b"once"], idempotency_key="order 7")
+            await asyncio.sleep(5)
+        await producer.send("jobs", b"other")
+        await producer.send_many("jobs", [b"once"], idempotency_key="order 7")
+    assert await values_of(client, "jobs") == [b"other", b"once"]
+
+
+# --- groups and consumers ---------------------------------------------------------------------------------
+
+
+@story
+async def test_a_group_lags_by_the_new_records_and_reads_them_though_its_offset_is_past_the_end(
+    world, client
+):
+    await send(client, "kept", 2)
+    async with losing(world):
+        await send(client, "lost", 30)
+        await read_as_group(client)
+    new = await send(client, "new", 20)
+    (offset,) = (await client.admin.describe_group("g")).offsets
+    assert (offset.committed, offset.lag_records) == (2, 20)
+    assert await client.admin.reset_offsets("g", "jobs", shift=1, dry_run=True) == {JOBS: 3}
+    await asyncio.sleep(6)
+    ((_, _, [(_, measured)]),) = world.hosts[1].broker.groups().lag.lags()
+    assert measured.records == 20
+    assert await read_as_group(client) == new
+
+
+def test_a_position_at_the_end_that_no_record_led_to_has_an_epoch():
+    async def begins_there(client):
+        async with client.consumer("jobs", group="g", start="end") as consumer:
+            await consumer.poll(1, 2.0)
+
+    async def is_reset(client):
+        await read_as_group(client, commit="manual")
+        await client.admin.reset_offsets("g", "jobs", to="end")
+
+    async def seeks(client):
+        async with client.consumer("jobs", group="g") as consumer:
+            await consumer.poll(1, 2.0)
+            await consumer.seek("jobs", 0, offset=12)
+            await consumer.poll(1, 2.0)
+
+    for go_to_the_end in (begins_there, is_reset, seeks):
+
+        async def told(world, client, go_to_the_end=go_to_the_end):
+            await send(client, "kept", 2)
+            async with losing(world):
+                for _ in range(10):
+                    await send(client, "lost", 1)
+                await go_to_the_end(client)
+            new = await send(client, "new", 20)
+            assert await read_as_group(client) == new, go_to_the_end.__name__
+
+        story(told)()
+
+
+@story
+async def test_the_commit_of_a_lost_record_does_not_pass_over_the_new_ones(world, client):
+    await send(client, "kept", 1)
+    async with client.consumer("jobs", group="g", commit="manual", session_timeout=60) as consumer:
+        async with losing(world):
+            await send(client, "lost", 10)
+            await asyncio.sleep(1)
+            *_, last = await consumer.poll(20, 1.0)
+        assert await consumer.poll(20, 3.0) == []
+        await consumer.commit(last)
+    new = await send(client, "new", 20)
+    assert await read_as_group(client) == new
+
+
+@story
+async def test_a_poll_has_no_records_from_both_sides_of_a_loss(world, client):
+    async with client.consumer("jobs") as consumer:
+        async with losing(world):
+            lost = await send(client, "lost", 3)
+            await asyncio.sleep(1)
+        new = await send(client, "new", 3)
+        await asyncio.sleep(3)
+        assert [record.value for record in await consumer.poll(20, 1.0)] == lost
+        assert [record.value for record in await consumer.poll(20, 1.0)] == new
+
+
+@story
+async def test_a_reader_does_not_wait_for_an_end_that_is_lost(world, client):
+    kept = await send(client, "kept", 2)
+    end = end_of_file(world)
+    await send(client, "lost", 10)
+    async with client.consumer("jobs", stop="end") as consumer:
+        await lose_since(world, end)
+        async with asyncio.timeout(30):
+            assert [record.value async for record in consumer] == kept
+
+
+@story
+async def test_a_table_shows_its_own_write_at_the_offset_of_a_lost_record(world, client):
+    await client.admin.create_topic(
+        "state", partitions=1, config=NEVER_SYNCED | {"cleanup_policy": "compact"}
+    )
+    async with client.table("state") as table:
+        async with losing(world, "state"):
+            for number in range(5):
+                await table.set(b"lost", b"%d" % number)
+        await table.set(b"new", b"value")
+        assert dict(table) == {b"new": b"value"}
+
+
+# --- backups ----------------------------------------------------------------------------------------------
+
+
+async def restored(client, shelf):
+    await client.admin.delete_topic("jobs")
+    await restore(client, shelf, topics=["jobs"])
+
+
+@story
+async def test_a_backup_has_the_new_records_as_waiting(world, client):
+    await send(client, "kept", 1)
+    async with losing(world):
+        await send(client, "lost", 10)
+        await work(client, 1)
+        async with client.consumer("jobs", group="readers", stop="end") as consumer:
+            assert len([record async for record in consumer]) == 11
+    new = await send(client, "new", 20)
+    saved = await back_up(client, shelf := Shelf())
+    assert saved.notes == ("jobs-0 has lost records that 'readers' had read",)
+    await restored(client, shelf)
+    assert await work(client) == new
+    async with client.consumer("jobs", group="readers", stop="end") as consumer:
+        assert [record.value async for record in consumer] == new
+
+
+def test_a_backup_reads_the_queues_again_after_a_loss_while_it_copies(monkeypatch):
+    async def told(world, client):
+        await send(client, "kept", 1)
+        end, new = end_of_file(world), []
+        await send(client, "lost", 10)
+        await work(client, 1)
+        copy_all = _BackupRun._copy_all
+
+        async def after_a_loss(*arguments):
+            if not new:
+                await lose_since(world, end)
+                new.extend(await send(client, "new", 20))
+            return await copy_all(*arguments)
+
+        monkeypatch.setattr(_BackupRun, "_copy_all", after_a_loss)
+        await back_up(client, shelf := Shelf())
+        await restored(client, shelf)
+        assert await work(client) == new
+
+    story(told)()
