@@ -19,7 +19,7 @@ from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 from millpond_broker.core.queues.progress import Change, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS
-from millpond_broker.core.storage.leader_epochs import LeaderEpochs
+from millpond_broker.core.storage.leader_epochs import History
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
 from millpond_broker.queues.dispatcher import Dispatchers
@@ -46,10 +46,13 @@ class Partition:
     def __init__(self) -> None:
         self.topic_id, self.name, self.leader = TOPIC, TopicPartition("jobs", 0), Leader()
         self.reads = 0
-        self.log = SimpleNamespace(epochs=LeaderEpochs([(1, 0)]), log_start=0, log_end=10)
+        self.log = SimpleNamespace(log_start=0, log_end=10)
 
     def leading(self):
         return self.log, self.leader
+
+    def history(self):
+        return History(((1, 0),), 10)
 
     def check_restored(self):
         """It is no copy of a backup."""

@@ -6,16 +6,26 @@ import pytest
 
 from millpond.wire.errors import NotLeader
 from millpond.wire.ranges import Range
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
     Loaded,
     LoadProgress,
     QueueMachine,
+    ReadProgress,
     StoreProgress,
     divergence_offset,
 )
-from millpond_broker.core.queues.messages import decode_reply, decode_request, encode_reply, encode_request
+from millpond_broker.core.queues.messages import (
+    before_losses_level,
+    decode_reply,
+    decode_request,
+    encode_reply,
+    encode_request,
+)
+from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD
 from millpond_broker.core.queues.progress import Change, Redelivery
+from millpond_broker.core.storage.leader_epochs import History
 
 KEY = ("emails", "ab" * 16, 3)
 
@@ -94,3 +104,68 @@ def test_a_leader_that_has_a_successor_cannot_load():
     machine = QueueMachine()
     ask(machine, LoadProgress(KEY, ((1, 0), (2, 50)), 50))
     assert isinstance(ask(machine, LoadProgress(KEY, ((1, 0),), 60)), NotLeader)
+
+
+# --- lost records -----------------------------------------------------------------------------------------
+
+BEFORE_THE_LOSS = History(((0, 0),), 100)
+AFTER_THE_LOSS = History(((0, 0), (1, 80)), 120)
+AFTER_A_FAIL_OVER = History(((0, 0), (1, 80), (2, 120)), 120)
+
+
+def load_with_cuts(machine, history):
+    reply = ask(machine, LoadProgress(KEY, *history, wants_cuts=True))
+    assert decode_reply(encode_reply(reply)) == reply
+    return reply
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        Change((Range(0, 100),), leased_to=100),
+        Change((Range(90, 95),), leased_to=10),
+        Change(again=((90, Redelivery(0, is_cancelled=True)),), leased_to=10),
+    ],
+    ids=["leased", "settled without a lease", "cancelled without a lease"],
+)
+def test_neither_a_read_nor_a_load_has_anything_of_lost_records(change):
+    machine = QueueMachine()
+    ask(machine, StoreProgress(KEY, load_with_cuts(machine, BEFORE_THE_LOSS).load, 1, change))
+    read = ask(machine, ReadProgress(KEY, history=AFTER_THE_LOSS)).progress
+    assert read.count_unsettled(80, 120) == 40
+    assert not read.again
+    assert load_with_cuts(machine, AFTER_THE_LOSS).progress == read
+    with pytest.raises(NotLeader):
+        raise ask(machine, ReadProgress(KEY, history=BEFORE_THE_LOSS))
+
+
+def test_the_holder_of_a_lost_record_does_not_get_the_new_one_after_another_fail_over():
+    machine = QueueMachine()
+    first = load_with_cuts(machine, BEFORE_THE_LOSS).load
+    ask(machine, StoreProgress(KEY, first, 1, Change(leased_to=100)))
+    ask(machine, StoreProgress(KEY, load_with_cuts(machine, AFTER_THE_LOSS).load, 1, Change(leased_to=200)))
+    successor = QueueMachine()
+    for event in machine.snapshot():
+        successor.apply(event)
+    loaded = load_with_cuts(successor, AFTER_A_FAIL_OVER)
+    table = LeaseTable(
+        loaded.progress,
+        load=loaded.load,
+        epoch_start=120,
+        epoch_began=0,
+        now=0,
+        jitter=float,
+        cuts=loaded.cuts,
+    )
+    ticket = first * TICKETS_OF_LOAD + 1
+    table.connect("slow", [(ticket, Range(78, 90))], 0)
+    assert [*table.workers["slow"].held[ticket].left] == [Range(78, 80)]
+
+
+def test_brokers_of_the_previous_level_get_requests_that_they_know():
+    load = before_losses_level(LoadProgress(KEY, *AFTER_THE_LOSS, wants_cuts=True))
+    assert encode_request(load).endswith(b",3,120,[0,1],[0,80]]")
+    assert encode_request(before_losses_level(ReadProgress(KEY, True, AFTER_THE_LOSS))).endswith(b",3,true]")
+    machine = QueueMachine()
+    ask(machine, StoreProgress(KEY, load_with_cuts(machine, BEFORE_THE_LOSS).load, 1, Change(leased_to=100)))
+    assert ask(machine, load).cuts == ()
