@@ -96,7 +96,7 @@ class BrokerHost:
             world.loop, rate=self.random.uniform(0.9999, 1.0001), skew_ms=self.random.randrange(-500, 500)
         )
         self.lives = 0
-        self.is_off = False
+        self.is_kept_off = False
         """Whether the machine stays off, whoever wants it started."""
         self.owner: Owner | None = None
         """Of the process that runs; None while none does."""
@@ -140,7 +140,7 @@ class BrokerHost:
 
     def start(self) -> None:
         """Start a process, unless one runs."""
-        if self.owner is not None or self.is_off:
+        if self.owner is not None or self.is_kept_off:
             return
         self.lives += 1
         self.owner = Owner(f"broker {self.broker_id}, life {self.lives}")

@@ -11,6 +11,7 @@ miscounted-lag      a group without members lags by each record that it has yet 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -51,6 +52,8 @@ LEFT_OUT_FEATURES: Final = frozenset({"keys", "slots", "cron"})
 LEFT_OUT_FAULTS: Final = frozenset({*BAD_DISKS, "sync fails", STAYS_FULL})
 """These are judged on the promise that another replica has every record."""
 REJECTED_KEY: Final = b"k0"
+FILTER: Final = "key in (k1, k2, k3) or key matches *.*"
+"""It accepts all other keys of `writers`."""
 WARNINGS: Final = ("election_in_doubt",)
 
 
@@ -99,9 +102,10 @@ class Losses:
 
     def shape(self) -> None:
         """Give the topics the settings with which the loss can happen."""
+        interval_ms = self._stage.habit(self._random, "syncs every", 1500, 5000)
         for made in self._stage.topics.values():
             if self._kind == POWER:
-                made["config"] |= {"flush": "interval", "flush_interval_ms": 5000}
+                made["config"] |= {"flush": "interval", "flush_interval_ms": interval_ms}
                 made["config"]["segment_bytes"] *= 8  # a full segment is synced
             elif self._kind == UNCLEAN:
                 made |= {"replicas": 2, "min_insync": 1}
@@ -182,10 +186,10 @@ class Losses:
     def _turn_off(self, host: BrokerHost, seconds: float) -> None:
         def turn_on() -> None:
             self.absent = None if self.absent is host else self.absent
-            host.is_off = False
+            host.is_kept_off = False
             host.start()
 
-        host.is_off = True
+        host.is_kept_off = True
         host.kill()
         self._world.loop.call_later(seconds, turn_on)
 
@@ -216,7 +220,8 @@ class Losses:
             may_remove = topic.is_compacted or not topic.features.isdisjoint(("retention", "trimming"))
             for entry in () if may_remove else loss.copies:
                 self._world.count("copies kept")
-                if not any(entry.batch in data for data in files):
+                as_set_aside = json.dumps((entry.value or b"").decode()).encode()
+                if not any(entry.batch in data or as_set_aside in data for data in files):
                     yield Anomaly("copy-destroyed", f"{entry}")
 
 
@@ -255,9 +260,7 @@ class Accountant(Program):
             settings = topic.image.queues.get(team.name)
             if settings is not None and not settings.filter and not team.is_transactional:
                 team.rejected_key = REJECTED_KEY
-                await client.admin.alter_queue(
-                    topic.name, team.name, filter=f"key != {REJECTED_KEY.decode()}"
-                )
+                await client.admin.alter_queue(topic.name, team.name, filter=FILTER)
 
     async def _move_away(self, client: Client, topic: Topic) -> None:
         absent = self._losses.absent

@@ -61,6 +61,7 @@ from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import compacting
 from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.coordinator import Transactions
+from tests.sim.mixed.loss_mutants import LOSSES
 from tests.sim.mixed.planting import Mutant, around
 from tests.sim.mixed.stories import (
     Story,
@@ -858,6 +859,7 @@ BACKLOGS: Final = (
 
 MUTANTS: Final = (
     *BACKLOGS,
+    *LOSSES,
     *WHOLENESS,
     *TRANSACTIONS,
     *GROUPS,

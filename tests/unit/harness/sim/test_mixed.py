@@ -11,8 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.sim.mixed import losses
 from tests.sim.mixed.backlogs import KINDS
 from tests.sim.mixed.features import NAMES, Meeting, meetings_told
+from tests.sim.mixed.loss_mutants import losing
 from tests.sim.mixed.model import Entry, KeyCall, Log, Topic
 from tests.sim.mixed.mutants import MUTANTS, RESTARTED_BACKLOG, Mutant, backlog_of
 from tests.sim.mixed.registers import _wrong_writes
@@ -41,6 +43,18 @@ def test_each_kind_of_backlog_is_shelved_and_woken(backlog) -> None:
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.counts["messages shelved"] >= report.counts["messages woken"] > 30
     assert report.counts["states compared"] > 0
+
+
+@pytest.mark.parametrize("kind", losses.KINDS)
+def test_a_loss_does_not_spread(kind) -> None:
+    features = "transactions", "groups", "queues", "schedules", "tables", "restore"
+    habits = {"teams_stay_away": True, "replaces_the_absent": True, "alone_too": True, "backup_every": 3.0}
+    for seed in range(TRIES):  # a restore or a checkpoint may come just before the loss
+        report = run(losing(kind, *features, seconds=8, **habits)(seed))
+        assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
+        if report.counts.get(f"losses: {kind}"):
+            return
+    pytest.fail("no run has lost a record")
 
 
 def test_features_meet_by_what_happens_and_not_by_being_drawn() -> None:
