@@ -18,9 +18,10 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import backlogs, keepers, ledger
+from tests.sim.mixed import backlogs, balancing, keepers, ledger
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
+from tests.sim.mixed.lost_journals import JournalThief
 from tests.sim.mixed.model import Model, Team
 from tests.sim.mixed.queues import Operator, Pauses, PickyHand, Prioritizer
 from tests.sim.mixed.readers import Member, Reporter, Tabler
@@ -32,7 +33,7 @@ from tests.sim.mixed.writers import Scheduler, Writer
 TOPICS: Final = ("a", "b")
 """So few that features meet. The second one is compacted, if any is."""
 SEGMENT_BYTES: Final = 4096
-SHARES: Final = {"transactions": 0.85, "backlogs": 1.0}
+SHARES: Final = {"transactions": 0.85, "backlogs": 1.0, "balancing": 0.15, "journal loss": 0.3}
 """Of the runs, those that have these features."""
 
 
@@ -175,6 +176,8 @@ FEATURES: Final = (
     Feature(
         "backlogs", _backlogs, lambda stage: stage.own_topics.update({backlogs.TOPIC: {"partitions": 1}})
     ),
+    Feature("balancing", balancing.Replacer, lambda stage: stage.own_topics.update(balancing.TOPICS)),
+    Feature("journal loss", JournalThief),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

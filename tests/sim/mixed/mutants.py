@@ -63,6 +63,7 @@ from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.loss_mutants import LOSSES
 from tests.sim.mixed.planting import Mutant, around
+from tests.sim.mixed.storage_mutants import STORAGE
 from tests.sim.mixed.stories import (
     Story,
     a_disk_is_slow,
@@ -860,6 +861,7 @@ BACKLOGS: Final = (
 MUTANTS: Final = (
     *BACKLOGS,
     *LOSSES,
+    *STORAGE,
     *WHOLENESS,
     *TRANSACTIONS,
     *GROUPS,

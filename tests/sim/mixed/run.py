@@ -78,12 +78,10 @@ class Run:
     def __init__(self, plan: Plan, world: World) -> None:
         self._plan = plan
         self._world = world
-        chosen = features.drawn(plan.seed) if plan.features is None else features.whole(plan.features)
         mix = plan.mix or _mix_of(plan.seed)
         if plan.loss is not None:
-            chosen -= losses.LEFT_OUT_FEATURES
             mix = replace(mix, kinds=tuple(it for it in mix.kinds if it not in losses.LEFT_OUT_FAULTS))
-        self.stage = Stage(world, chosen, dict(plan.habits))
+        self.stage = Stage(world, _features_of(plan), dict(plan.habits))
         self._losses = None if plan.loss is None else losses.Losses(self.stage, plan.loss)
         self._nemesis = Nemesis(world, mix)
         self.stage.faults = self._nemesis.mix.kinds
@@ -191,6 +189,11 @@ class Run:
         )
 
 
+def _features_of(plan: Plan) -> frozenset[str]:
+    chosen = features.drawn(plan.seed) if plan.features is None else features.whole(plan.features)
+    return chosen if plan.loss is None else chosen - losses.LEFT_OUT_FEATURES
+
+
 def _mix_of(seed: int) -> Mix:
     random = Random(f"mix {seed}")
     count = 0 if seed % CALM_EVERY == 0 else random.choice((1, 2, 4, len(ALL_FAULTS)))
@@ -208,6 +211,7 @@ def run(plan: Plan) -> MixedReport:
     def make(loop: SimLoop) -> World:
         lag = Random(f"lag {plan.seed}").choice((0.002, 0.05, 0.5)) if plan.mix is None else 0.002
         is_many = plan.seed % MANY_EVERY == MANY_EVERY - 1 and plan.mix is None
+        is_many |= "balancing" in _features_of(plan)
         return World(loop, plan.seed, 4 if is_many else 3, lag_seconds=lag, voters=3)
 
     # What simulated processes leave undelivered as they end is not for this one to report at its exit.
@@ -224,7 +228,7 @@ def run(plan: Plan) -> MixedReport:
         simulated, started_at = Run(plan, world), world.loop.time()
         model = simulated.stage.model
         try:
-            with simulated.stage.watch.installed(), watching_shelves(world):
+            with simulated.stage.watch.installed(), watching_shelves(world), simulated.stage.patches:
                 simulated.play()
         except Anomaly as found:
             anomaly = found

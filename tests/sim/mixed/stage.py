@@ -7,6 +7,7 @@ import enum
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from math import inf
 from random import Random
 from typing import Any, Final, TypeVar
@@ -73,6 +74,8 @@ class Stage:
         """The kinds that may strike."""
         self.awaited: list[Callable[[], Iterable[Anomaly]]] = []
         """Each tells what has still to happen for one feature, as `judge.outstanding` does."""
+        self.patches = ExitStack()
+        """What features replace in the product, until the run ends."""
         self.programs: list[Program] = []
         self.troupes: list[Troupe] = []
         self.next_host = itertools.count(FIRST_HOST).__next__

@@ -1,0 +1,32 @@
+"""Planted bugs in how brokers notice a lost journal, and in the order of repairs."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from millpond_broker.core.cluster import balancer
+from millpond_broker.storage import journal
+from millpond_broker.storage.journal_ends import NOTHING_LISTED
+from tests.sim.mixed.planting import Mutant
+from tests.sim.mixed.stories import story
+
+LOST_JOURNAL: Final = story("journal loss", seconds=5.0)
+REPLACED_BROKER: Final = story("balancing", seconds=5.0, stays_away_for=6.0)
+
+STORAGE: Final = (
+    Mutant(
+        "nothing says which files the journal must have (rule 72)",
+        ("journal-unreported",),
+        ((journal, "read_listed", lambda _files, _directory: NOTHING_LISTED),),
+        LOST_JOURNAL,
+    ),
+    Mutant(
+        "repairs go by the number of the partition (rule 55)",
+        ("repair-order",),
+        (
+            (balancer._Pass, "_rank_of_repair", lambda _self, _part: 0),
+            (balancer._Part, "refuses_writes", False),
+        ),
+        REPLACED_BROKER,
+    ),
+)
