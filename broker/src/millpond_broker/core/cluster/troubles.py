@@ -63,7 +63,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.LOG_DAMAGED: "the log is damaged",
         TroubleKind.RECORDS_LOST: "records were lost",
         TroubleKind.RECORDS_SET_ASIDE: "the leader lacks records that may have been acknowledged",
-        TroubleKind.ELECTION_IN_DOUBT: "a leader that may lack acknowledged records was elected within an hour",
+        TroubleKind.ELECTION_IN_DOUBT: "a leader of the last hour may lack acknowledged records",
         TroubleKind.DISK_SLOW: "the disk is far slower than those of the other brokers",
         TroubleKind.CLOCK: "the clock needs attention",
         TroubleKind.PEER_UNREACHABLE: "the peer port of a running broker cannot be reached from here",
