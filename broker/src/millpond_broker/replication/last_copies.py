@@ -122,9 +122,10 @@ class LastCopies:
         def copy() -> list[Path | None]:
             if not self._files.exists(directory):
                 return []
-            copies = [self._copy_segments(directory, log, shared_end)] if is_in_doubt else []
-            for aside in aside_files(self._files, directory):
-                copies.append(self._copy_old_segment(aside, log, shared_end, recovering_epoch))
+            asides = aside_files(self._files, directory)
+            copies = [self._copy_old_segment(aside, log, shared_end, recovering_epoch) for aside in asides]
+            if is_in_doubt:
+                copies.append(self._copy_segments(directory, log, shared_end))
             return copies
 
         try:
@@ -177,12 +178,14 @@ class LastCopies:
     def _copy_segments(self, directory: Path, log: Log | None, offset: int) -> Path | None:
         """Copy a log's records from `offset` on, except aborted ones."""
         label = "unopened"
+        near = None
         if log is not None:
             with suppress(OSError):  # the files then are as after a crash, and have all records too
                 log.postponed.catch_up()
             offset = max(offset, log.log_start)
             label = f"{offset}-{log.log_end}-epoch-{log.last_epoch}"
-        batches = intact_batches(self._files, segments_from(self._files, directory, offset))
+            near = log.index_entry_before(min(offset, log.log_end))
+        batches = intact_batches(self._files, segments_from(self._files, directory, offset), near)
         if log is not None:
             is_aborted = log.producers.transactions.is_aborted
             batches = (batch for batch in batches if not is_aborted(batch.header))

@@ -129,16 +129,21 @@ def lend_after_damage(files: Files, directory: Path, offset: int) -> Loan:
     return NO_LOAN
 
 
+def position_before(file: File, offset: int, near: IndexEntry | None) -> int:
+    """Return where to begin a search for this offset: at the hint if the file confirms it, or else at 0."""
+    if near is not None and near.offset <= offset:
+        with suppress(BadBatch, StopIteration):
+            if next(scan(file, near.position, file.size(), 1)).batch.header.base_offset == near.offset:
+                return near.position
+    return 0
+
+
 def _read_intact_batches(
     files: Files, path: Path, offset: int, near: IndexEntry | None, *, skips_damage: bool = False
 ) -> bytes:
     file = files.open(path)
     try:
-        position = 0
-        if near is not None and near.offset <= offset:
-            with suppress(BadBatch, StopIteration):
-                if next(scan(file, near.position, file.size(), 1)).batch.header.base_offset == near.offset:
-                    position = near.position
+        position = position_before(file, offset, near)
         run = bytearray()
         for found in walk(file, 0, None, may_have_gaps=True, position=position):
             if isinstance(found, Hole):

@@ -20,7 +20,7 @@ from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.files import Files
-from millpond_broker.storage.salvage import walk
+from millpond_broker.storage.salvage import IndexEntry, position_before, walk
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.storage.segment import segment_bases, segment_path
 
@@ -61,11 +61,14 @@ def segments_from(files: Files, directory: Path, offset: int) -> list[Path]:
     return [segment_path(directory, base) for base in bases if base not in before]
 
 
-def intact_batches(files: Files, segments: Iterable[Path]) -> Iterator[Batch]:
-    """Yield the batches of these files, also those behind damage. Raises OSError, UnsupportedFormat."""
+def intact_batches(files: Files, segments: Iterable[Path], near: IndexEntry | None = None) -> Iterator[Batch]:
+    """Yield the batches of these files, also those behind damage. Those before the batch that `near` names
+    may be left out. Raises OSError, UnsupportedFormat.
+    """
     for path in segments:
         with closing(files.open(path)) as file:
-            for found in walk(file, 0, None, may_have_gaps=True):
+            position = 0 if near is None else position_before(file, near.offset, near)
+            for found in walk(file, 0, None, may_have_gaps=True, position=position):
                 if isinstance(found, StoredBatch):
                     yield found.batch
 
