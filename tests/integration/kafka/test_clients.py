@@ -8,7 +8,7 @@ from importlib import import_module
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, KafkaError, Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.admin import NewTopic as ConfluentTopic
 
@@ -121,3 +121,18 @@ def test_kafka_python_goes_on_where_it_has_committed(gateways: tuple[str, str], 
         consumer.commit()
         consumer.close()
     assert found == list(range(20))
+
+
+def test_librdkafka_tells_the_one_invalid_record_from_the_rest_of_its_batch(gateways, name: str):
+    settings = {"bootstrap.servers": gateways[0]}
+    admin = AdminClient(settings)
+    admin.create_topics([ConfluentTopic(name, 1, 1, config={"cleanup.policy": "compact"})])[name].result()
+    producer = Producer(settings | {"linger.ms": 1000 * WAIT_SECONDS})
+    producer.produce(name, b"v", key=b"first")  # the partition is known before the batch begins
+    assert producer.flush(WAIT_SECONDS) == 0
+    codes = []
+    for key in b"a", None, b"c":
+        producer.produce(name, b"v", key=key, on_delivery=lambda error, _: codes.append(error.code()))
+    assert producer.flush(WAIT_SECONDS) == 0
+    other = KafkaError._INVALID_DIFFERENT_RECORD
+    assert codes == [other, KafkaError.INVALID_RECORD, other]

@@ -240,6 +240,17 @@ def _datetime_of(milliseconds: int | None) -> datetime | None:
     return None if milliseconds is None else EPOCH + timedelta(milliseconds=milliseconds)
 
 
+def _indexes_to_name(outcome: _Outcome) -> Sequence[int]:
+    """Return the indexes for `record_errors`, where a single invalid record is named twice.
+
+    If that list has one entry, librdkafka gives the partition's error to all records of the batch. With more
+    entries, every client reports INVALID_RECORD for the named records, which would hide any other code.
+    """
+    if len(outcome.invalid) == 1 and outcome.code is ErrorCode.invalid_record:
+        return [*outcome.invalid, *outcome.invalid]
+    return outcome.invalid
+
+
 def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:
     types = call.types
     return types.ProduceResponse(
@@ -259,7 +270,7 @@ def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:
                                 batch_index=index,
                                 batch_index_error_message=str(outcome.text)[:REASON_CHARACTERS_MAX],
                             )
-                            for index in outcome.invalid
+                            for index in _indexes_to_name(outcome)
                         ),
                         error_message=outcome.text,
                     )
