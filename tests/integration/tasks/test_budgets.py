@@ -102,11 +102,10 @@ def test_a_task_that_waits_for_the_pool_holds_no_place_of_its_queue(real, tmp_pa
 @pytest.mark.parametrize("is_quick", [False, True])
 def test_only_quick_jobs_are_prefetched_since_a_death_counts_against_them(real, is_quick, monkeypatch):
     monkeypatch.setattr("millpond._core.worker.prefetcher.Prefetcher._update_pace", lambda *_: None)
-    if is_quick:
-        monkeypatch.setattr("millpond.tasks._working.budgets.QUICK_WITHOUT_RETRIES_SECONDS", WAIT)
+    monkeypatch.setattr("millpond.tasks._working.budgets.QUICK_SECONDS", WAIT if is_quick else 0.01)
     waiting, sent = [], threading.Event()
 
-    @real.app.task(retries=0)
+    @real.app.task
     def pay() -> None:
         assert sent.wait(WAIT)
         time.sleep(0.02)

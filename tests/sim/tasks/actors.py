@@ -105,7 +105,7 @@ class Caller(Program):
         return rules.call_of(info, arguments, rules.Options(**options), self.new_id(), self.now_ms())
 
     async def enqueue(self):
-        task = self.random.choice(["plain", "unique", "unique", "limited", "limited"])
+        task = self.random.choice(["plain", "unique", "unique", "limited", "limited", "once", "once"])
         options = self.random.choice([{}, {}, {}, {"delay": 3}, {"debounce": 2}, {"id": task}, {"ttl": 5}])
         job = await self.jobs.enqueue(self.call(task, **options), is_named="id" in options)
         self.judge.told.append(job.id)

@@ -22,6 +22,8 @@ THEN = "then is enqueued once"
 RUNS = "no planned run is missed"
 REMOVED = "a removed schedule stops"
 EDITS = "the last edit runs last"
+ONE_ATTEMPT = "a job without retries has one attempt"
+NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
 
 class Broken(Exception):
@@ -42,6 +44,9 @@ class Judge:
         self.unguarded = set()
         """The batches of earlier callers, whose continuations may wait for ever."""
         self.is_purged = False
+        self.has_had_earlier = False
+        self._first_holders, self._first_attempts = {}, {}
+        """For each message of a job without retries: who first stored its start, and who first ran it."""
         self._ends, self._tokens = defaultdict(set), defaultdict(set)
         self._bodies, self._ran, self._unfenced = [], set(), set()
         self._edits = defaultdict(list)
@@ -77,6 +82,8 @@ class Judge:
                 old.phase,
                 new.phase,
             )
+        if new.call.task == "once":
+            self._check_loss(new)
         if new.is_final:
             self._ends[job].add(new.phase)
             self._world.counts[new.phase] += 1
@@ -96,6 +103,21 @@ class Judge:
             ]
             require(others == [job], UNIQUE, others, "are unfinished")
 
+    def _check_loss(self, status):
+        message = status.call.id, status.call.token
+        if status.holder is not None:
+            self._first_holders.setdefault(message, status.holder)
+        is_lost = status.phase == "failing" and status.errors[-1].type == "WorkerLost"
+        if is_lost and not self.has_had_earlier:  # their workers store no starts
+            require(self._first_holders.get(message) != status.holder, NOT_LOST, status.call.id)
+            self._world.counts["lost jobs"] += 1
+
+    def _check_attempt(self, call, lease):
+        """A snooze repeats the attempt. Unlike real ones, earlier workers may not have declared themselves."""
+        first = self._first_attempts.setdefault((call.id, call.token), lease.attempt)
+        require(lease.attempt == first or call.message_key in self._unfenced, ONE_ATTEMPT, call.id)
+        self._world.counts["jobs spared"] += first > 1
+
     def leased(self, lease):
         if lease.process.is_earlier:  # such a worker ends a job also after it has lost its lease
             self._unfenced.add(lease.message.sent.key)
@@ -105,6 +127,8 @@ class Judge:
         """`before`: the job's status when the lease began."""
         self._ran.add(call.id)
         arguments = json.decode(call.arguments)
+        if call.task == "once":
+            self._check_attempt(call, lease)
         if lease.is_valid:
             self._check_start(call, arguments, before)
         self._bodies.append(body := (call, arguments.get("key"), lease))

@@ -55,6 +55,10 @@ MUTANTS = {
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
     "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
     "an outdated edit runs": Mutant(judge.EDITS, Jobs.enqueue_edit, ".outdates(order)", " is None"),
+    "a stored start is overlooked": Mutant(
+        judge.ONE_ATTEMPT, attempts.Attempts._has_never_begun, "status.holder is not None or ", ""
+    ),
+    "a job that never began is lost": Mutant(judge.NOT_LOST, attempts.Attempts._begun, "and lost", "and False"),
 }
 STEP_MUTANTS = {
     "a job is suspended without a last look": Mutant(

@@ -26,12 +26,11 @@ def app_of(release):
     app = App("shop")
     apps.discard(app)  # fixtures of other tests would run its schedules
 
-    def task(name, **options):
+    def task(name, retries=(3, 8), **options):
         def body(key: int = 0, version: int = 0) -> None: ...
 
-        app.task(name=name, retries=[3, 8], **options, **({"every": EVERY[name]} if name in EVERY else {}))(
-            body
-        )
+        periodic = {"every": EVERY[name]} if name in EVERY else {}
+        app.task(name=name, retries=retries, **options, **periodic)(body)
 
     if release == "images":
         task("sweep", queue="images")
@@ -39,6 +38,7 @@ def app_of(release):
     for name in ("plain", "then", "index", "report", "steady", "dropped" if release == "one" else "added"):
         task(name)
     task("brief", keep=1)
+    task("once", retries=0)
     task("unique", unique="{key}")
     task("unique_index", unique="{key}")
     name, *aliases = ["limited"] if release == "one" else ["renamed", "limited"]

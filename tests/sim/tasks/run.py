@@ -31,6 +31,7 @@ class Run:
         self.world, self.random, self.judge = world, world.random, Judge(world)
         self.has_earlier = self.random.random() < 0.25
         """Whether release "one" runs on the last released millpond, until the faults end."""
+        self.judge.has_had_earlier = self.has_earlier
         self.declares = self.random.random() < 0.35
         """Whether there are schedules. Runs without them are shorter, and have more calls."""
         self.acts = self.random.sample(ACTS, self.random.choice([1, 2, 3, 8])) + ["schedule"] * self.declares

@@ -59,7 +59,9 @@ async def attempt(
         return None
     if enter is not None and task is not None and not await enter(task.settings.is_in_process):
         return None
-    known = await attempts.admit(call, lease) if needs_status(call, lease) else UNKNOWN
+    lacks_retries = task is not None and ending is None and not task.settings.waits
+    needs_admission = lacks_retries or needs_status(call, lease)
+    known = await attempts.admit(call, lease, lacks_retries=lacks_retries) if needs_admission else UNKNOWN
     if known is None:
         return None
     wait_s = None
@@ -67,10 +69,12 @@ async def attempt(
         waits = task.settings.waits
         if known.status is not None and waits_for_retry(known.status, lease, waits, now_ms()):
             return None
-        status, count = known.status or Status(call), lease.attempt
-        number = count + status.earlier_attempts
+        status = known.status or Status(call)
+        # After a redrive, the queue counts from 1 again.
+        count = tries = max(1, lease.attempt - status.unbegun_attempts)
+        number = max(1, lease.attempt + status.earlier_attempts)
         if count > 1 and (status.has_steps or lost_ending(waits, count)):
-            count = await attempts.count_of(call, lease.attempt, number)
+            count = await attempts.count_of(call, tries, number)
         delivery = lease.attempt if lease.attempt > 1 or may_have_run else 0
         is_last = wait_after(waits, count) is None
         job = Current(app, call, number, is_last, delivery, lease=lease, report=report)
@@ -82,7 +86,7 @@ async def attempt(
                 ending = ending._replace(has_steps=await attempts.has_journal(call))
         if count > 1 and ending.kind == "error" and (ending.has_steps or ending.cause != "error"):
             with suppress(MillpondError):  # the failure is stored all the same
-                count = await attempts.count_of(call, lease.attempt, number)
+                count = await attempts.count_of(call, tries, number)
         wait_s = wait_after(waits, count)
     assert ending is not None, "the job has run, or could not"
     if lease.is_cancelled:

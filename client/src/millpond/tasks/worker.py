@@ -345,9 +345,8 @@ class Worker:
         is_mixed = not (own and all(task.settings.is_in_process for task in own))
         concurrency = self._concurrency if is_mixed else self._pool_concurrency
         fair = BY_HEADER + FAIR if any(task.info.fair for task in own) else None
-        all_retry = all(task.settings.waits for task in own)
         async with backend.taker(lane, concurrency, rate, fair) as taker:
-            gate = Gate(queue, pool, taker, is_mixed=is_mixed, has_rate=rate is not None, all_retry=all_retry)
+            gate = Gate(queue, pool, taker, is_mixed=is_mixed, has_rate=rate is not None)
             self._takers[lane], self._gates[lane] = taker, gate
             yield taker, gate
 

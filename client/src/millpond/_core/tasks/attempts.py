@@ -2,6 +2,10 @@
 
 A status is stored before its message is settled. A message that comes again finds the status, repeats what
 follows from it, and does not run.
+
+A queue cannot tell which jobs of a dead worker had begun, and counts an attempt for some that had not (rule
+Q6). That would fail a job without retries, so its start is stored before its body runs. An attempt without a
+stored start then does not count.
 """
 
 from __future__ import annotations
@@ -23,8 +27,9 @@ from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Journal, run_of, slot_key
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
+from millpond._core.tasks.releases import last_unstored_start_ms
 from millpond._core.tasks.schedules import run_schedule
-from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled, has_expired, put_of
+from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled, has_expired, put_of, remembered_ms
 from millpond._core.tasks.ticks import enqueue_run
 from millpond.wire.errors import LeaseLost, UnknownJob
 
@@ -118,11 +123,13 @@ class Attempts:
 
     # --- before -----------------------------------------------------------------------------------------
 
-    async def admit(self, call: Call, lease: Lease) -> Known | None:
+    async def admit(self, call: Call, lease: Lease, *, lacks_retries: bool = False) -> Known | None:
         """Return the job's status if its body is to run. Otherwise settle the message, and return None."""
         jobs, is_reopened = self._jobs, False
+        expects_no_status = lacks_retries and not needs_status(call, lease)  # the write will tell
         for _ in range(ROUNDS_MAX):
-            known = await jobs.read(call.id)
+            known = UNKNOWN if expects_no_status else await jobs.read(call.id)
+            expects_no_status = False
             status, now_ms = known.status or Status(call), self._port.now_ms()
             is_own = status.call.token == call.token
             is_closed = known.status is None or status.phase in ("failing", "failed")
@@ -147,16 +154,32 @@ class Attempts:
                 await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
             elif has_expired(call, now_ms) and not lease.is_redriven:
                 await jobs.write(status.ended("expired", now_ms), known.version)
-            elif call.is_replaceable or call.is_resumed or status.has_steps:
-                holder = lease.is_redriven, lease.attempt, self._port.new_id()
-                known = await jobs.write(
-                    begun := replace(status, has_begun=True, holder=holder), known.version
-                )
+            elif lacks_retries or call.is_replaceable or call.is_resumed or status.has_steps:
+                begun = await self._begun(status, lease, lacks_retries=lacks_retries)
+                known = await jobs.write(begun, known.version)
                 if known.status == begun:
                     return known
             else:
                 return known
         raise too_many_conflicts()
+
+    async def _begun(self, status: Status, lease: Lease, *, lacks_retries: bool) -> Status:
+        """Return the status that says that this delivery begins."""
+        lost = lease.attempt - 1
+        if lacks_retries and lost and await self._has_never_begun(status):
+            status = replace(status, unbegun_attempts=lost, earlier_attempts=status.earlier_attempts - lost)
+        holder = lease.is_redriven, lease.attempt, self._port.new_id()
+        return replace(status, has_begun=True, holder=holder)
+
+    async def _has_never_begun(self, status: Status) -> bool:
+        """Whether it is certain that no worker has begun the message of a job without retries."""
+        if status.holder is not None or status.attempts > status.earlier_attempts:
+            return False
+        call = status.call
+        if self._port.now_ms() >= remembered_ms(call):  # it may be done, and forgotten
+            return False
+        ready_ms = max(call.enqueued_ms, call.due_ms or 0)
+        return ready_ms > await last_unstored_start_ms(self._port)
 
     async def _is_batch_cancelled(self, call: Call, lease: Lease) -> bool:
         """A member may be sent after its batch was cancelled, by somebody who dies before taking it back."""

@@ -127,7 +127,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_replaceable(self) -> bool:
-        """Whether `debounce` can replace it until it begins. Workers store `has_begun` only for these."""
+        """Whether `debounce` can replace it until it begins. Workers store `has_begun` for these."""
         return bool(self.token) and self.batch_size is None and not self.is_fixed
 
     @property

@@ -29,6 +29,10 @@ SPEAKERS: Final = 3
 """How many workers speak for a release. Its others only read, until a place is free."""
 RELEASES_MAX: Final = 200
 """Beyond this number, the oldest releases without a worker are forgotten."""
+STORES_STARTS: Final = "s-"
+"""Begins the name of a release whose workers store the start of each job without retries."""
+UNHEARD_MS: Final = 2 * GONE_MS
+"""How long after its release was last heard a worker may still have begun a job, by anybody's clock."""
 
 
 class Release(Struct, omit_defaults=True):
@@ -89,6 +93,15 @@ class Deploys(Struct, omit_defaults=True):
     """It rises whenever workers have to declare again."""
     earlier_ms: int = 0
     """When a worker of an earlier millpond has last declared."""
+    unstored_starts_ms: int = 0
+    """The latest `last_unstored_start_ms`, which outlasts the speakers that it was taken from."""
+
+    @property
+    def last_unstored_start_ms(self) -> int:
+        """Until when a worker may have begun a job without retries, and not stored that."""
+        older = [release for name, release in self.releases.items() if not name.startswith(STORES_STARTS)]
+        times = [at_ms + UNHEARD_MS for release in older for at_ms in release.speakers.values()]
+        return max([self.unstored_starts_ms, *times])
 
     @property
     def wanted(self) -> list[str]:
@@ -97,6 +110,7 @@ class Deploys(Struct, omit_defaults=True):
 
     def hear(self, name: str, queues: list[str] | None, worker: str, now_ms: int, *, is_start: bool) -> bool:
         """Note that a worker lives. Returns whether it speaks for its release."""
+        self.unstored_starts_ms = self.last_unstored_start_ms
         speakers = self.releases.setdefault(name, Release(queues)).speakers
         heard = [at_ms for each in self.releases.values() for at_ms in each.speakers.values()]
         if not is_start and now_ms - max(heard, default=0) > GONE_MS - 2 * BEAT_MS:  # the cluster was away

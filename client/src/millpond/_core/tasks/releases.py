@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct, json
 
 from millpond._core.tasks.call import TaskInfo, encode
-from millpond._core.tasks.deploys import BEAT_MS, GONE_MS, Deploys, first_name
+from millpond._core.tasks.deploys import BEAT_MS, GONE_MS, STORES_STARTS, UNHEARD_MS, Deploys, first_name
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Port, Put, update
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat
@@ -57,7 +57,8 @@ class Declarer:
     ) -> None:
         self._port = port
         self._queues = None if queues is None else sorted(queues)
-        self._code, self._release = code, ""
+        self._code = STORES_STARTS + code
+        self._release = ""
         self._worker = port.new_id()
         self._tasks = tasks
         self._served = [task for task in tasks if queues is None or task.queue in queues]
@@ -187,6 +188,14 @@ class Declarer:
 
 def _ticks_in(known: Deploys) -> list[object]:
     return [plan.ticks for plan in known.plans.values() if plan.is_on]
+
+
+async def last_unstored_start_ms(port: Port) -> int:
+    """Return until when workers of an earlier millpond may have begun jobs, without storing their starts."""
+    stored, by_earlier = await port.get([_DEPLOYS, _EARLIER])
+    earlier = _decode_earlier(by_earlier.value or b"{}")
+    times = [at_ms + UNHEARD_MS for at_ms in earlier.seen_ms.values()]
+    return max([_decode_deploys(stored.value or b"{}").last_unstored_start_ms, *times])
 
 
 async def declare_alone(port: Port, tasks: Sequence[TaskInfo]) -> None:

@@ -1,6 +1,6 @@
 """The stored status of a job, and how its state follows from that and from where its message is.
 
-An ordinary job has no status until it ends or fails. A final status changes only by a retry.
+An ordinary job with retries has no status until it ends or fails. A final status changes only by a retry.
 """
 
 from __future__ import annotations
@@ -76,7 +76,9 @@ class Status(Struct, frozen=True, omit_defaults=True):
     phase: Phase = "open"
     attempts: int = 0
     earlier_attempts: int = 0
-    """The attempts before the last `retry` or redrive, which the queue no longer counts."""
+    """The attempts before the last `retry` or redrive, which the queue no longer counts, less
+    `unbegun_attempts`. Adding the queue's count gives the job's attempts.
+    """
     errors: tuple[Failure, ...] = ()
     result: Raw = NULL
     progress: Progress | None = None
@@ -97,6 +99,8 @@ class Status(Struct, frozen=True, omit_defaults=True):
     """
     has_steps: bool = False
     """Whether the job is known to have a journal."""
+    unbegun_attempts: int = 0
+    """The attempts that the queue has counted for workers that died before they began the job."""
 
     @property
     def is_final(self) -> bool:

@@ -31,8 +31,6 @@ QUICK_SECONDS: Final = 0.05
 """A lane prefetches only while its jobs take less than this, on average. A broker cannot tell which jobs of a
 dead worker had begun, and charges up to `concurrency` of them in each partition (rule Q6).
 """
-QUICK_WITHOUT_RETRIES_SECONDS: Final = 0.01
-"""The same if that would fail a job. With quicker jobs, as many are on their way to the worker anyway."""
 
 _UNLIMITED: Final = Limit(0, SLOTS_MAX)
 
@@ -115,12 +113,12 @@ class Gate:
     """Admits the jobs of one lane. Call `close` at the end."""
 
     def __init__(
-        self, queue: Budget, pool: Budget, taker: Taker, *, is_mixed: bool, has_rate: bool, all_retry: bool
+        self, queue: Budget, pool: Budget, taker: Taker, *, is_mixed: bool, has_rate: bool
     ) -> None:
         """`is_mixed`: some of the lane's jobs need no process."""
         self._queue, self._pool, self._pause = queue, pool, taker.pause
         self._look_ahead = taker.look_ahead
-        self._mean_s = self._quick_s = QUICK_SECONDS if all_retry else QUICK_WITHOUT_RETRIES_SECONDS
+        self._mean_s = QUICK_SECONDS
         taker.look_ahead(False)
         self._is_mixed, self._has_rate = is_mixed, has_rate
         self._now = asyncio.get_running_loop().time
@@ -183,9 +181,9 @@ class Gate:
         # One that went back was quick: a backlog that cannot begin has to be passed at full speed.
         if not (has_run if taken else message.is_unstarted):
             return
-        was_quick = self._mean_s < self._quick_s
+        was_quick = self._mean_s < QUICK_SECONDS
         self._mean_s += ((self._now() - since if taken else 0.0) - self._mean_s) / 16
-        if was_quick != (self._mean_s < self._quick_s):
+        if was_quick != (self._mean_s < QUICK_SECONDS):
             self._look_ahead(not was_quick)
 
     async def close(self) -> None:

@@ -1,0 +1,105 @@
+"""A job without retries fails as lost only if a worker may have begun it."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec import json
+
+from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.call import Options, call_of
+from millpond._core.tasks.deploys import UNHEARD_MS, Deploys
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import Put
+from millpond._core.tasks.releases import Declarer
+from millpond._core.tasks.status import JOB, remembered_ms
+from millpond.tasks import App
+from millpond.tasks._working.failures import failures_of
+from millpond.tasks.app import apps
+from millpond.tasks.backends.memory import Clock, MemoryPort
+from millpond.tasks.handling import attempt
+
+
+class Shop:
+    """One job, and the steps of its workers."""
+
+    def __init__(self):
+        self.app = App("shop")
+        apps.discard(self.app)
+        self.port = MemoryPort(Clock(1_800_000_000_000), None)
+        self.jobs = Jobs(self.port)
+        self.attempts = Attempts(self.jobs, "worker")
+        self.runs = []
+
+    async def enqueue(self, retries=0):
+        task = self.app.task(name="pay", retries=retries)(lambda: None)
+        self.call = call_of(task.info, b"{}", Options(), "job", self.port.now_ms())
+        await self.jobs.send([self.call])
+
+    def lose_prefetched(self):
+        self.port.take().nack(0.0, "the worker was lost")
+
+    async def begin(self):
+        async def run(_task, job, _call):
+            self.runs.append(job.attempt)
+            return Ending("done", started_ms=self.port.now_ms())
+
+        lease, now_ms = self.port.take(), self.port.now_ms
+        return await attempt(self.app, self.attempts, self.call, lease, run=run, report=None, now_ms=now_ms)
+
+    async def finish(self):
+        ended = await self.begin()
+        (status,) = await self.attempts.finish([ended])
+        return status, ended
+
+
+@pytest.fixture
+def shop():
+    return Shop()
+
+
+async def test_a_job_that_dead_workers_had_only_fetched_runs_as_its_first_attempt(shop):
+    await shop.enqueue()
+    shop.lose_prefetched()
+    shop.lose_prefetched()
+    status, ended = await shop.finish()
+    assert (status.phase, status.attempts, shop.runs) == ("done", 1, [1])
+    assert list(failures_of("shop", ended, ended.lease.attempt)) == []
+
+
+@pytest.mark.parametrize("was_prefetched", [False, True])
+async def test_a_job_that_has_begun_gets_no_second_attempt(shop, was_prefetched):
+    await shop.enqueue()
+    if was_prefetched:
+        shop.lose_prefetched()
+    (await shop.begin()).lease.nack(0.0, "the worker was lost")
+    status, _ = await shop.finish()
+    assert (status.errors[-1].type, status.attempts, shop.runs) == ("WorkerLost", 1, [1])
+
+
+async def test_the_start_of_a_job_with_retries_costs_no_write(shop):
+    await shop.enqueue(retries=1)
+    await shop.begin()
+    assert shop.port.stored(JOB + shop.call.id).value is None
+
+
+async def test_a_job_whose_status_may_have_expired_does_not_run(shop):
+    await shop.enqueue()
+    shop.lose_prefetched()
+    shop.port.clock.now_ms = remembered_ms(shop.call)
+    await shop.finish()
+    assert shop.runs == []
+
+
+@pytest.mark.parametrize(("later_ms", "runs"), [(UNHEARD_MS, []), (UNHEARD_MS + 1, [1])])
+@pytest.mark.parametrize("key", ["deploys", "releases"])
+async def test_a_job_that_a_worker_of_an_earlier_millpond_may_have_had_does_not_run(shop, key, later_ms, runs):
+    port, deploys = shop.port, Deploys()
+    deploys.hear("old", None, "worker", port.now_ms(), is_start=True)
+    heard = deploys if key == "deploys" else {"seen_ms": {"old": port.now_ms()}}
+    await port.put([Put(key, json.encode(heard), None)])
+    port.clock.now_ms += later_ms
+    await shop.enqueue()
+    shop.lose_prefetched()
+    await Declarer(port, "new", [], None, print).declare()  # which forgets the old worker
+    await shop.finish()
+    assert shop.runs == runs
