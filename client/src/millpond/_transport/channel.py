@@ -6,6 +6,7 @@ import asyncio
 import copy
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from socket import socket as Socket  # noqa: N812 - it is a class
 from typing import Any, Final, TypeAlias
@@ -26,6 +27,7 @@ from millpond._transport.convert import call_metadata, error_in
 from millpond._transport.core_channels import CoreChannels
 from millpond._transport.proxies import BROKEN, ProxySigns
 from millpond._transport.tls import ClientTls, why_unreached
+from millpond.v1 import metadata_pb2
 from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -47,6 +49,14 @@ KEEPALIVE_ANSWER_MS_MAX: Final = 10_000
 """How long a peer may take to answer a ping before the connection is closed."""
 SILENT_SECONDS: Final = 3.5
 """If a stream is given up and no other has heard anything for this long, the connection is left too."""
+LONG_CALL_SECONDS: Final = 30.0
+"""A broker pings a client that was silent for 20 s, and hangs up 20 s later if the ping still waits behind a
+large answer. So the client speaks during calls that may take longer than this.
+"""
+SPEAK_SECONDS: Final = 10.0
+_METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
+NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
+"""Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
 
 _OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -222,7 +232,7 @@ class Link:
         if timeout <= 0:
             raise OperationTimeout(what=method, timeout=timeout)
         multicallable = self._callable(service, method, "unary_unary")
-        under_way = self._keeping_channel(asyncio.get_running_loop().create_future())
+        under_way = self._keeping_channel(self._companion_of_call(timeout))
         try:
             return await self._start_call(multicallable, request, timeout=_on_grpc_clock(timeout))
         except grpc.aio.AioRpcError as error:
@@ -236,6 +246,21 @@ class Link:
             raise
         finally:
             under_way.cancel()
+
+    def _companion_of_call(self, timeout: float) -> asyncio.Future[None]:
+        """Return what lasts as long as a call that begins now. The caller cancels it."""
+        speaks_itself = self.is_tunnelled or not isinstance(self._channel, CoreChannels)
+        if timeout <= LONG_CALL_SECONDS or speaks_itself:
+            return asyncio.get_running_loop().create_future()
+        describe = self._callable(_METADATA, "Describe", "unary_unary")
+        return asyncio.Task(self._keep_speaking(describe), name="millpond-speak")
+
+    async def _keep_speaking(self, describe: Any) -> None:
+        """Send small requests on the connection of `describe`, even after new calls have left it."""
+        while True:
+            await asyncio.sleep(SPEAK_SECONDS)
+            with suppress(grpc.aio.AioRpcError, MillpondError):  # the call itself tells what is wrong
+                await self._start_call(describe, NOTHING, timeout=_on_grpc_clock(1.0))
 
     def call_now(self, service: ServiceDescriptor, method: str, request: Any, timeout: float) -> Any:
         """Like `call`, but blocking, for a caller that cannot await. It uses a temporary connection."""

@@ -23,12 +23,12 @@ from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import GREETING_METHODS
 from millpond._streams.race import race
 from millpond._transport.authorization import Authorization, with_certificate_hint
-from millpond._transport.channel import Link, may_have_arrived
+from millpond._transport.channel import NOTHING, Link, may_have_arrived
 from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
 from millpond._transport.patience import silence_limit
 from millpond._transport.tls import ClientTls
-from millpond._transport.watch import METADATA, NOTHING, RETRY, Watch
+from millpond._transport.watch import METADATA, RETRY, Watch
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -64,7 +64,7 @@ would add load.
 STRETCH: Final = 4
 STRETCH_MAX: Final = 16
 """By how much the limits of a call grow after each round in which all brokers within reach have timed out,
-and in all.
+and in all. Beyond that, they grow only as far as the rounds have really taken.
 """
 DESCRIBE_SECONDS: Final = 5.0
 """How long one broker may take to describe its metadata before the next is tried."""
@@ -532,6 +532,7 @@ class Connection:
             while True:
                 is_other_back = partial(self._is_other_back, kinds, was_lost=self.watch.address is None)
                 kinds = {}
+                round_began = self._loop.time()
                 for address in self.watch.known_addresses():
                     self._check_call(deadline)
                     if (
@@ -567,7 +568,9 @@ class Connection:
                 rounds += 1
                 # If nobody has answered in time, the link may be slow, or the answer large.
                 is_slow = set(kinds.values()) - {ClusterUnavailable} == {OperationTimeout}
-                stretch = min(STRETCH * stretch, STRETCH_MAX) if is_slow else 1
+                round_s = self._loop.time() - round_began
+                stretch_max = max(STRETCH_MAX, int(round_s / SILENT_SECONDS))
+                stretch = min(STRETCH * stretch, stretch_max) if is_slow else 1
                 self.watch.warn_unreachable(tried, began)
                 try:
                     await self.pause(rounds, deadline, method)

@@ -13,9 +13,9 @@ from typing import Final
 
 from millpond._core.addresses import DEFAULT_PORT
 from millpond._transport.authorization import Authorization
-from millpond._transport.channel import Link
+from millpond._transport.channel import NOTHING, Link
 from millpond._transport.tls import ClientTls
-from millpond._transport.watch import METADATA, NOTHING
+from millpond._transport.watch import METADATA
 from millpond.wire.errors import MillpondError
 
 PORTS_APART: Final = 10

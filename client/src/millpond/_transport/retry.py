@@ -110,7 +110,8 @@ class Retry:
     """The attempts of one call: their time limits, the pauses between them, and the error that ends them.
 
     attempt_s: the time limit of the first attempt. It doubles after each attempt that times out, because an
-        overloaded broker might otherwise never answer in time. Quick refusals do not change it.
+        overloaded broker might otherwise never answer in time. Quick refusals do not change it. After
+        DOUBLINGS_MAX, an attempt gets as long as all that timed out have taken, so any answer gets through.
     extra_s: time that each attempt gets in addition, even beyond the deadline.
     topics: the topics that the call is about. It fails with UnknownTopic once one of them is deleted.
     timeout_of: if given, the deadline raises an OperationTimeout that names this activity.
@@ -137,11 +138,14 @@ class Retry:
         self._timeout_of = timeout_of
         self._is_in_doubt = is_in_doubt
         self._timeouts = 0
+        self._timed_out_s = 0.0
 
     @property
     def seconds(self) -> float:
         """The time limit of the next attempt."""
         limit = self._attempt_s * (1 << min(self._timeouts, DOUBLINGS_MAX))
+        if self._timeouts > DOUBLINGS_MAX:
+            limit = max(limit, self._timed_out_s)
         return min(limit, self._connection.left_s(self._deadline)) + self._extra_s
 
     async def call_routed(
@@ -177,9 +181,14 @@ class Retry:
     async def call(self, broker: int, service: ServiceDescriptor, method: str, request: Any) -> Any:
         """Make one attempt. Raises as `Link.call`."""
         link = self._connection.link(broker)
+        now = asyncio.get_running_loop().time
+        began = now()
+        before_s = self._timed_out_s  # attempts at several leaders run side by side
         try:
             return await link.call(service, method, request, self.seconds)
         except MillpondError as error:
+            if isinstance(error, OperationTimeout):
+                self._timed_out_s = before_s + now() - began
             # ClientClosed means here that the client was closed while the request was in flight.
             self._is_in_doubt |= may_have_arrived(error) or isinstance(error, ClientClosed)
             raise

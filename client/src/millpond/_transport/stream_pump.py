@@ -38,10 +38,10 @@ from millpond._streams.notices import (
 from millpond._streams.outlet import Outlet
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
-from millpond._transport.channel import MESSAGE_BYTES_MAX, WRITE_ERRORS, Link, read_within
+from millpond._transport.channel import MESSAGE_BYTES_MAX, NOTHING, WRITE_ERRORS, Link, read_within
 from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
-from millpond._transport.watch import METADATA, NOTHING
+from millpond._transport.watch import METADATA
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 
 HALF_CLOSE_SECONDS: Final = 1.0

@@ -21,7 +21,7 @@ from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_fai
 from millpond._core.retry import Backoff
 from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import ALIVE
-from millpond._transport.channel import Link
+from millpond._transport.channel import NOTHING, Link
 from millpond._transport.patience import WholeMessages
 from millpond._transport.search import Found, Search
 from millpond.v1 import metadata_pb2
@@ -57,8 +57,6 @@ RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 REFUSED_AGAIN_SECONDS: Final = 5.0
 """The pause before a client asks again for metadata after a broker refused its credentials."""
 
-NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
-"""Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
 _WATCH: Final = metadata_pb2.WatchRequest(idle_ms=IDLE_MS).SerializeToString()
 
 _log: Final = logging.getLogger("millpond")

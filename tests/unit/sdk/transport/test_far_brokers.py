@@ -1,15 +1,20 @@
 """The time limits of single calls on a slow link (rules N3 and N4). In virtual time."""
 
 import asyncio
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
 
 from millpond._core.cluster_view import Unreached
 from millpond._runtime.tasks import Tasks
+from millpond._transport.admin.topics import ADMIN
+from millpond._transport.channel import Link
 from millpond._transport.connection import METADATA, Connection
 from millpond._transport.detours import Detours
+from millpond._transport.retry import Retry
 from millpond.errors import ClusterUnavailable, OperationTimeout
+from millpond_broker.rpc.server import SILENCE_MS
 from tests.sim.loop import SimLoop, simulated
 
 ANSWER = SimpleNamespace(cluster_id=b"c", told_by=1)
@@ -58,7 +63,7 @@ def test_a_far_broker_gets_a_tunnel_unless_the_direct_way_is_only_slow_too(openi
     assert run(story) is is_tunnelled
 
 
-@pytest.mark.parametrize("seconds", [6, 30])
+@pytest.mark.parametrize("seconds", [6, 30, 200])
 def test_a_slow_answer_arrives_although_another_broker_is_down(seconds):
     async def story():
         connection = Connection(("far:1", "down:1"), "tests", 1000.0)
@@ -67,6 +72,46 @@ def test_a_slow_answer_arrives_although_another_broker_is_down(seconds):
         assert await connection.call_any(METADATA, "M", None, connection.deadline(None)) is ANSWER
 
     run(story)
+
+
+def test_a_leaders_answer_arrives_however_long_it_takes():
+    async def story():
+        connection = Connection(("far:1",), "tests", 1500.0)
+        far = FarLink(300)
+        connection.link = lambda _: far
+        retry = Retry(connection, connection.deadline(None))
+        assert await retry.call_routed(lambda _: 1, METADATA, "M", None) is ANSWER
+
+    run(story)
+
+
+def test_the_client_speaks_on_the_connection_of_a_long_call_even_after_leaving_it(monkeypatch):
+    """Otherwise the broker would ping, and hang up because its ping waits behind the answer."""
+    heard = []
+
+    class Channel:
+        def unary_unary(self, path, **_codec):
+            async def call(_request, **_options):
+                heard.append((self, asyncio.get_running_loop().time()))
+                await asyncio.sleep(1 if path.endswith("Describe") else 100)
+
+            return call
+
+    async def story():
+        link = Link("far:1", "tests", lambda: None)
+        calling = asyncio.create_task(link.call(ADMIN, "CreateTopic", None, 200))
+        await asyncio.sleep(1)
+        link._channel.leave_connection()
+        await calling
+        heard.append((heard[0][0], asyncio.get_running_loop().time()))
+        await asyncio.sleep(100)
+
+    monkeypatch.setattr("grpc.aio.insecure_channel", lambda *_, **__: Channel())
+    run(story)
+    channels, times = zip(*heard, strict=True)
+    assert len(set(channels)) == 1
+    assert max(later - earlier for earlier, later in pairwise(times)) < SILENCE_MS / 1000
+    assert times[-1] - times[0] == pytest.approx(100)
 
 
 @pytest.mark.parametrize("was_silent", [False, True])

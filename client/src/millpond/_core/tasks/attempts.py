@@ -29,7 +29,16 @@ from millpond._core.tasks.journal import Journal, run_of, slot_key
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.releases import last_unstored_start_ms
 from millpond._core.tasks.schedules import run_schedule
-from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled, has_expired, put_of, remembered_ms
+from millpond._core.tasks.status import (
+    UNFIT_MS,
+    Failure,
+    Progress,
+    Status,
+    cancelled,
+    has_expired,
+    put_of,
+    remembered_ms,
+)
 from millpond._core.tasks.ticks import enqueue_run
 from millpond.wire.errors import LeaseLost, UnknownJob
 

@@ -12,8 +12,9 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
+from millpond._transport.channel import NOTHING
 from millpond._transport.connection import DESCRIBE_SECONDS, Connection
-from millpond._transport.watch import METADATA, NOTHING
+from millpond._transport.watch import METADATA
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import current, newest
+from millpond._transport.channel import NOTHING
 from millpond._transport.connection import ATTEMPT_SECONDS, Connection
 from millpond._transport.convert import broker_of, topic_of
 from millpond._transport.retry import Answers, Retry
-from millpond._transport.watch import NOTHING
 from millpond.v1 import admin_pb2, metadata_pb2
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader, TopicExists, UnknownTopic
 from millpond.wire.record import TopicPartition

@@ -184,7 +184,9 @@ class Session:
         if wait_s <= 0:
             self._is_ping_unanswered, wait_s = True, KEEPALIVE_SECONDS
             self._h2.ping(bytes(8))
-            self._flush_soon()
+        else:  # a broker would ping a silent client, and hang up if the ping waits behind a large answer
+            self._h2.increment_flow_control_window(1)
+        self._flush_soon()
         self._timer = self.loop.call_later(wait_s, self._keep_alive)
 
     def close(self, reason: str) -> None:
