@@ -47,6 +47,11 @@ def kill_worker_once() -> int:
     return current().attempt
 
 
+@app.task(retries=0)
+def kill_worker() -> None:
+    os._exit(9)
+
+
 def note(name: str) -> None:
     with Path("steps").open("a") as steps:
         print(name, file=steps)

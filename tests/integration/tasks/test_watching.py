@@ -91,7 +91,8 @@ def test_what_happens_in_the_pool_is_told_in_the_main_process(real, monkeypatch)
 @pytest.mark.parametrize("retries", [0, 1])
 def test_the_next_worker_tells_of_one_that_died(real, retries, tmp_path):
     heard = heard_by(real.app)
-    job = real.app.task(name="program.kill_worker_once", retries=retries)(lambda: 0).enqueue()
+    name = "program.kill_worker_once" if retries else "program.kill_worker"
+    job = real.app.task(name=name, retries=retries)(lambda: 0).enqueue()
     with program(real.app, tmp_path) as worker:
         assert worker.wait(WAIT) == 9
     with working(real.app):

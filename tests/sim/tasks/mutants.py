@@ -58,7 +58,9 @@ MUTANTS = {
     "a stored start is overlooked": Mutant(
         judge.ONE_ATTEMPT, attempts.Attempts._has_never_begun, "status.holder is not None or ", ""
     ),
-    "a job that never began is lost": Mutant(judge.NOT_LOST, attempts.Attempts._begun, "and lost", "and False"),
+    "a job that never began is lost": Mutant(
+        judge.NOT_LOST, attempts.Attempts._begun, "and lost", "and False"
+    ),
 }
 STEP_MUTANTS = {
     "a job is suspended without a last look": Mutant(

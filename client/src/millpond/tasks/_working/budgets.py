@@ -112,9 +112,7 @@ class Budget:
 class Gate:
     """Admits the jobs of one lane. Call `close` at the end."""
 
-    def __init__(
-        self, queue: Budget, pool: Budget, taker: Taker, *, is_mixed: bool, has_rate: bool
-    ) -> None:
+    def __init__(self, queue: Budget, pool: Budget, taker: Taker, *, is_mixed: bool, has_rate: bool) -> None:
         """`is_mixed`: some of the lane's jobs need no process."""
         self._queue, self._pool, self._pause = queue, pool, taker.pause
         self._look_ahead = taker.look_ahead

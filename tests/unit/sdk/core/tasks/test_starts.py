@@ -92,7 +92,9 @@ async def test_a_job_whose_status_may_have_expired_does_not_run(shop):
 
 @pytest.mark.parametrize(("later_ms", "runs"), [(UNHEARD_MS, []), (UNHEARD_MS + 1, [1])])
 @pytest.mark.parametrize("key", ["deploys", "releases"])
-async def test_a_job_that_a_worker_of_an_earlier_millpond_may_have_had_does_not_run(shop, key, later_ms, runs):
+async def test_a_job_that_a_worker_of_an_earlier_millpond_may_have_had_does_not_run(
+    shop, key, later_ms, runs
+):
     port, deploys = shop.port, Deploys()
     deploys.hear("old", None, "worker", port.now_ms(), is_start=True)
     heard = deploys if key == "deploys" else {"seen_ms": {"old": port.now_ms()}}
