@@ -199,7 +199,7 @@ class Stream(Generic[M]):
 
     def _request_in(self, data: bytes) -> bytes | None:
         if data == FAST:
-            self._pieces.is_wanted = False
+            self._pieces.note_fast()
             return None
         if data in (PROBE, RECEIVING):
             if data == PROBE:

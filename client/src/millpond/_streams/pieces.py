@@ -6,6 +6,8 @@ pings and heartbeats that share its connection.
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -17,6 +19,8 @@ PIECE_BYTES: Final = 32 << 10
 SAMPLE_BYTES: Final = 512 << 10
 SAMPLE_SECONDS: Final = 0.125
 """A link is fast once it has carried SAMPLE_BYTES within this time."""
+FAST_SECONDS: Final = 1.0
+"""After so long without a large message, a link has to prove again that it is fast."""
 REPORT_SECONDS: Final = 5.0
 """How often the receiver of pieces speaks. A silent one would get a ping, which waits behind the pieces."""
 
@@ -28,18 +32,32 @@ class Pieces:
         self._bytes_max = bytes_max
         self.is_wanted = False
         """Whether the other end understands pieces, and has not said FAST."""
+        self._fast_until = math.inf
         self._joined = bytearray()
         self._sample_at = 0.0
         self._sample_bytes = 0
         self._reported_at: float | None = None
 
+    def note_fast(self) -> None:
+        """The other end has said FAST."""
+        self.is_wanted = False
+        self._fast_until = asyncio.get_running_loop().time() + FAST_SECONDS
+
     async def write(self, message: bytes, write: Callable[[bytes], Awaitable[object]]) -> None:
         """Write a message, in pieces for as long as they are wanted."""
+        if len(message) <= PIECE_BYTES:
+            await write(message)
+            return
+        now = asyncio.get_running_loop().time
+        if now() > self._fast_until:
+            self.is_wanted = True
         at = 0
         while self.is_wanted and len(message) - at > PIECE_BYTES:
             await write(PIECE + message[at : at + PIECE_BYTES])
             at += PIECE_BYTES
         await write(LAST_PIECE + message[at:] if at else message)
+        if not self.is_wanted and self._fast_until < math.inf:
+            self._fast_until = now() + FAST_SECONDS
 
     def join(self, piece: bytes, now: float, tell: Callable[[bytes], None]) -> bytes | None:
         """Return the message that this piece completes, if any. Raises InvalidRequest for too large a one."""

@@ -206,7 +206,7 @@ class StreamPump:
                 self._greeted.set()
                 self._link.greeting.add(self._method)
         elif notice == FAST:
-            self._pieces.is_wanted = False
+            self._pieces.note_fast()
         elif notice.startswith((PIECE, LAST_PIECE, RECEIVING)):
             now = self._link.progress_at = self._progress_at = self._loop.time()
             if notice != RECEIVING and (whole := self._pieces.join(notice, now, self._tell)) is not None:
