@@ -8,12 +8,13 @@ from unittest.mock import patch
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
-from millpond_broker.queues import message_keys
+from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.queues.backup import Restoring
 from millpond_broker.queues.message_keys import KEEP_SECONDS
 from millpond_broker.replication.warmth import COMING_MAX, FRESH_SECONDS, WAIT_SECONDS_MAX, Warmth
 from millpond_broker.storage.page_cache import BLOCK_BYTES
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
+from tests.sim.cluster.sdk import SdkProcess
 from tests.sim.disk import _SimFile
 
 VALUES = [Random(number).randbytes(30_000) for number in range(24)]
@@ -215,6 +216,85 @@ async def fail_over_and_catching_up(world, client):
     await within(30, lambda: 2 in state_of(world, "t").isr)
 
 
+async def keys_of_an_earlier_leaders_messages(world, client):
+    """The leader needs them when their worker dies."""
+    await fill(client)
+    held = {}
+    host = world.hosts[1]
+
+    async def hold(its_client):
+        async with its_client, its_client.worker("t", group="g", order="key", concurrency=50) as worker:
+            async for message in worker:
+                held[message.offset] = message
+
+    process = SdkProcess(world, 101, "worker")
+    process.run(hold)
+    await within(30, lambda: len(held) == len(VALUES))
+    host.stop()
+    await within(30, lambda: host.owner is None)
+    host.start()
+    await within(30, world.is_whole)
+    await asyncio.sleep(2)
+    process.crash()
+    await evict(world)
+    await asyncio.sleep(30)
+    assert (await client.admin.describe_queue("t", "g")).leased == 0
+
+
+async def lag_behind_forgotten_markers(world, client):
+    await client.admin.create_topic("t", partitions=1, config={"segment_bytes": 200_000})
+    async with client.producer(transactional_id="p") as producer, producer.transaction():
+        await producer.send("t", VALUES[0])
+    async with client.producer() as producer:
+        await producer.send("t", b"".join(VALUES[:8]))
+    await consume(client, "t", "g")
+    await client.admin.reset_offsets("g", "t", to=1)
+    await evict(world)
+    transactions = type(replica(world, 1, "t").log.producers.transactions)
+    with patch.object(transactions, "count_hidden", return_value=0):
+        assert [each.lag_records for each in (await client.admin.describe_group("g")).offsets] == [2]
+
+
+async def schedules_trimmed_while_they_are_posted(world, client):
+    host = world.hosts[1]
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        due_ms = host.clock.now_ms() + 10_000
+        for _ in range(2):
+            await producer.schedule("t", b"of one batch", at=due_ms)
+            for value in 2 * VALUES:
+                await producer.schedule("t", value, delay=3600)
+    with patch.object(replica(world, 1, "t"), "_append", side_effect=BrokerNotReady(reason="not yet")):
+        await asyncio.sleep(12)
+        coordinators = host.broker.schedules()._coordinators.here()
+        (log,) = [each.host for each in coordinators if each.host.messages.batches]
+        await evict(world)
+        await host.owner.context.run(asyncio.create_task, log._trim())
+    await within(30, lambda: replica(world, 1, "t").high_watermark == 2)
+
+
+async def locks_after_a_jump_of_the_clock(world, client):
+    await client.admin.create_topic(
+        "t", partitions=1, config={"cleanup_policy": "compact", "key_index": "true"}
+    )
+    table = client.table("t", lazy=True)
+    await table.set(b"door", VALUES[0], ttl=100)
+    with patch.object(PartitionKeys, "work", return_value=False):  # or it might read the record first
+        world.hosts[1].clock.wrong_ms = 110_000
+        await evict(world)
+        assert (await table.get(b"door")).value == VALUES[0]
+
+
+async def follower_whose_clock_is_behind(world, client):
+    await fill(client)
+    follower = next(each for each in world.hosts if each != state_of(world, "t").leader)
+    world.hosts[follower].clock.wrong_ms = -8 * 86_400_000
+    await asyncio.sleep(20)
+    await evict(world)
+    await client.admin.trim_topic("t", before=20, partition=0)
+    assert replica(world, follower, "t").log.log_start == 20
+
+
 @pytest.mark.parametrize("stays_cold", [False, True], ids=["evicted", "no probe succeeds"])
 @pytest.mark.parametrize(
     "reader",
@@ -233,6 +313,11 @@ async def fail_over_and_catching_up(world, client):
         lost_indexes,
         schedules,
         fail_over_and_catching_up,
+        keys_of_an_earlier_leaders_messages,
+        lag_behind_forgotten_markers,
+        schedules_trimmed_while_they_are_posted,
+        locks_after_a_jump_of_the_clock,
+        follower_whose_clock_is_behind,
     ],
 )
 def test_a_reader_gets_cold_pages_through_a_thread(reader, stays_cold):
@@ -243,17 +328,8 @@ def test_a_reader_gets_cold_pages_through_a_thread(reader, stays_cold):
             await reader(world, client)
         assert [read for host in world.hosts.values() for read in host.cold_reads_on_loop] == []
 
-    size = 3 if reader is fail_over_and_catching_up else 1
+    size = 3 if reader in (fail_over_and_catching_up, follower_whose_clock_is_behind) else 1
     play(story, brokers=size, voters=size)
-
-
-def test_keys_beyond_those_that_are_kept_are_read_when_they_are_needed(monkeypatch):
-    async def story(world, client):
-        await parked_behind_their_key(world, client)
-        assert world.hosts[1].cold_reads_on_loop
-
-    monkeypatch.setattr(message_keys, "KEPT_MAX", 2)
-    play(story, brokers=1, voters=1)
 
 
 def test_a_reader_that_does_not_ask_stops_the_loop():

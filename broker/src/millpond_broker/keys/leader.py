@@ -184,17 +184,34 @@ class PartitionKeys:
         nothing, and each request checks again.
         """
         slots, steady_ms = self.index.slots, self._clock.steady_ms()
-        self._ages.note_foreign(*self.partition.restored)
-        trusted_ms = 0 if self._clock.held_ms() else now_ms
+        trusted_ms = self._trusted_ms(now_ms)
         keys = {digest_of(key): key for key in due}
-        found = ((digest, slots.get(digest)) for digest in keys)
-        digests = {slot[0]: digest for digest, slot in found if self._ages.is_in_doubt(*slot, trusted_ms)}
+        digests = self._in_doubt(keys, trusted_ms)
         for version, written_ms, expires_ms in lifetimes(digests, self.read_log):
             if (left_ms := self._ages.left_ms(version, written_ms, expires_ms, trusted_ms, steady_ms)) > 0:
                 del keys[digests[version]]
                 if trusted_ms:
                     slots.put(digests[version], version, now_ms + left_ms)
         return list(keys.values())
+
+    def _trusted_ms(self, now_ms: int) -> int:
+        return 0 if self._clock.held_ms() else now_ms
+
+    def _in_doubt(self, digests: Iterable[bytes], trusted_ms: int) -> dict[int, bytes]:
+        """Return, by version, those of these due keys whose records must show whether they have expired."""
+        self._ages.note_foreign(*self.partition.restored)
+        slots = ((digest, self.index.slots.get(digest)) for digest in digests)
+        return {slot[0]: digest for digest, slot in slots if self._ages.is_in_doubt(*slot, trusted_ms)}
+
+    def cold_offsets(self, keys: Iterable[bytes]) -> list[int]:
+        """Return the records for which a request about these keys would wait for the disk (rule 70)."""
+        if self.has_ended:
+            return []
+        now_ms = self._now_ms()
+        if not (due := self.index.expired_among(keys, now_ms)):
+            return []
+        versions = self._in_doubt(map(digest_of, due), self._trusted_ms(now_ms))
+        return [version - 1 for version in versions if not self.partition.is_warm(version - 1)]
 
     # --- reading ----------------------------------------------------------------------------------------
 
@@ -261,6 +278,8 @@ class PartitionKeys:
         for client, reads in by_client.items():
             try:
                 self._ready()
+                if self.cold_offsets(read.key for read in reads):  # the client's next request waits for them
+                    raise BrokerNotReady(reason="the record of a key is not in memory")
                 self._look(client, reads)
             except MillpondError as error:
                 client.deliver(self, [KeyResult(read.id, KeyOutcome.FAILED, error=error) for read in reads])

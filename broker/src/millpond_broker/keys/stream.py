@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from itertools import filterfalse
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -63,8 +64,8 @@ class KeySession:
         self._unanswered = 0
         self._waiting: dict[int, Read] = {}
         self._waiting_weight = 0
-        # The rounds of the last message that await a check of their schemas.
-        self._unchecked: deque[tuple[Calls, Round, Sequence[KeyWrite]]] = deque()
+        # The calls of the last message that await a check of their schemas, or records from the disk.
+        self._delayed: deque[Callable[[], Awaitable[None]]] = deque()
         self._has_room = asyncio.Event()
         self._is_pinged = False
         self._input_ended = False
@@ -76,7 +77,21 @@ class KeySession:
         """Read keys, each as soon as it has another version than the one beside it."""
         if not self._waiting.keys().isdisjoint(range(calls.first_id, calls.first_id + calls.size)):
             raise InvalidRequest(reason="a read has the id of one that waits")
+        wanted = list(reads)
+        if self._is_cold(calls, (key for key, _ in wanted)):
+            self._delayed.append(partial(self._read_later, calls, wanted))
+        else:
+            self._read(calls, wanted)
 
+    async def _read_later(self, calls: Calls, reads: Sequence[tuple[bytes, int | None]]) -> None:
+        try:
+            await self._warm(calls, (key for key, _ in reads))
+        except MillpondError as error:
+            self.refuse(calls, error)
+        else:
+            self._read(calls, reads)
+
+    def _read(self, calls: Calls, reads: Sequence[tuple[bytes, int | None]]) -> None:
         def serve(keys: PartitionKeys) -> None:
             keys.read(self, [Read(self, keys, at, *read) for at, read in enumerate(reads, calls.first_id)])
 
@@ -84,10 +99,33 @@ class KeySession:
 
     def write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
         """Decide a round of writes, after their values were checked if the topic asks for that."""
-        if self._checks.are_needed(calls.topic_id):
-            self._unchecked.append((calls, its, writes))
+        is_delayed = self._checks.are_needed(calls.topic_id) or self._is_cold(calls, _compared_keys(writes))
+        if is_delayed or self._delayed:  # rounds keep their order
+            self._delayed.append(partial(self._write_later, calls, its, writes))
         else:
             self._write(calls, its, writes)
+
+    async def _write_later(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
+        try:
+            if self._checks.are_needed(calls.topic_id):  # rule C2
+                await self._checks.check(calls.topic_id, bytes(batch_of(writes, 0).data))
+            await self._warm(calls, _compared_keys(writes))
+        except MillpondError as error:
+            self.refuse(calls, error)
+            self.count_refusal(calls.topic_id, error)
+        else:
+            self._write(calls, its, writes)
+
+    def _is_cold(self, calls: Calls, keys: Iterable[bytes]) -> bool:
+        """Whether deciding about these keys would wait for the disk (rule 70)."""
+        try:
+            return bool(self._keys.find(calls.topic_id, calls.partition).cold_offsets(keys))
+        except MillpondError:  # `_serve` meets it too, and refuses the calls
+            return False
+
+    async def _warm(self, calls: Calls, keys: Iterable[bytes]) -> None:
+        found = self._keys.find(calls.topic_id, calls.partition)
+        await found.partition.warmth.wait_for_each(found.cold_offsets(keys))
 
     def _write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
         if error := self._serve(calls, lambda keys: keys.write(self, calls.first_id, its, writes)):
@@ -159,20 +197,13 @@ class KeySession:
 
     def has_room(self) -> bool:
         """Whether the next message may be read without a call of `room`."""
-        return not self._unchecked and self._unanswered - len(self._waiting) < UNANSWERED_MAX
+        return not self._delayed and self._unanswered - len(self._waiting) < UNANSWERED_MAX
 
     async def room(self) -> None:
-        """Check and write the rounds of the last message (rule C2), and wait until the next may be read."""
-        while self._unchecked:
-            calls, its, writes = self._unchecked[0]
-            try:
-                await self._checks.check(calls.topic_id, bytes(batch_of(writes, 0).data))
-            except MillpondError as error:
-                self.refuse(calls, error)
-                self.count_refusal(calls.topic_id, error)
-            else:
-                self._write(calls, its, writes)
-            self._unchecked.popleft()
+        """Serve the delayed calls of the last message, and wait until the next may be read."""
+        while self._delayed:
+            await self._delayed[0]()
+            self._delayed.popleft()
         while not self.has_room():
             self._has_room.clear()
             await self._has_room.wait()
@@ -250,3 +281,7 @@ def _with_value(result: KeyResult, reader: RecordReader) -> KeyResult:
     if value is None:  # the key was written again, and compacted, while the result waited
         return KeyResult(result.id, KeyOutcome.AGAIN)
     return KeyResult(result.id, result.outcome, result.version, result.expires_ms, value)
+
+
+def _compared_keys(writes: Sequence[KeyWrite]) -> Iterable[bytes]:
+    return (write.key for write in writes if write.if_version is not None)

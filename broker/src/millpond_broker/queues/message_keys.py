@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain, repeat
 from typing import Final
 
 from millpond.wire.batch import decode_batch
@@ -16,8 +17,8 @@ from millpond_broker.replication.partition import Partition
 
 KEEP_SECONDS: Final = 5.0
 """A key is kept once its message has stayed for so long. Until then, its batch was read recently."""
-KEPT_MAX: Final = 10_000
-"""For one group in one partition. Further keys are read when they are needed."""
+FIRST_PAUSES: Final = (0.5,) * 24
+"""The pauses while workers may still name messages of an earlier leader, which this one has never read."""
 
 
 class MessageKeys:
@@ -46,12 +47,16 @@ class MessageKeys:
         return None if (key := self._batch[offset]) is None else digest_of(key)
 
     async def keep(self, needed: Callable[[], set[int]]) -> None:
-        """Until cancelled, keep the keys of the offsets that are `needed` twice in a row."""
+        """Until cancelled, keep the keys of the offsets that are `needed` twice in a row.
+
+        The table bounds their number (rule Q13), and takes more memory for each of them than its key does.
+        """
         before: set[int] = set()
-        while True:
-            await asyncio.sleep(KEEP_SECONDS)
+        for seconds in chain(FIRST_PAUSES, repeat(KEEP_SECONDS)):
+            await asyncio.sleep(seconds)
             now = needed()
-            staying, before = sorted(now & before)[:KEPT_MAX], now
+            staying = sorted(now & before)
+            before = now
             self._kept = {offset: self._kept[offset] for offset in staying if offset in self._kept}
             for offset in [offset for offset in staying if offset not in self._kept]:
                 with suppress(MillpondError, IndexError):  # the next round tries again

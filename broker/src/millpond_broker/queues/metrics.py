@@ -20,7 +20,7 @@ from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.counters import WAITS_MS
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.replication.lag import first_visible, hidden_offset_counter, lag_at
+from millpond_broker.replication.lag import hidden_offset_counter, is_warm_for_lag, lag_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -106,9 +106,8 @@ class QueueGauges:
                 if (offset := described.oldest_offset) is not None:
                     since = oldest.get((group, partition))
                     # While the record comes from the disk, the time of the last scrape stands.
-                    if (since is None or since[0] != offset) and partition.is_warm(
-                        first_visible(partition, offset), 1, _at_next_scrape
-                    ):
+                    is_outdated = since is None or since[0] != offset
+                    if is_outdated and is_warm_for_lag(partition, offset, _at_next_scrape):
                         since = offset, record_time_ms(partition, offset, now_ms)
                     if since is not None:
                         self._oldest[group, partition] = since

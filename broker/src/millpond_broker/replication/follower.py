@@ -213,8 +213,13 @@ class Following:
         """
         if not log.log_start < message.log_start <= log.log_end:
             return message
-        start = self._partition.log_start_to_follow(log, message.log_start)
+        start = self._partition.log_start_to_follow(log, message.log_start, self._ask_for_log_start)
         return message if start == message.log_start else replace(message, log_start=start)
+
+    def _ask_for_log_start(self) -> None:
+        """State the position again, since the leader tells its log start only once in a session."""
+        if self._send is not None and self.state is FollowerState.FOLLOWING:
+            self._interrupt_and_retry()
 
     # --- the log and the metadata ---------------------------------------------------------------------
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -14,6 +15,7 @@ from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Leader
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.replication.warmth import Wake
 
 BATCHES_MAX: Final = 2
 """The maximum number of batches decoded for one position. Compaction may have removed the rest of the first
@@ -55,7 +57,30 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
 async def warm_for_lag(partition: Partition, next_offset: int) -> None:
     """Return when `lag_at` would not wait for the disk. Raises as `Warmth.wait`."""
     if partition.leader is not None:
-        await partition.warmth.wait(first_visible(partition, next_offset))
+        for offset in _offsets_read_for_lag(partition, next_offset):
+            await partition.warmth.wait(offset)
+
+
+def is_warm_for_lag(partition: Partition, next_offset: int, wake: Wake) -> bool:
+    """Whether `lag_at` would not wait for the disk. See `Warmth.is_warm`."""
+    return all(partition.is_warm(offset, 1, wake) for offset in _offsets_read_for_lag(partition, next_offset))
+
+
+def _offsets_read_for_lag(partition: Partition, next_offset: int) -> Iterator[int]:
+    """Yield each offset that `lag_at` may read. The batch there is read only after that, to find the next."""
+    offset = first_visible(partition, next_offset)
+    with suppress(MillpondError):  # `lag_at` meets it too
+        for _ in range(PASSED_MAX):
+            yield offset
+            if partition.is_recent(offset) or not (stored := partition.read(offset, 1)):
+                return
+            header = stored[0].batch.header
+            is_aborted = partition.leading()[0].producers.transactions.is_aborted(header)
+            has_records = header.record_count > 0 and not is_aborted
+            is_whole = header.record_count == header.next_offset - header.base_offset
+            if has_records and (is_whole or offset <= header.base_offset):
+                return
+            offset = header.next_offset
 
 
 def first_visible(partition: Partition, offset: int) -> int:

@@ -878,21 +878,26 @@ class Partition:
             event(_log, logging.INFO, "records_deleted", log=str(self.name), **fields)
             self._wake_watchers()  # tables drop these keys (rule 63)
 
-    def log_start_to_follow(self, log: Log, leaders_start: int) -> int:
+    def log_start_to_follow(self, log: Log, leaders_start: int, ask_again: Wake) -> int:
         """Return the offset before which this follower deletes its records (rule 45).
 
         Normally that is `leaders_start`, the leader's first offset. If only other brokers' clocks say that
-        the records have expired, the follower keeps them and returns an earlier offset.
+        the records have expired, the follower keeps them and returns an earlier offset. It also keeps them
+        while their times are on the way from the disk, and then calls `ask_again`.
         """
         age_ms_max, own_ms, now_ms = log.options.retention_ms, self._clock.own_ms(), self._clock.now_ms()
         is_behind, was_contradicted = now_ms - own_ms > SKEW_MS_MAX, leaders_start <= self._contradicted_start
         if age_ms_max is None or not (is_behind or was_contradicted):
             return leaders_start
+        own_limit_ms = own_ms - age_ms_max
+        others_limit_ms = now_ms + SKEW_MS_MAX - age_ms_max
+        # Once the records are kept, nobody waits for the answer, and the next push asks anyway.
+        wake = (lambda: None) if was_contradicted else ask_again
+        if not self.warmth.is_warm_for_times((own_limit_ms, others_limit_ms), wake):
+            return log.log_start
         try:
-            young = log.find_time(own_ms - age_ms_max, leaders_start)
-            if young is None or (
-                not was_contradicted and log.find_time(now_ms + SKEW_MS_MAX - age_ms_max, leaders_start)
-            ):
+            young = log.find_time(own_limit_ms, leaders_start)
+            if young is None or (not was_contradicted and log.find_time(others_limit_ms, leaders_start)):
                 return leaders_start  # they are old by every clock, or were deleted for another reason
         except MillpondError:  # a log that cannot be read is repaired, and decides then
             return log.log_start

@@ -54,6 +54,9 @@ class Warmth:
         # Sizes by offset. Each lets one read pass without a probe, which may stay cold if memory is short.
         self._brought: dict[int, int] = {}
         self._for_retention: asyncio.Event | None = None
+        # Who waits for look-ups by time, and whether the next of those may pass without a probe.
+        self._wake_for_times: Wake | None = None
+        self._has_brought_times = False
 
     def note_append(self, offset: int, now: float) -> None:
         """A batch was appended at this offset."""
@@ -97,7 +100,32 @@ class Warmth:
 
     async def wait_for_time(self, timestamp: int) -> None:
         """As `wait`, for `Log.find_time`."""
-        await self._wait(lambda log: log.page_cache.lacks_at_time(timestamp, log.log_start, self._now()))
+        await self._wait(partial(self._lacks_at_time, timestamp))
+
+    def is_warm_for_times(self, timestamps: Iterable[int], wake: Wake) -> bool:
+        """As `is_warm`, for `Log.find_time`. It has one reader, so only the latest `wake` is called."""
+        if self._has_brought_times:
+            self._has_brought_times = False
+            return True
+        if self._wake_for_times is None:
+            questions = [partial(self._lacks_at_time, timestamp) for timestamp in timestamps]
+            if all(self._ask(question) is None for question in questions):
+                return True
+            self._add(partial(self._bring_times, questions))
+        self._wake_for_times = wake
+        return False
+
+    async def _bring_times(self, questions: Iterable[_Question], disk: Blocking) -> None:
+        for question in questions:
+            await self._bring(self._ask(question), question, lambda: None, disk)
+        wake = self._wake_for_times
+        assert wake is not None, "it was set when this job was added"
+        self._wake_for_times = None
+        self._has_brought_times = True
+        wake()
+
+    def _lacks_at_time(self, timestamp: int, log: Log) -> Cold | None:
+        return log.page_cache.lacks_at_time(timestamp, log.log_start, self._now())
 
     async def wait_for_retention(self, now_ms: int, seconds: float) -> bool:
         """Return within `seconds` whether it is time for `Log.retain`. If not, the read goes on, and the next

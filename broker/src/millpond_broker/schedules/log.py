@@ -243,7 +243,7 @@ class ScheduledLog(MachineHost):
         (None after the last). A message that is rewritten meanwhile may appear twice. Raises as
         `Partition.read`.
         """
-        await self.partition.warmth.wait(max(offset or 0, self.partition.bounds().log_start), READ_BYTES)
+        await self._warm_for_chunk(max(offset or 0, self.partition.bounds().log_start))
         self.check_serving()
         log_start = self.partition.bounds().log_start
         offset = log_start if offset is None else max(offset, log_start)
@@ -257,6 +257,19 @@ class ScheduledLog(MachineHost):
                 found[at if message.number == NEW else message.number] = message
             offset = each.batch.header.next_offset
         return found, offset if stored else None
+
+    async def _warm_for_chunk(self, offset: int) -> None:
+        """As `Warmth.wait`, for a chunk of the log. A message in it that is being posted is rewritten with
+        the others of its batch, wherever they are.
+        """
+        await self.partition.warmth.wait(offset, READ_BYTES)
+        offset = max(offset, self.partition.bounds().log_start)
+        if not self.messages.batches or not (stored := self.partition.read(offset, READ_BYTES)):
+            return
+        chunk = range(stored[0].batch.header.base_offset, stored[-1].batch.header.next_offset)
+        batches = [batch.offsets.values() for batch in self.messages.batches.values()]
+        touched = [offsets for offsets in batches if any(each in chunk for each in offsets)]
+        await self.partition.warmth.wait_for_each(chain.from_iterable(touched))
 
     async def _restore(self) -> bool:
         while self.is_leading and not self.leader.can_report_offsets:
@@ -350,8 +363,8 @@ class ScheduledLog(MachineHost):
         if not self.messages.pending and not self.messages.batches:
             offset = end  # nothing is live, so nothing has to be read
         while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):
-            if await self.partition.warmth.wait(offset, READ_BYTES):
-                self.check_serving()
+            await self._warm_for_chunk(offset)
+            self.check_serving()
             offset, size = self._rewrite_chunk(offset)
             done += size
             await asyncio.sleep(0)
