@@ -21,7 +21,13 @@ from millpond.wire.header import parse_header
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letter_topic, queue_topic
+from millpond_broker.core.queues.settings import (
+    QueueSettings,
+    day_of,
+    is_dead_letter_topic,
+    queue_topic,
+    settings_of,
+)
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
@@ -146,6 +152,8 @@ class Backlogs:
         found = self._read.get(place)
         if found is not None and found.leader is not partition.leader:
             found = None
+        if found is not None and not _is_same_queue(found.table.settings, self._metadata.image, place):
+            found = None
         if found is None or self._clock.monotonic() - found.read_at >= age_s:
             self._wanted[place] = None
         if found is None:
@@ -252,6 +260,15 @@ class Backlogs:
             end = sieve.end
             settled += sum(starmap(sieve.count, progress.passed.missing(sieve.start, end)))
         return max(0, end - max(progress.head, bounds.log_start) - settled)
+
+
+def _is_same_queue(read: QueueSettings, image: MetadataImage, place: Place) -> bool:
+    """Whether a state that was read with these settings still tells the backlog: the queue was not deleted
+    and made again, and has the same filter.
+    """
+    group, topic_id, _ = place
+    current = settings_of(image, topic_id, group)
+    return (read.since, read.filter) == (current.since, current.filter)
 
 
 def _do_matches_fit(batch: Batch, text: str, room: int) -> bool:

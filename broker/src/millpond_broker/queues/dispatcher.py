@@ -225,7 +225,6 @@ class Dispatcher:
             or partition.leader is not self.leader
             or partition.log is None
             or partition.log.log_start != table.log_start
-            or self._settings() is not table.settings
         ):
             self._wake.set()
             return
@@ -243,6 +242,17 @@ class Dispatcher:
     def look(self) -> None:
         """Wake the dispatcher's task, after a change to the lease table or the broker's lease."""
         self._wake.set()
+
+    def follow_settings(self) -> None:
+        """Apply the queue's settings, in the step in which this broker's metadata have changed (rule Q0)."""
+        table, settings = self.table, self._settings()
+        if self._is_deleted():
+            self._stop()
+            self._wake.set()
+        elif table is not None and settings is not table.settings:
+            table.follow(settings)
+            self._has_room_at = 0.0
+            self._wake.set()
 
     def changed(self) -> None:
         """Note that there may be changes to store. They free no message for a worker until they are
@@ -379,9 +389,6 @@ class Dispatcher:
                 now, bounds = self._clock.monotonic(), self.partition.stable_bounds()
                 if self._is_deleted():
                     break
-                if (settings := self._settings()) is not table.settings:
-                    table.follow(settings)
-                    self._has_room_at = 0.0
                 if table.is_in_order and not keeps_keys:
                     keeps_keys = True
                     working.append(tasks.create_task(self._keep_keys(table), name="keys"))
@@ -407,8 +414,8 @@ class Dispatcher:
                 self.partition.watch(self)
                 has_offered = self._takers and table.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
-                if self._takers and (settings.is_paused or table.is_full):
-                    latest = now + OFFER_SECONDS  # to notice that it is resumed, or may shelve
+                if self._takers and table.is_full:
+                    latest = now + OFFER_SECONDS  # to notice that it may shelve
                 retry_at = self._key_reader.retry_at, self._filter_reader.retry_at
                 latest = min(at for at in (latest, self._has_room_at, *retry_at) if at > now)
                 wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
@@ -645,6 +652,11 @@ class Dispatchers:
         async with asyncio.TaskGroup() as self._tasks:
             await asyncio.Event().wait()
 
+    def follow_settings(self) -> None:
+        """Have every dispatcher apply its queue's settings. To be called with each new image."""
+        for dispatcher in self._running.values():
+            dispatcher.follow_settings()
+
     def of(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """Return a group's dispatcher for a partition, starting it if necessary. Raises unless this broker
         leads the partition.
@@ -697,10 +709,10 @@ class Dispatchers:
         """Return the table once its filter has judged the log as it is now, or after a moment."""
         end, began = self._partitions.find(topic_id, number).stable_end, self._clock.monotonic()
         left_max = max(AWAITED_RECORDS_MIN, AWAITED_RECORDS_MAX // self._count(topic_id))
-        while (settings := self._settings(topic_id, group)).filter:
+        while self._settings(topic_id, group).filter:
             dispatcher = self.of(group, topic_id, number)  # that of a deleted queue ends meanwhile
             table, waited_s = dispatcher.table, self._clock.monotonic() - began
-            if table is not None and table.settings is settings:
+            if table is not None:
                 left = 0 if table.sieve is None else end - table.sieve.end
                 if not 0 < left <= left_max or waited_s >= VERDICTS_SECONDS:
                     table.advance(table.log_start, dispatcher.partition.stable_bounds().high_watermark)

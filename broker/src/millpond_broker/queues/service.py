@@ -159,6 +159,13 @@ class WorkQueues:
 
     async def run(self) -> None:
         """Coordinate and deliver until cancelled."""
+        end_following = self._metadata.subscribe(lambda _image: self._dispatchers.follow_settings())
+        try:
+            await self._run_parts()
+        finally:
+            end_following()
+
+    async def _run_parts(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._coordinators.run(), name="coordinators of queues")
             tasks.create_task(self._dispatchers.run(), name="deliveries")

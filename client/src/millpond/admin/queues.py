@@ -73,7 +73,7 @@ class QueueAdmin:
         **settings: Unpack[QueueChanges],
     ) -> QueueListing:
         """Change settings of a queue: see `QueueSettings`. Omitted settings are unchanged, and None restores
-        the default. Running workers pick up the change within a moment.
+        the default. The change holds for all messages that brokers deliver after this has returned.
 
         `retries` has the seconds before each further attempt: a list, or a `Backoff`; a number, such as 3,
         takes that many of the default ones. A missing queue is created, so that it can be set up before its
@@ -126,8 +126,8 @@ class QueueAdmin:
         await calls.set_defaults(self._connection, pattern, config, self._connection.deadline(timeout))
 
     async def pause_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
-        """Stop delivering messages until `resume_queue`. Workers finish the messages that they hold. Raises
-        UnknownTopic and UnknownGroup.
+        """Stop delivering messages until `resume_queue`. Once this has returned, no broker hands out another.
+        Workers finish the messages that they hold. Raises UnknownTopic and UnknownGroup.
         """
         await self._set_paused(topic, group, {"paused": "true"}, timeout)
 

@@ -290,6 +290,7 @@ async def test_new_messages_are_leased_without_a_turn_of_the_loop_or_a_stored_st
 async def test_a_queue_that_was_just_paused_leases_no_new_message(broker):
     session = await _idle_worker(broker)
     broker.settings = replace(DEFAULTS, is_paused=True)
+    broker.dispatchers.follow_settings()
     _commit_ten(broker)
     assert session.take() is NOTHING
     session.close()

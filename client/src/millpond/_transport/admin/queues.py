@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from millpond._core.retry import Deadline
-from millpond._transport.admin.metadata import wait_for_all_leaders
+from millpond._transport.admin.metadata import catch_up, wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.connection import Connection
 from millpond.v1 import admin_pb2
@@ -52,13 +52,13 @@ async def alter_queue(
     may_create: bool = False,
     fallbacks: Iterable[str] = (),
 ) -> QueueTexts:
-    """Change settings of a queue."""
+    """Change settings of a queue. They hold at every leader when this returns (rule Q0)."""
     request = admin_pb2.AlterQueueRequest(
         topic=topic, group=group, set=config, unset=unset, may_create=may_create, fallbacks=fallbacks
     )
     response = await connection.call_any(ADMIN, "AlterQueue", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
-    if "filter" in (*request.set, *request.unset):  # the old one would drop what is sent next
+    if request.set or request.unset:
         await wait_for_all_leaders(connection, response.version, deadline)
     return _to_queue_texts(response.queue)
 
@@ -69,11 +69,14 @@ async def delete_queue(connection: Connection, topic: str, group: str, deadline:
     unanswered: list[str] = []
     try:
         response = await connection.call_any(ADMIN, "DeleteQueue", request, deadline, unanswered=unanswered)
+        version = response.version
     except UnknownGroup:
         if not unanswered:
             raise
-        return  # an earlier attempt deleted it, and its answer was lost
-    await connection.newer_than(response.version - 1, deadline)
+        # An earlier attempt deleted it, and its answer was lost.
+        await catch_up(connection, deadline)
+        version = connection.view.version
+    await wait_for_all_leaders(connection, version, deadline)
 
 
 async def set_defaults(

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.retry import Deadline
-from millpond._transport.admin.metadata import current, newest
+from millpond._transport.admin.metadata import current, newest, wait_for_all_leaders
 from millpond._transport.channel import NOTHING
 from millpond._transport.connection import ATTEMPT_SECONDS, Connection
 from millpond._transport.convert import broker_of, topic_of
@@ -99,7 +99,7 @@ async def alter_topic(
     min_insync: int | None,
     replicas: int | None = None,
 ) -> TopicView:
-    """Change a topic."""
+    """Change a topic. The change holds at every leader when this returns."""
     request = admin_pb2.AlterTopicRequest(
         name=name,
         partitions=partitions,
@@ -109,6 +109,7 @@ async def alter_topic(
         replicas=replicas,
     )
     response = await connection.call_any(ADMIN, "AlterTopic", request, deadline)
+    await wait_for_all_leaders(connection, response.version, deadline)
     return await _topic_once_in_view(connection, response, deadline)
 
 
