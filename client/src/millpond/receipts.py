@@ -20,6 +20,7 @@ from millpond._core.worker.messages import checked_reason, delay_of
 from millpond._transport import receiving
 from millpond._transport.connection import Connection
 from millpond._transport.receiving import ATTEMPT_SECONDS, VERDICTS, LeasedMessage, QueuePartition
+from millpond._transport.retry import Retry
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
 from millpond.wire.names import check_group_name
@@ -87,6 +88,9 @@ class Receipts:
 
         Each message is leased to the caller for `lease`, by default the queue's setting. A message that is
         not settled by then counts as failed, and is redelivered. Raises UnknownTopic.
+
+        An empty result means that no message was ready, or that a pause or a limit holds them back. If a
+        partition does not answer and the others have nothing, this raises its error after `timeout`.
         """
         wait = in_seconds(wait)
         lease = in_seconds(lease)
@@ -100,22 +104,42 @@ class Receipts:
         await connection.topic(topic, deadline)
         until = connection.deadline(wait)
         while True:
-            places = self._partitions_to_ask(topic, group)
-            found = await self._receive_from_partitions(places, max_messages, lease or 0.0, deadline)
+            found = await self._receive_ready(topic, group, max_messages, lease or 0.0, deadline)
             if found or connection.left_s(until) <= 0:
                 return list(map(_to_received_message, found))
-            await receiving.look(connection, places, until)
+            await receiving.look(connection, self._partitions_to_ask(topic, group), until)
             deadline = connection.deadline(timeout)
+
+    async def _receive_ready(
+        self, topic: str, group: str, messages_max: int, lease: float, deadline: Deadline
+    ) -> list[LeasedMessage]:
+        """Ask the partitions until one has messages, or all have answered that they have none (rule Q22)."""
+        retry = Retry(self._connection, deadline)
+        while True:
+            places = self._partitions_to_ask(topic, group)
+            try:
+                return await self._receive_from_partitions(places, messages_max, lease, deadline)
+            except MillpondError as error:
+                failed = error
+            # The topic of a priority or of dead letters may be deleted while the queue stays.
+            is_gone = any(place.partition.topic not in self._connection.view.topics for place in places)
+            if not is_gone:
+                await retry.pause(failed)
 
     async def _receive_from_partitions(
         self, places: Sequence[QueuePartition], messages_max: int, lease: float, deadline: Deadline
     ) -> list[LeasedMessage]:
-        """Lease messages from one partition after the other. Raises an error only if none has answered."""
+        """Lease messages from one partition after the other. If there are none, raises the error of a
+        partition that has not answered.
+        """
         found: list[LeasedMessage] = []
-        error: MillpondError | None = NotLeader(topic=places[0].partition.topic, partition=0)
+        error: MillpondError | None = None
         try:
             for place in places:
                 if self._connection.view.leader(*place.partition) is None:
+                    error = error or NotLeader(
+                        topic=place.partition.topic, partition=place.partition.partition
+                    )
                     continue  # other partitions may have messages
                 attempt = self._connection.deadline(min(ATTEMPT_SECONDS, self._connection.left_s(deadline)))
                 room = messages_max - len(found)
@@ -124,9 +148,7 @@ class Receipts:
                 except MillpondError as failed:
                     if isinstance(failed, InvalidRequest) and not found:
                         raise
-                    error = failed if error is not None else None
-                else:
-                    error = None
+                    error = error or failed
                 if len(found) >= messages_max:
                     break
         except BaseException:  # the caller will not get the messages, so release them for others at once

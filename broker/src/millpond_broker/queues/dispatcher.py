@@ -254,6 +254,14 @@ class Dispatcher:
             self._has_room_at = 0.0
             self._wake.set()
 
+    def catch_up(self, table: LeaseTable, now: float) -> None:
+        """Bring the table up to date with the log and the time, without waiting for the task."""
+        bounds = self.partition.stable_bounds()
+        table.advance(bounds.log_start, bounds.high_watermark)
+        self._tick(table, now)
+        table.look_ahead(now)
+        self._wake.set()
+
     def changed(self) -> None:
         """Note that there may be changes to store. They free no message for a worker until they are
         stored.

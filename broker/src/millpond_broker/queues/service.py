@@ -69,6 +69,10 @@ from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
 """The maximum number of ranges in one change, which is one record of the coordinator's log."""
+PREPARE_SECONDS: Final = 2.0
+"""How long a receive call waits for ready messages that cannot be leased yet. Clients give it 5 s."""
+PREPARE_POLL_SECONDS: Final = 0.005
+"""How often it looks meanwhile, since nothing tells it that they have turned out to be none."""
 ANNOUNCE_SECONDS: Final = 0.2
 """The least time between two checks of all workers for redrives, however often the metadata changes."""
 
@@ -276,13 +280,19 @@ class WorkQueues:
     # --- receipts -------------------------------------------------------------------------------------
 
     async def receive(self, queue: Queue, wanted: Wanted) -> tuple[list[Leased], bool]:
-        """Lease messages to a caller without a stream. Return them, and whether there may be more."""
+        """Lease messages to a caller without a stream. Return them, and whether there may be more.
+
+        A caller that wants messages gets none only if none was ready when it began, or a pause or a limit
+        holds them back (rule Q22). Raises BrokerNotReady if that is still not known after PREPARE_SECONDS.
+        """
         self._check_feature_level()
         found = self._dispatchers.of(*queue)
         async with ReceiptCall(found, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
             (await call.wait_for_table()).look_ahead(self._clock.monotonic())
             found.look()
+            end = found.partition.stable_end
+            prepared_by = max(until, self._clock.monotonic()) + PREPARE_SECONDS
             warmed: int | None = None
             while True:
                 table, now = await call.wait_for_table(), self._clock.monotonic()
@@ -301,10 +311,22 @@ class WorkQueues:
                     if leased := await self._hand_out(found, table, call, room, wanted):
                         return leased, table.available(self._clock.monotonic()) > 0
                 if now >= until:
-                    return [], False
+                    may_take = is_admitted and wanted.messages_max > 0
+                    if not (may_take and self._expects_messages(found, table, call, end)):
+                        return [], False
+                    if now >= prepared_by:
+                        raise BrokerNotReady(reason="the queue's next messages are being prepared")
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(until - now):
+                    async with asyncio.timeout(until - now if now < until else PREPARE_POLL_SECONDS):
                         await call.wait_for_notification()
+
+    def _expects_messages(self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, end: int) -> bool:
+        """Whether a call that has got nothing may yet get a message that is ready, from before `end`."""
+        now = self._clock.monotonic()
+        found.catch_up(table, now)
+        if table.available(now):
+            return found.room(call, 0.0, now) > 0
+        return table.is_preparing(end, self._clock.now_ms())
 
     async def _hand_out(
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted

@@ -36,6 +36,11 @@ Picked = tuple[Range, Redelivery, float]
 """Records to lease, their history, and how long they must wait before they start."""
 
 
+def _is_due(entry: Redelivery, now_ms: int) -> bool:
+    is_free = not (entry.is_out or entry.is_dead or entry.is_cancelled)
+    return is_free and entry.limit is None and entry.due_ms <= now_ms
+
+
 class Supply:
     """The part of a `LeaseTable` that knows no workers."""
 
@@ -257,6 +262,21 @@ class Supply:
         if self.placement.source:
             return again + (0 if self.placement.first_admitted() is None else len(self.placement.admitted))
         return again + self._count_leasable_new_records(self.high_watermark)
+
+    def is_preparing(self, end: int, now_ms: int) -> bool:
+        """Whether records may become `available` through the leader's own work: a step that it stores, or
+        keys and verdicts that it reads. New records count only before offset `end` (rule Q22).
+        """
+        if self._choice.is_pending or self.doubtful or self.places.waking:
+            return True
+        for step in self.changes.unstored_steps():
+            if step.moves or any(_is_due(entry, now_ms) for entry in step.again.values()):
+                return True
+        if self.unsettled >= OPEN_MAX:
+            return False
+        has_new = self._next < min(end, self._stable_end) and not self.is_closed
+        may_reopen = self._progress.reopened.count > 0 and len(self.waiting) < REOPENED_MAX
+        return has_new or may_reopen
 
     def _count_leasable_new_records(self, end: int) -> int:
         """How many records below `end` that were never leased can be leased now."""

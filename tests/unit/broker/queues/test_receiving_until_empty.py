@@ -1,0 +1,77 @@
+"""A loop that receives until it gets nothing has drained the queue (rule Q22), on simulated brokers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from millpond.client import Client
+from millpond.receipts import Outcome
+from millpond.wire.errors import NotLeader
+from tests.sim.cluster.script import play, state_of, within
+from tests.sim.cluster.world import World
+
+
+async def drain(client: Client) -> list[bytes | None]:
+    values = []
+    while got := await client.receipts.receive("jobs", "g", 500):
+        values += [message.value for message in got]
+        assert not any(await client.receipts.settle(Outcome(message.receipt) for message in got))
+    return values
+
+
+@pytest.mark.parametrize(
+    ("settings", "count"),
+    [({}, 1501), ({"fair": "key"}, 1501), ({"filter": "key = last"}, 1)],
+    ids=["plain", "turns", "filter"],
+)
+def test_a_new_queue_gives_all_of_its_partitions_and_priorities(settings: dict[str, Any], count: int) -> None:
+    async def story(_world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=3)
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"job"] * 1500, keys=[b"%d" % (n % 9) for n in range(1500)])
+            await producer.send("jobs", b"job", key=b"last", priority="background")
+        await client.admin.alter_queue("jobs", "g", **settings)
+        assert len(await drain(client)) == count
+
+    play(story)
+
+
+def test_a_fresh_leader_gives_the_rest() -> None:
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=2)
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"job"] * 50, partition=0)
+        assert len(await client.receipts.receive("jobs", "g", 10)) == 10
+        world.hosts[state_of(world, "jobs").leader].kill()
+        assert len(await drain(client)) == 40
+
+    play(story)
+
+
+def test_a_partition_without_a_leader_is_not_taken_for_empty_and_holds_up_no_other() -> None:
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=2, replicas=1)
+        async with client.producer() as producer:
+            await producer.send("jobs", b"there", partition=1)
+        world.hosts[state_of(world, "jobs").leader].kill()
+        await within(30, lambda: client.connection.view.leader("jobs", 0) is None)
+        assert [each.value for each in await client.receipts.receive("jobs", "g", 5, 20)] == [b"there"]
+        with pytest.raises(NotLeader):
+            await client.receipts.receive("jobs", "g", timeout=2)
+
+    play(story)
+
+
+def test_a_rate_ends_a_call_at_once() -> None:
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=1)
+        await client.admin.alter_queue("jobs", "g", rate=0.01)
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"job"] * 50)
+        began = world.loop.time()
+        assert len(await drain(client)) < 3
+        assert world.loop.time() - began < 1
+
+    play(story)
