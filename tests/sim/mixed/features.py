@@ -18,7 +18,7 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import backlogs, balancing, keepers, ledger
+from tests.sim.mixed import backlogs, balancing, keepers, ledger, repeaters
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.lost_journals import JournalThief
@@ -123,6 +123,12 @@ def _ledger(stage: Stage) -> None:
     ledger.Registrar(stage)
 
 
+def _idempotency(stage: Stage) -> None:
+    calls = repeaters.Calls()
+    _cast(stage, "repeater", partial(repeaters.Repeater, calls=calls), 2)
+    repeaters.Counting(stage, calls)
+
+
 def _compacted(stage: Stage) -> None:
     kept_ms = stage.habit(stage.random, "keeps deletions", 0, 86_400_000)
     config = stage.topics[TOPICS[-1]]["config"]
@@ -178,6 +184,7 @@ FEATURES: Final = (
     ),
     Feature("balancing", balancing.Replacer, lambda stage: stage.own_topics.update(balancing.TOPICS)),
     Feature("journal loss", JournalThief),
+    Feature("idempotency", _idempotency, lambda stage: stage.own_topics.update(repeaters.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
