@@ -18,7 +18,7 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import backlogs, balancing, keepers, ledger, repeaters
+from tests.sim.mixed import backlogs, balancing, keepers, ledger, receivers, repeaters
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.lost_journals import JournalThief
@@ -185,6 +185,7 @@ FEATURES: Final = (
     Feature("balancing", balancing.Replacer, lambda stage: stage.own_topics.update(balancing.TOPICS)),
     Feature("journal loss", JournalThief),
     Feature("idempotency", _idempotency, lambda stage: stage.own_topics.update(repeaters.TOPICS)),
+    Feature("receipts", receivers.Receiver, lambda stage: stage.own_topics.update(receivers.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
