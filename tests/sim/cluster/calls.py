@@ -28,6 +28,7 @@ CALL: Final = "call"
 """The kind of these connections."""
 CONNECT_SECONDS: Final = 2.0
 """As the SDK has it for one attempt to connect."""
+TUNNELS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,13 +103,13 @@ class Channel:
         return call
 
     def _call(self, path: str, codec: Any, seconds: float | None, request: Any = None) -> Call:
-        def connect() -> Awaitable[End]:
-            wait = CONNECT_SECONDS if seconds is None else min(seconds, CONNECT_SECONDS)
-            return self._network.open(self._owner, self._host_id, self._target, CALL, wait)
-
-        call = Call(connect, Begin(path, seconds), codec, self._calls, request)
+        wait = CONNECT_SECONDS if seconds is None else min(seconds, CONNECT_SECONDS)
+        call = Call(lambda: self._connect(wait), Begin(path, seconds), codec, self._calls, request)
         self._calls[call] = None
         return call
+
+    def _connect(self, seconds: float) -> Awaitable[End]:
+        return self._network.open(self._owner, self._host_id, self._target, CALL, seconds)
 
     async def close(self) -> None:
         for call in list(self._calls):
@@ -221,6 +222,10 @@ class Call:
         self._finish(Status(grpc.StatusCode.CANCELLED))
         self._opening.cancel()
 
+    def break_off(self) -> None:
+        """End it as a lost connection would."""
+        self._finish(Status(grpc.StatusCode.UNAVAILABLE, "connection reset"))
+
     async def code(self) -> grpc.StatusCode:
         assert self._status is not None, "asked at its end"
         return self._status.code
@@ -315,9 +320,11 @@ Seen = Callable[[str, bytes], None]
 
 def methods_of(broker: Broker) -> dict[str, Any]:
     """A broker's handlers by the path of their calls."""
+    tunnels = Tunnels(broker, TUNNELS_MAX)
+    tunnels.start(client_address_of(broker.options.broker_id), 7070)
     return {
         f"/{service}/{name}": handler
-        for service, handlers in services(broker, None, Tunnels(broker)).items()
+        for service, handlers in services(broker, None, tunnels).items()
         for name, handler in handlers.items()
     }
 

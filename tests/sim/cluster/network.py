@@ -182,6 +182,8 @@ class Network:
         """Where processes run, or ran."""
         self.blocked: set[tuple[int, int]] = set()
         """The (source, target) between which no connection opens. Those in the other direction work."""
+        self.walls: set[tuple[int, int]] = set()
+        """The (source, target) between which a firewall refuses connections at once."""
         self._hosts: dict[int, Host] = {}
         self._links: dict[tuple[int, int], Link] = {}
         self._ends: dict[End, None] = {}
@@ -257,7 +259,7 @@ class Network:
         except TimeoutError:
             raise PeerUnreachable(f"{target} does not answer") from None
         handler = host.handlers.get(kind)
-        if host.owner is None or handler is None:
+        if host.owner is None or handler is None or (source, target) in self.walls:
             raise PeerUnreachable(f"{target} refuses {kind}")
         if owner.is_dead:
             raise PeerUnreachable(f"{source} is dead")

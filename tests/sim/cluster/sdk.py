@@ -182,7 +182,7 @@ def installed(world: World) -> Iterator[None]:
         # Workers watch their event loops from a thread, and take signals: simulated processes have neither.
         (taking, "watch", lambda _what: None),
         (millpond.worker, "on_sigterm", lambda *_told: nullcontext()),
-        (Connection, "_on_unreached", lambda *_told: None),  # tunnels need real sockets
+        (Connection, "_on_unreached", lambda *_told: None),  # unless `tunnels.tunnelling` lasts
         (Connection, "_entry", lambda _self: None),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]

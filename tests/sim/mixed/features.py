@@ -18,7 +18,7 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import backlogs, balancing, keepers, ledger, receivers, repeaters
+from tests.sim.mixed import backlogs, balancing, keepers, ledger, receivers, repeaters, travellers
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.lost_journals import JournalThief
@@ -186,6 +186,7 @@ FEATURES: Final = (
     Feature("journal loss", JournalThief),
     Feature("idempotency", _idempotency, lambda stage: stage.own_topics.update(repeaters.TOPICS)),
     Feature("receipts", receivers.Receiver, lambda stage: stage.own_topics.update(receivers.TOPICS)),
+    Feature("tunnels", travellers.Traveller, lambda stage: stage.own_topics.update(travellers.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
