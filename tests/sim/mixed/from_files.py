@@ -1,0 +1,42 @@
+"""Lets brokers choose to send batches straight from their files (rule 15), to every reader of a run.
+
+All batches count as large, and each stream claims the room that a socket might have. The broker's decision,
+its search in the segment and its encoding are real. Simulated connections have no descriptor, so the bytes
+are then read from the file, as they are for a socket that is full.
+
+The promises are those of all readers, in `judge`: each gets the committed records, and no others.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+from unittest.mock import patch
+
+from millpond_broker.rpc.streams import Stream
+from millpond_broker.serving import fetch
+from millpond_broker.storage import in_file
+from millpond_broker.storage.in_file import BatchesInFile
+from tests.sim.mixed.stage import Stage
+
+LARGE_BYTES: Final = 60
+ROOMS: Final = (None, 0, 300, 1 << 20, 1 << 20)
+"""None: the stream is on gRPC or has TLS."""
+
+
+def begin(stage: Stage) -> None:
+    """For the rest of the run."""
+    random = Random(f"files {stage.world.seed}")
+    read = BatchesInFile.read
+
+    def counted(batches: BatchesInFile, start: int) -> list[bytes]:
+        stage.world.count("reads from files")
+        return read(batches, start)
+
+    for change in (
+        (fetch, "LARGE_BYTES", LARGE_BYTES),
+        (in_file, "LARGE_BYTES", LARGE_BYTES),
+        (Stream, "room_for_files", lambda _stream: random.choice(ROOMS)),
+        (BatchesInFile, "read", counted),
+    ):
+        stage.patches.enter_context(patch.object(*change))
