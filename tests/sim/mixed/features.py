@@ -18,7 +18,17 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import backlogs, balancing, from_files, keepers, ledger, receivers, repeaters, travellers
+from tests.sim.mixed import (
+    backlogs,
+    balancing,
+    from_files,
+    keepers,
+    ledger,
+    receivers,
+    repeaters,
+    tourists,
+    travellers,
+)
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.lost_journals import JournalThief
@@ -188,6 +198,7 @@ FEATURES: Final = (
     Feature("receipts", receivers.Receiver, lambda stage: stage.own_topics.update(receivers.TOPICS)),
     Feature("tunnels", travellers.Traveller, lambda stage: stage.own_topics.update(travellers.TOPICS)),
     Feature("sendfile", from_files.begin),
+    Feature("tour", tourists.Tourist, lambda stage: stage.own_topics.update(tourists.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
