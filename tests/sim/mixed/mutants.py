@@ -62,7 +62,9 @@ from millpond_broker.storage import compacting
 from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.loss_mutants import LOSSES
+from tests.sim.mixed.path_mutants import PATHS
 from tests.sim.mixed.planting import Mutant, around
+from tests.sim.mixed.setting_mutants import SETTINGS
 from tests.sim.mixed.storage_mutants import STORAGE
 from tests.sim.mixed.stories import (
     Story,
@@ -871,4 +873,6 @@ MUTANTS: Final = (
     *KEYS,
     *SLOTS,
     *QUEUES,
+    *SETTINGS,
+    *PATHS,
 )
