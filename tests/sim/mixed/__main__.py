@@ -1,6 +1,6 @@
 """The mixed world under faults: `python -m tests.sim.mixed --seeds 300`, or `make sim`.
 
-Runs seeds on all cores, and tells how often each pair of features has met.
+Runs seeds on all cores, and tells how often each pair of features has met, and what no run has reached.
 The same seed at the same commit is the same run: `--replay SEED` shows its last events.
 """
 
@@ -19,6 +19,7 @@ from pathlib import Path
 
 from tests.sim.cluster.__main__ import TOLD_MAX, collect
 from tests.sim.cluster.covered import lines_told
+from tests.sim.mixed import reach
 from tests.sim.mixed.features import Meeting, meetings_told
 from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, covering_plan, run
 from tests.support.results import print_result
@@ -67,6 +68,7 @@ def _tell(reports: list[MixedReport], seconds: float, fault_seconds: float) -> N
     counts = sum((Counter(report.counts) for report in reports), Counter[str]())
     print(", ".join(f"{what} {count}" for what, count in sorted(counts.items())))
     print(*meetings_told(sum((report.met for report in reports), Counter[Meeting]())), sep="\n")
+    print(*reach.told(report.reached for report in reports), sep="\n")
     failed = [report for report in reports if report.anomaly]
     print(
         f"{len(reports)} seeds, {len(failed)} with an anomaly;"

@@ -25,7 +25,7 @@ from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.sim.mixed import features, judge, ledger, losses
+from tests.sim.mixed import features, judge, ledger, losses, reach
 from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.keepers import Founder
@@ -70,6 +70,8 @@ class MixedReport(Report):
     """What came of it."""
 
     met: Counter[features.Meeting] = field(default_factory=Counter)
+    reached: frozenset[str] = frozenset()
+    """See `reach`."""
 
 
 class Run:
@@ -224,6 +226,7 @@ def run(plan: Plan) -> MixedReport:
         nullcontext() if plan.loss is None else losses.small_margins(),
         running(make) as world,
         installed(world),
+        reach.watching(world) as reached,
     ):
         simulated, started_at = Run(plan, world), world.loop.time()
         model = simulated.stage.model
@@ -245,6 +248,7 @@ def run(plan: Plan) -> MixedReport:
             counts=dict(world.counts),
             trace=world.told() if anomaly else [],
             met=features.meetings(model),
+            reached=reached(),
         )
     for program in simulated.stage.programs if anomaly is None else ():
         if isinstance(program, ledger.Registrar) and program.complete:

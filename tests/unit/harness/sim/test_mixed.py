@@ -11,14 +11,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.sim.mixed import losses
+from tests.sim.mixed import losses, reach
 from tests.sim.mixed.backlogs import KINDS
 from tests.sim.mixed.features import NAMES, Meeting, meetings_told
 from tests.sim.mixed.loss_mutants import losing
 from tests.sim.mixed.model import Entry, KeyCall, Log, Topic
 from tests.sim.mixed.mutants import MUTANTS, RESTARTED_BACKLOG, Mutant, backlog_of
+from tests.sim.mixed.reach_plans import reach_plans
+from tests.sim.mixed.receivers import TRIALS
 from tests.sim.mixed.registers import _wrong_writes
 from tests.sim.mixed.run import Plan, run
+from tests.sim.mixed.setting_mutants import brokers_learn_late, trial_of
 from tests.sim.mixed.stories import story
 
 TRIES = 12
@@ -31,10 +34,33 @@ def test_a_planted_bug_is_found_by_name(mutant: Mutant) -> None:
     assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)
 
 
-def test_all_features_together_keep_their_promises() -> None:
+@pytest.mark.timeout(600)  # before it fails for something unreached, it makes four runs with all features
+def test_all_features_together_keep_their_promises_and_reach_all_that_is_no_exception() -> None:
+    """Any change of the code makes a seed another run, so further runs follow while something is missing."""
     report = run(Plan(3, features=NAMES))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.acknowledged > 20, "they did something"
+
+    wanted = reach.everything() - reach.EXCEPTIONS.keys()
+    reached = set(report.reached)
+    for plan in reach_plans(lambda: wanted - reached):
+        report = run(plan)
+        assert report.anomaly is None, f"{plan}: {report.anomaly}: {report.detail}"
+        reached.update(report.reached)
+    assert wanted - reached == set(), "use these in a feature, or list them in tests/sim/mixed/reach.py"
+    assert reached & reach.EXCEPTIONS.keys() == set(), "these are no exceptions any more"
+
+
+def test_each_exception_names_something_that_exists() -> None:
+    assert reach.EXCEPTIONS.keys() - reach.everything() == set()
+
+
+@pytest.mark.parametrize("trial", TRIALS)
+def test_a_changed_setting_holds_although_brokers_learn_of_it_late(trial: str) -> None:
+    """Rules Q0 and Q22."""
+    report = run(trial_of(trial, then=brokers_learn_late)(0))
+    assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
+    assert report.counts[f"trials: {trial}"] > 0
 
 
 @pytest.mark.parametrize("backlog", [*map(backlog_of, KINDS), RESTARTED_BACKLOG], ids=[*KINDS, "restart"])
