@@ -28,8 +28,6 @@ _REASONS: Final = {
     "TEMPORARY": (
         "method AdminService/Balance",
         "command SetBalancing",
-        "topic setting flush",
-        "topic setting unclean_election",
     ),
     "the voters of these runs are a fixed model; `make fuzz` changes real ones": (
         "method AdminService/AddVoter",

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from tests.sim.cluster.nemesis import Mix
+from tests.sim.mixed import losses
 from tests.sim.mixed.features import NAMES
 from tests.sim.mixed.run import Plan
 
@@ -24,6 +25,8 @@ _LIKELY: Final = (
     (_plan(faults=("rolling",)), {"command StopBroker", "command FenceBroker", "command AlterPartitions"}),
     (_plan(faults=("sync fails",)), {"command GiveUpPartitions"}),
     (_plan("reassignment", habits={"replicas": 2}), {"command FinishReassignments"}),
+    (replace(_plan(), loss=losses.POWER), {"topic setting flush"}),
+    (replace(_plan(), loss=losses.UNCLEAN), {"topic setting unclean_election"}),
     (_plan("trimming"), {"method AdminService/TrimTopic"}),
     (_plan("deletion"), {"method AdminService/DeleteTopic", "command DeleteTopic"}),
     (_plan("growth"), {"command AddPartitions", "topic setting has_grown"}),
