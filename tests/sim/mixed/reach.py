@@ -25,10 +25,6 @@ from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.world import World
 
 _REASONS: Final = {
-    "TEMPORARY": (
-        "method AdminService/Balance",
-        "command SetBalancing",
-    ),
     "the voters of these runs are a fixed model; `make fuzz` changes real ones": (
         "method AdminService/AddVoter",
         "method AdminService/RemoveVoter",

@@ -27,6 +27,7 @@ _LIKELY: Final = (
     (_plan("reassignment", habits={"replicas": 2}), {"command FinishReassignments"}),
     (replace(_plan(), loss=losses.POWER), {"topic setting flush"}),
     (replace(_plan(), loss=losses.UNCLEAN), {"topic setting unclean_election"}),
+    (_plan("balancing"), {"method AdminService/Balance", "command SetBalancing"}),
     (_plan("trimming"), {"method AdminService/TrimTopic"}),
     (_plan("deletion"), {"method AdminService/DeleteTopic", "command DeleteTopic"}),
     (_plan("growth"), {"command AddPartitions", "topic setting has_grown"}),
