@@ -110,5 +110,6 @@ def test_a_log_has_diverged_from_a_reader_where_it_lacks_what_was_read(
     assert epochs.diverged_at(offset, epoch, log_start=12, log_end=30) == diverged_at
 
 
-def test_a_log_without_epochs_is_not_compared() -> None:
-    assert LeaderEpochs().diverged_at(9, 3, log_start=0, log_end=4) is None
+def test_a_log_without_epochs_is_compared_by_its_end() -> None:
+    assert LeaderEpochs().diverged_at(4, 3, log_start=0, log_end=4) is None
+    assert LeaderEpochs().diverged_at(9, 3, log_start=0, log_end=0) == 0

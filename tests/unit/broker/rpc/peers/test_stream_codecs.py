@@ -90,7 +90,10 @@ questions = st.one_of(
     st.builds(control.BootstrapQuery, voters),
     st.builds(control.ReadyToVote),
     st.builds(control.HandOver),
-    st.builds(control.LagQuery, st.lists(st.builds(ReadPosition, ids, u32, u64), max_size=5).map(tuple)),
+    st.builds(
+        control.LagQuery,
+        st.lists(st.builds(ReadPosition, ids, u32, u64, st.none() | u32), max_size=5).map(tuple),
+    ),
 )
 replies = st.one_of(
     st.builds(control.Proposed, outcomes, st.none() | u32),
