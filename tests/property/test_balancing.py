@@ -7,6 +7,8 @@ import pytest
 
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond_broker.core.cluster.balancer import SETTLE_MS
+from millpond_broker.replication import replica_manager
+from millpond_broker.replication.leader_stream import CatchUpThrottle
 from tests.sim.cluster.script import play, state_of, values_of, within
 
 SETTLE_SECONDS = SETTLE_MS / 1000
@@ -123,6 +125,30 @@ def test_a_move_is_throttled_ends_under_faster_writes_and_can_be_paused():
             assert world.loop.time() - began > 10
             await within(30, lambda: not world.image.balancing.status)
 
+    play(story, brokers=4)
+
+
+def test_the_copy_of_a_partition_that_refuses_writes_leaves_no_debt_for_later_copies(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, replicas=2)
+        await client.admin.create_topic("small", partitions=1, replicas=2)
+        for topic in "orders", "small":
+            await client.admin.reassign(topic, {0: (1, 2)}, wait=True)
+        async with client.producer(compression="none") as producer:
+            await producer.send("small", b"one")
+            for _ in range(60):
+                await producer.send("orders", bytes(64 << 10))
+        await client.admin.reassign("small", {0: (1, 3)}, wait=True)
+        world.hosts[2].kill()
+        await within(20, lambda: state_of(world, "orders").isr == (1,))
+        await client.admin.reassign("orders", {0: (1, 3)}, wait=True)
+        await client.admin.reassign("small", {0: (1, 3, 4)})
+        await within(30, lambda: 4 in state_of(world, "small").isr)
+
+    def slow_throttle(_rate, *others):
+        return CatchUpThrottle(64 << 10, *others)
+
+    monkeypatch.setattr(replica_manager, "CatchUpThrottle", slow_throttle)
     play(story, brokers=4)
 
 

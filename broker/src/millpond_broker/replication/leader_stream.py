@@ -42,6 +42,8 @@ PARTITION_BYTES_MAX: Final = 2 << 20
 """The limit for one partition, which leaves room for the others."""
 PUSH_BYTES_MAX: Final = 1 << 20
 """The limit for one push, so that other tasks can run in between."""
+URGENT_DEBT_SECONDS: Final = 1.0
+"""About how long other copies still wait after that of a partition that refused writes, however large."""
 TURN_BYTES: Final = 64 << 10
 """After this many bytes have been pushed, the stream yields to other tasks."""
 PUSH_COST_BYTES: Final = TURN_BYTES // 50
@@ -246,11 +248,11 @@ class StreamToFollower:
 
     def _throttles_of(self, partition: Partition) -> list[CatchUpThrottle]:
         """Return the throttle for all partitions, and the partition's own if it has one. One that refuses
-        writes waits for none, but its bytes count, so that the others make room.
+        writes waits for none, but its bytes count, so that the others make room while it is copied.
         """
         if _refuses_writes(partition):
             self._throttles.pop(partition.key, None)
-            return [self._throttle]
+            return [self._throttle] if self._throttle.wait_seconds() < URGENT_DEBT_SECONDS else []
         rate, own = partition.options.catch_up_rate, self._throttles.get(partition.key)
         if is_move := rate is None:
             rate = self._throttle.rate_of_move(partition.key, self._member.broker_id)
