@@ -736,8 +736,14 @@ class Partition:
         return log.epochs.diverged_at(offset, leader_epoch, log.log_start, log.log_end)
 
     def resumed_at(self, offset: int, leader_epoch: int | None) -> int:
-        """Return where a reader continues that has stored this position. Raises as `diverged_at`."""
-        diverged_at = None if leader_epoch is None else self.diverged_at(offset, leader_epoch)
+        """Return where a reader continues that has stored this position. Raises as `leading`.
+
+        An epoch later than this leadership tells nothing: a Kafka client may store that of another log.
+        """
+        _, leader = self.leading()
+        if leader_epoch is None or leader_epoch > leader.term.leader_epoch:
+            return offset
+        diverged_at = self.diverged_at(offset, leader_epoch)
         return offset if diverged_at is None else diverged_at
 
     def epoch_for(self, offset: int) -> int | None:
