@@ -62,6 +62,7 @@ from millpond_broker.queues.single_messages import Cancelled, Found, SingleMessa
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import Leased, WorkSession
+from millpond_broker.replication.gaps import past_gap
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
@@ -199,6 +200,18 @@ class WorkQueues:
         `reason`. Raises BrokerNotReady if the page would be short only because the filter is behind.
         """
         self._check_feature_level()
+        while True:
+            found = await self._list_offsets(queue, state, start, limit, reason)
+            if not found or state not in (State.READY, State.DEAD):
+                return found
+            # A log that has lost files goes on millions of offsets later, and those look like messages.
+            start = await past_gap(self._partitions.find(queue.topic_id, queue.number), found[0].offset)
+            if start == found[0].offset:
+                return found
+
+    async def _list_offsets(
+        self, queue: Queue, state: State, start: int, limit: int, reason: str
+    ) -> list[Listed]:
         log_end = self._partitions.find(queue.topic_id, queue.number).stable_end
         table = await self._dispatchers.view(*queue)
         is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end

@@ -6,8 +6,10 @@ Nothing is stored for such a gap. In a log that is not compacted, every gap is o
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from millpond.wire.compacted import marked_as_lost
+from millpond.wire.errors import MillpondError
 from millpond.wire.ranges import Range
 from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records
 from millpond_broker.replication.partition import Partition
@@ -26,6 +28,18 @@ def with_gaps_marked(partition: Partition, offset: int, stored: list[StoredBatch
         marked.append(each)
         offset = header.next_offset
     return marked
+
+
+async def past_gap(partition: Partition, offset: int) -> int:
+    """Return the end of the gap in which an offset lies; the offset itself if there is none, or if the log
+    cannot be read. The gaps of a compacted log do not count.
+    """
+    with suppress(MillpondError):
+        await partition.warmth.wait(offset)
+        if partition.leading()[0].options.compaction is None:
+            stored = partition.read(offset, 1)
+            return max(offset, stored[0].batch.header.base_offset if stored else partition.high_watermark)
+    return offset
 
 
 def _marks(gap: Range, following: StoredBatch) -> Iterator[StoredBatch]:
