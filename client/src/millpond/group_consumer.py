@@ -40,7 +40,7 @@ from millpond._runtime.tasks import Tasks
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, HasPart, ProducerPart, part_of, parts_in
 from millpond._transport.admin.metadata import catch_up
-from millpond._transport.admin.offsets import past_the_end
+from millpond._transport.admin.offsets import epochs_for, past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
 from millpond._transport.consumer.binding import Binding
@@ -451,10 +451,12 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             offsets = self._share.take_uncommitted()
         if what is not None:
             named = {self._share.reading[each]: position.next_offset for each, position in offsets.items()}
+            keys = {each: self._share.reading[each].key for each in offsets}
             if errors := await past_the_end(
                 self._connection, self._share.offsets_past_known_end(named), deadline
             ):
                 raise errors[0]
+            offsets = await self._with_epochs(offsets, keys, deadline)
         kept = offsets if what is not None else self._share.finished()
         try:
             if offsets or not self._member.is_committed:
@@ -463,6 +465,19 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._share.take_missed()  # this exception already reports the missed commit
             raise
         self._binding.committed_by_program(kept)
+
+    async def _with_epochs(
+        self, offsets: dict[Partition, Position], keys: Mapping[Partition, TopicPartition], deadline: Deadline
+    ) -> dict[Partition, Position]:
+        """Add the leader epochs of positions that no record has led to (rule 3)."""
+        unread = {keys[each]: at.next_offset for each, at in offsets.items() if at.leader_epoch is None}
+        if not unread:
+            return offsets
+        epochs = await epochs_for(self._connection, unread, deadline)
+        return {
+            each: at._replace(leader_epoch=epochs.get(keys[each], at.leader_epoch))
+            for each, at in offsets.items()
+        }
 
     async def _commit_regularly(self) -> None:
         while True:

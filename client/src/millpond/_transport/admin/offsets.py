@@ -23,6 +23,9 @@ from millpond.wire.record import TopicPartition
 
 OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
 
+EPOCHS_SECONDS: Final = 1.0
+"""A commit needs only the group's coordinator, so it waits no longer than this for a partition's leader."""
+
 
 class OffsetQuestion(NamedTuple):
     """A query for the offsets of one partition, whose optional fields ask for more.
@@ -201,6 +204,22 @@ async def _ask_leader(
                 told.diverged_at if told.HasField("diverged_at") else None,
             )
     return answers, failed
+
+
+async def epochs_for(
+    connection: Connection, offsets: Mapping[TopicPartition, int], deadline: Deadline
+) -> dict[TopicPartition, int | None]:
+    """Return the leader epoch to store beside each offset, if its leader answers within EPOCHS_SECONDS."""
+    topics = connection.view.topics
+    questions = {
+        key: OffsetQuestion(topics[key.topic], key.partition, uncommitted=True)
+        for key in offsets
+        if key.topic in topics
+    }
+    answers, _ = await ask_leaders(
+        connection, questions, min(EPOCHS_SECONDS, connection.left_s(deadline) / 2)
+    )
+    return {key: log.epoch_for(offsets[key]) for key, log in answers.items()}
 
 
 async def past_the_end(
