@@ -122,7 +122,10 @@ class BackupService:
             bounds = await restoring.begin(*key, request.begin_at)
         else:
             bounds = await restoring.append(*key, request.log_end, request.batches)
-        return pb.RestoreRecordsResponse(log_start=bounds.log_start, log_end=bounds.log_end)
+        epoch = self._broker.topics().epochs_at(*key, [bounds.log_end]).get(bounds.log_end)
+        return pb.RestoreRecordsResponse(
+            log_start=bounds.log_start, log_end=bounds.log_end, leader_epoch=epoch
+        )
 
     async def _restore_progress(self, request: pb.RestoreProgressRequest) -> pb.RestoreProgressResponse:
         key = request.group, request.topic_id.hex(), request.partition

@@ -242,6 +242,8 @@ class _RestoreRun:
         self._topics: dict[str, TopicCopy] = {}
         self._notes: list[str] = []
         self._missing: list[str] = []
+        self._epochs: dict[TopicPartition, int | None] = {}
+        """The leader epoch at the end of each partition that is filled."""
 
     def _restoring_marker(self, topic: TopicCopy) -> str:
         """The value of `restoring`, by which later runs recognise topics that this snapshot began to fill."""
@@ -283,8 +285,9 @@ class _RestoreRun:
         elif not is_filled:
             await self._create_topics()
             for group, its in positions.items():
-                await calls.set_positions(self._connection, group, its)
+                await calls.set_positions(self._connection, group, its, {})
             await side_by_side(lambda key: self._fill_partition(key, copies[key]), copies)
+            await self._add_epochs(positions)
             settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
             self._notes += await _replay_requests(self._client, {"queues": settings}, ["queues"])
             await side_by_side(lambda each: calls.set_progress(self._connection, each), queues)
@@ -315,6 +318,14 @@ class _RestoreRun:
         known = self._connection.view.topics
         marks = [known[name].config.get("restoring") if name in known else None for name in self._topics]
         return marks[-1:] == [self._all_filled_marker()] and None not in marks
+
+    async def _add_epochs(self, positions: Mapping[str, Sequence[GroupPosition]]) -> None:
+        """Store the positions again, with the leader epochs that their records have got (rule 3). They were
+        stored before the records, since a group may have got members by now, and then cannot be changed.
+        """
+        for group, its in positions.items():
+            with suppress(GroupNotEmpty):
+                await calls.set_positions(self._connection, group, its, self._epochs)
 
     async def _open_topics(self) -> None:
         """Open the topics to clients by unsetting `restoring`. Until that is done, the last topic's marker
@@ -443,6 +454,7 @@ class _RestoreRun:
                 else parts_of(await self._read_piece(piece), bounds.log_end, {*self._snapshot.left_out})
             )
             bounds = await self._append(key, bounds, parts)
+        self._epochs[key] = bounds.leader_epoch
         if bounds.log_start < copy.log_start:
             topic = connection.view.topics[key.topic]
             await admin.trim_topic(

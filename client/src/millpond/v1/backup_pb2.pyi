@@ -143,12 +143,14 @@ class RestoreRecordsRequest(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., log_end: _Optional[int] = ..., batches: _Optional[bytes] = ..., begin_at: _Optional[int] = ...) -> None: ...
 
 class RestoreRecordsResponse(_message.Message):
-    __slots__ = ("log_start", "log_end")
+    __slots__ = ("log_start", "log_end", "leader_epoch")
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     LOG_END_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     log_start: int
     log_end: int
-    def __init__(self, log_start: _Optional[int] = ..., log_end: _Optional[int] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, log_start: _Optional[int] = ..., log_end: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class RestoreProgressRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "progress", "part", "has_more")

@@ -40,6 +40,8 @@ class Bounds(NamedTuple):
 
     log_start: int
     log_end: int
+    leader_epoch: int | None = None
+    """The epoch to store beside a position in it. None if the broker is too old."""
 
 
 # --- records -------------------------------------------------------------------------------------------
@@ -61,14 +63,21 @@ async def _restore_records(connection: Connection, key: TopicPartition, **fields
     found: pb.RestoreRecordsResponse = await ask_leader(
         connection, key, "RestoreRecords", request, seconds=APPEND_SECONDS
     )
-    return Bounds(found.log_start, found.log_end)
+    return Bounds(
+        found.log_start, found.log_end, found.leader_epoch if found.HasField("leader_epoch") else None
+    )
 
 
 # --- groups and queues ---------------------------------------------------------------------------------
 
 
-async def set_positions(connection: Connection, group: str, positions: Iterable[GroupPosition]) -> None:
-    """Create a consumer group with these committed offsets. Raises GroupNotEmpty."""
+async def set_positions(
+    connection: Connection,
+    group: str,
+    positions: Iterable[GroupPosition],
+    epochs: Mapping[TopicPartition, int | None],
+) -> None:
+    """Create a consumer group with these committed offsets and leader epochs. Raises GroupNotEmpty."""
     known = connection.view.topics
     request = groups_pb2.ResetOffsetsRequest(
         group=group,
@@ -77,6 +86,7 @@ async def set_positions(connection: Connection, group: str, positions: Iterable[
                 topic_id=known[each.topic].topic_id,
                 partition=each.partition,
                 next_offset=each.next_offset,
+                leader_epoch=epochs.get(TopicPartition(each.topic, each.partition)),
                 note=each.note,
             )
             for each in positions
