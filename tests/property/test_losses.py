@@ -10,10 +10,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from millpond._transport.gateways.consumer import GroupOffset, set_offsets
 from millpond.backup import back_up, restore
 from millpond.backup.writing import _BackupRun
 from millpond.wire.record import TopicPartition
-from tests.sim.cluster.script import play, replica, values_of, within
+from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.mixed.keepers import Shelf
 
 pytestmark = pytest.mark.simulated
@@ -77,6 +78,16 @@ async def work(client, seconds=15.0, **options):
     return done
 
 
+async def reject_all(client):
+    async def reject(message):
+        await message.reject("no")
+
+    async with client.worker("jobs", group="g") as worker:
+        running = asyncio.create_task(worker.run(reject))
+        await asyncio.sleep(15)
+    await running
+
+
 async def read_as_group(client, **options):
     async with client.consumer("jobs", group="g", stop="end", **options) as consumer:
         return [record.value async for record in consumer]
@@ -125,23 +136,17 @@ async def test_a_queue_that_has_lost_all_its_records_does_not_begin_at_the_end_a
 
 @story
 async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client):
-    async def reject_all():
-        async with client.worker("jobs", group="g") as worker:
-            running = asyncio.create_task(worker.run(reject))
-            await asyncio.sleep(15)
-        await running
-
-    async def reject(message):
-        await message.reject("no")
-
     first = await send(client, "first", 1)
-    await reject_all()
+    await reject_all(client)
     async with losing(world, "jobs.dlq"):
         await send(client, "lost", 2)
-        await reject_all()
+        await reject_all(client)
     new = await send(client, "new", 2)
-    await reject_all()
+    await reject_all(client)
     assert await values_of(client, "jobs.dlq") == first + new
+    # The topic had synced them, so it has skipped millions of offsets, which no listing may go through.
+    assert await client.admin.redrive("jobs", "g", timeout=1) == 3
+    assert await work(client) == first + new
 
 
 # --- producers --------------------------------------------------------------------------------------------
@@ -194,7 +199,12 @@ def test_a_position_at_the_end_that_no_record_led_to_has_an_epoch():
             await consumer.seek("jobs", 0, offset=12)
             await consumer.poll(1, 2.0)
 
-    for go_to_the_end in (begins_there, is_reset, seeks):
+    async def commits_ahead(client):
+        async with client.consumer("jobs", group="g", commit="manual") as consumer:
+            await consumer.poll(1, 2.0)
+            await consumer.commit({JOBS: 12})
+
+    for go_to_the_end in (begins_there, is_reset, seeks, commits_ahead):
 
         async def told(world, client, go_to_the_end=go_to_the_end):
             await send(client, "kept", 2)
@@ -281,6 +291,30 @@ async def test_a_backup_has_the_new_records_as_waiting(world, client):
     assert await work(client) == new
     async with client.consumer("jobs", group="readers", stop="end") as consumer:
         assert [record.value async for record in consumer] == new
+
+
+@story
+async def test_a_restored_group_reads_the_new_records_after_a_loss(world, client):
+    await send(client, "lost", 10)
+    await read_as_group(client)
+    await back_up(client, shelf := Shelf())
+    await restored(client, shelf)
+    path, _ = end_of_file(world)
+    await lose_since(world, (path, 0))
+    new = await send(client, "new", 20)
+    assert await read_as_group(client) == new
+
+
+@story
+async def test_an_epoch_that_the_log_never_had_stops_no_description_and_no_backup(world, client):
+    await send(client, "kept", 3)
+    # A Kafka client may commit the epoch of a former topic, or of another cluster.
+    await set_offsets(
+        client.connection, "g", {JOBS: GroupOffset(1, state_of(world, "jobs").leader_epoch + 7)}
+    )
+    (offset,) = (await client.admin.describe_group("g")).offsets
+    assert (offset.committed, offset.lag_records) == (1, 2)
+    assert (await back_up(client, Shelf())).groups == 1
 
 
 def test_a_backup_reads_the_queues_again_after_a_loss_while_it_copies(monkeypatch):
