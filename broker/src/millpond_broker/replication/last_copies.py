@@ -177,9 +177,10 @@ class LastCopies:
 
     def _copy_segments(self, directory: Path, log: Log | None, offset: int) -> Path | None:
         """Copy a log's records from `offset` on, except aborted ones."""
-        label = "unopened"
         near = None
-        if log is not None:
+        if log is None:  # the size tells this copy from an earlier one of the partition
+            label = f"unopened-{sum(self._files.list(directory).values())}"
+        else:
             with suppress(OSError):  # the files then are as after a crash, and have all records too
                 log.postponed.catch_up()
             offset = max(offset, log.log_start)
