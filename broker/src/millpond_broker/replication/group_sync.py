@@ -115,10 +115,13 @@ class Syncer:
             self._make_due_in(partition.options.flush_interval_ms / 1000, partition)
 
     def _make_due_in(self, seconds: float, partition: Partition) -> None:
-        if partition not in self._timers:
-            self._timers[partition] = asyncio.get_running_loop().call_later(
-                seconds, self._make_due, partition
-            )
+        loop = asyncio.get_running_loop()
+        timer = self._timers.get(partition)
+        if timer is not None:
+            if timer.when() <= loop.time() + seconds:
+                return
+            timer.cancel()  # the topic's interval has been shortened
+        self._timers[partition] = loop.call_later(seconds, self._make_due, partition)
 
     def _make_due(self, partition: Partition) -> None:
         if partition in self._timers:
