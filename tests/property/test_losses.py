@@ -110,6 +110,22 @@ async def test_a_queue_without_workers_counts_the_new_jobs_and_retention_keeps_t
 
 
 @story
+async def test_offsets_that_a_log_has_skipped_do_not_fill_a_queue(world, client):
+    await client.admin.alter_queue("jobs", "g", depth=100)
+    kept, end = await send(client, "kept", 1), end_of_file(world)
+    await client.admin.alter_topic("jobs", config={"flush_interval_ms": 100})
+    await send(client, "lost", 5)
+    await asyncio.sleep(15)  # a checkpoint counts them now, so the next start knows that they are missing
+    await lose_since(world, end)
+    new = await send(client, "first", 2)
+    await asyncio.sleep(3)
+    new += await send(client, "second", 2)
+    assert replica(world, 1, "jobs").log.log_end > 1_000_000
+    assert (await client.admin.describe_queue("jobs", "g")).ready == 5
+    assert await work(client) == kept + new
+
+
+@story
 async def test_what_a_filter_has_settled_without_a_lease_is_forgotten(world, client):
     await client.admin.alter_queue("jobs", "g", filter="key = wanted")
     await send(client, "first", 1, keys=[b"wanted"])
@@ -150,6 +166,14 @@ async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client)
 
 
 # --- producers --------------------------------------------------------------------------------------------
+
+
+@story
+async def test_a_shorter_flush_interval_holds_for_the_next_record(world, client):
+    await send(client, "before", 1)
+    await client.admin.alter_topic("jobs", config={"flush_interval_ms": 100})
+    await send(client, "after", 1)
+    await within(1, lambda: replica(world, 1, "jobs").log.durable_end == 2)
 
 
 @story

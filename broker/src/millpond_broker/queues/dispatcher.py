@@ -59,6 +59,7 @@ from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.unpacked import UnpackedBatches
+from millpond_broker.replication.gaps import known_gaps
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -699,6 +700,8 @@ class Dispatchers:
         if loaded is None:
             return await self._wait_for_table(self.of(group, topic_id, number))
         assert isinstance(loaded, Loaded), "it was a request to read"
+        if self._has_letters(topic_id):  # a worker would pass these offsets, so they are no backlog
+            loaded.progress.apply(Change(await known_gaps(found.partition)))
         table, bounds = found.build_table(loaded), found.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         if len(table.letters):

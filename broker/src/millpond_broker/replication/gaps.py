@@ -42,6 +42,12 @@ async def past_gap(partition: Partition, offset: int) -> int:
     return offset
 
 
+async def known_gaps(partition: Partition) -> list[Range]:
+    """Return the gaps that this replica has left for its missing files, with the offsets that it skipped."""
+    gaps = [Range(first, await past_gap(partition, first)) for first, _ in partition.lost_records]
+    return [gap for gap in gaps if gap.start < gap.end]
+
+
 def _marks(gap: Range, following: StoredBatch) -> Iterator[StoredBatch]:
     epoch = following.batch.header.leader_epoch
     for first in range(gap.start, gap.end, SPAN_MAX):
