@@ -82,6 +82,7 @@ class Store:
                 self.commits = Commits(group_commit)
                 taken.callback(self._abandon_logs)
                 self._open_logs(files, partitions, letters_ms)
+                self.work.forget_lost_messages()
                 self.intake.take_in()
                 self.upkeep = self._create_upkeep(files)
                 self.upkeep.retain()

@@ -7,12 +7,14 @@ They need not survive a power loss, which is not the fault of a message.
 from __future__ import annotations
 
 import struct
-from contextlib import suppress
+from collections.abc import Mapping
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond_broker.storage.files import Files
+from millpond.wire.ranges import OFFSET_MAX
+from millpond_broker.storage.files import File, Files
 
 DIRECTORY: Final = "running"
 _SLOT: Final = struct.Struct(">qiqi")
@@ -39,9 +41,7 @@ class Running:
             files.make_directory(directory)
         path = directory / group
         self._file = files.open(path, create=not files.exists(path))
-        data = self._file.read_at(0, self._file.size())
-        whole = data[: len(data) // _SLOT.size * _SLOT.size]
-        found = sorted(slot for slot in _SLOT.iter_unpack(whole) if slot[0])
+        found = sorted(slot for slot in _slots_of(self._file) if slot[0])
         self.found: Final = [Begun(*slot[1:]) for slot in found]
         """The messages that the last process was handling when it died, in the order it took them."""
         self._file.truncate(0)
@@ -68,3 +68,29 @@ class Running:
     def close(self) -> None:
         """Close the file."""
         self._file.close()
+
+
+def forget_begun(files: Files, queue: Path, ends: Mapping[int, int]) -> None:
+    """Durably free the slots of messages past the ends of their logs, which `ends` has by place. Otherwise
+    the next messages at these offsets would be charged with a crash. Raises OSError.
+    """
+    directory = queue / DIRECTORY
+    if not files.exists(directory):
+        return
+    for group in files.list(directory):
+        with closing(files.open(directory / group)) as file:
+            lost = [
+                index
+                for index, (order, place, offset, _) in enumerate(_slots_of(file))
+                if order and offset >= ends.get(place, OFFSET_MAX)
+            ]
+            for index in lost:
+                file.write_at(index * _SLOT.size, [_FREE])
+            if lost:
+                file.sync()
+
+
+def _slots_of(file: File) -> list[tuple[int, int, int, int]]:
+    """Read all slots: the order of beginning, which is 0 in a free slot, and the fields of `Begun`."""
+    data = file.read_at(0, file.size())
+    return list(_SLOT.iter_unpack(data[: len(data) // _SLOT.size * _SLOT.size]))

@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from millpond.embedded.commits import Commits
-from millpond.embedded.partition import Partition, PendingAppend
+from millpond.embedded.partition import LEADER_EPOCH, Partition, PendingAppend
 from millpond.wire.batch import DecodedBatch, parse_batch
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.coordination import is_snapshot_due, load, slices
+from millpond_broker.core.coordination import Event, is_snapshot_due, load, slices
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
+from millpond_broker.core.queues.events import ProgressLoaded
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.machine import QueueMachine, ReadProgress
+from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress
 from millpond_broker.core.queues.progress import Progress
 
 _READ_BYTES: Final = 1 << 20
@@ -55,6 +56,22 @@ class WorkLog:
         progress: Progress = self.ask([ReadProgress(key)])[0].progress
         return progress
 
+    def cut_from(self, key: tuple[str, str, int], log_end: int) -> bool:
+        """Drop the progress past the end of a log, and return whether there was any. That is durable also
+        with flush="interval". Raises the errors of an append.
+        """
+        progress = self.read(key)
+        progress.leased_to = 0  # it is stored ahead of the messages
+        if not progress.reaches(log_end):
+            return False
+        with self._lock:
+            # A broker finds the cut by leader epochs. These logs have only one, so it is named here.
+            now_ms = _now_ms()
+            (loaded,) = self._machine.decide(LoadProgress(key, ((LEADER_EPOCH, 0),), log_end), now_ms).events
+            assert isinstance(loaded, ProgressLoaded), "a load is one event"
+            self._wait_durable(self._append([loaded._replace(cut_from=log_end)], now_ms))
+        return True
+
     def sync_with(self, messages: Partition) -> None:
         """Make all progress and these messages durable, also with flush="interval". Raises as an append."""
         if not self._partition.waits_for_sync:
@@ -71,18 +88,14 @@ class WorkLog:
             if not self._matches_log:  # the log was truncated after a failed sync
                 self._partition.check_takes_appends()
                 self._load()
-            now_ms = time.time_ns() // 1_000_000
+            now_ms = _now_ms()
             decisions = [self._machine.decide(request, now_ms) for request in requests]
             for decision in decisions:
                 if isinstance(decision.reply, MillpondError):
                     raise decision.reply
             events = [event for decision in decisions for event in decision.events]
             if events:
-                records = [self._machine.codec.encode(event) for event in events]
-                ticket = self._partition.append([parse_batch(event_batch(records, now_ms))])
-                for event in events:
-                    self._machine.apply(event)
-                self._event_bytes += sum(map(len, records))
+                ticket = self._append(events, now_ms)
                 if self._partition.waits_for_sync:
                     self._wait_durable(ticket)
                 if is_snapshot_due(self._event_bytes, self._snapshot_bytes):
@@ -91,6 +104,15 @@ class WorkLog:
                     except MillpondError as error:
                         _logger.warning("the log of work queues could not be compacted: %s", str(error))
         return [decision.reply for decision in decisions]
+
+    def _append(self, events: Sequence[Event], now_ms: int) -> PendingAppend:
+        """Append events and apply them. The caller has the lock."""
+        records = [self._machine.codec.encode(event) for event in events]
+        ticket = self._partition.append([parse_batch(event_batch(records, now_ms))])
+        for event in events:
+            self._machine.apply(event)
+        self._event_bytes += sum(map(len, records))
+        return ticket
 
     def _wait_durable(self, ticket: PendingAppend) -> None:
         for error in self._commits.wait([ticket]).values():
@@ -117,3 +139,7 @@ def idle_table(progress: Progress, log: Partition, *, has_letters: bool) -> Leas
     )
     table.advance(start, log.readable_end)
     return table
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -15,6 +16,7 @@ from millpond.embedded._letters import DeadLetters
 from millpond.embedded._places import LETTERS, Places
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, RawRecord
+from millpond.embedded.running import forget_begun
 from millpond.embedded.settings import Settings, note_workers
 from millpond.embedded.spool import Intake
 from millpond.embedded.work import Group, Home
@@ -24,7 +26,7 @@ from millpond.wire.errors import CorruptBatch, InvalidConfig, MillpondError
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Terms
-from millpond_broker.core.queues.machine import LoadProgress, ReadProgress
+from millpond_broker.core.queues.machine import ReadProgress
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import LogOptions
@@ -86,23 +88,30 @@ class WorkQueues:
         self._log: WorkLog | None = None
         self._groups: dict[str, Group] = {}
         self._workers: list[Worker[Any, Any]] = []
-        if exists(PROGRESS) and not places.partitions[0].waits_for_sync:
-            with suppress(CorruptBatch):  # `worker` raises it
-                self._clamp_progress_to_log_ends()
 
-    def _clamp_progress_to_log_ends(self) -> None:
-        """Cut the stored progress back to the ends of the logs. With flush="interval", a power loss may have
-        removed handled records. New records get their offsets, and must not count as handled.
+    def forget_lost_messages(self) -> None:
+        """Drop what is stored about messages past the ends of the logs. A power loss with flush="interval"
+        may have taken them, or a disk that forgets. Raises OSError, and the errors of an append.
+
+        Call it before any append, since new messages get the same offsets. The result is durable, so no
+        later start has to tell the new messages from the lost ones.
         """
-        log = self._work_log()
-        for group in log.groups():
-            ends = {place: partition.bounds()[1] for place, partition in self._places.messages.items()}
-            log.ask(
-                [
-                    LoadProgress((group, self._topic_id, number), ((0, 0),), end)
-                    for number, end in ends.items()
-                ]
-            )
+        if not self._exists(PROGRESS):
+            return
+        # A damaged log may go on behind its damage, and takes no appends.
+        whole = {place: each.log for place, each in self.sources().items() if each.log.corruption is None}
+        ends = {place: log.log_end for place, log in whole.items()}
+        forget_begun(self._files, self._path, ends)
+        try:
+            progress = self._work_log()
+        except CorruptBatch:  # `worker` raises it
+            return
+        for group, (place, log) in product(progress.groups(), whole.items()):
+            if progress.cut_from((group, self._topic_id, place), log.log_end):
+                _logger.warning(
+                    "%s-%d has lost messages from offset %d on that group %s had got; it resumes there",
+                    *(*log.partition, log.log_end, group),
+                )
 
     def _work_log(self) -> WorkLog:
         if self._log is None:
