@@ -21,6 +21,7 @@ from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
 from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
 from millpond._transport.gateways.consumer import set_offsets as _set_offsets
 from millpond._transport.gateways.epochs import EpochQuestion
+from millpond._transport.gateways.epochs import epoch_end as _epoch_end
 from millpond._transport.gateways.epochs import epoch_ends as _epoch_ends
 from millpond._transport.gateways.logins import TICKETS_MAX, CheckedLogins, Login
 from millpond._transport.gateways.logins import check_logins as _check_logins
@@ -37,6 +38,7 @@ from millpond._transport.producer.expiry import expiring
 from millpond._transport.sign_in import ScramExchange
 from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client
+from millpond.consumer import Consumer
 from millpond.table import Table
 from millpond.wire.batch import (
     Batch,
@@ -106,6 +108,7 @@ __all__ = [
     "decode_times",
     "delegated_transactions",
     "encode_batch",
+    "epoch_end",
     "epoch_ends",
     "expiring",
     "find_topic",
@@ -113,9 +116,11 @@ __all__ = [
     "is_hole",
     "is_ordinary",
     "measure_lz4",
+    "position_epoch",
     "positions_in",
     "read_to_end",
     "scram",
+    "seek_with_epoch",
     "set_offsets",
     "transaction_delegate",
     "view_of",
@@ -186,6 +191,29 @@ async def epoch_ends(
     """
     timeout = in_seconds(timeout)
     return await _epoch_ends(client.connection, questions, timeout)
+
+
+async def epoch_end(client: Client, key: TopicPartition, leader_epoch: int) -> int:
+    """Return the offset at which a leader epoch ends in one partition. It waits for a leader, and raises the
+    last error at the client's timeout.
+    """
+    return await _epoch_end(client.connection, key, leader_epoch)
+
+
+def position_epoch(consumer: Consumer[Any, Any], key: TopicPartition) -> int | None:
+    """Return the leader epoch that belongs beside a consumer's position, or None if it is unknown. Right
+    after a batch was returned, it is the epoch of that batch.
+    """
+    cursor = consumer._fetcher.cursors.get(key)  # noqa: SLF001 - applications need no epochs
+    return None if cursor is None else cursor.read_epoch
+
+
+async def seek_with_epoch(
+    consumer: Consumer[Any, Any], key: TopicPartition, offset: int, leader_epoch: int | None
+) -> None:
+    """Continue at a stored position. If records before it were lost, the consumer warns and goes back."""
+    await consumer.seek(*key, offset=offset)
+    consumer._fetcher.seek(key, offset, leader_epoch=leader_epoch)  # noqa: SLF001 - as above
 
 
 def batch_writer(client: Client) -> BatchWriter:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
+from millpond._transport.admin.offsets import check_partition
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import FETCH
@@ -22,6 +23,9 @@ from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, Ope
 from millpond.wire.record import TopicPartition
 
 _BEYOND: Final = 1 << 62
+_ATTEMPT_SECONDS: Final = 3.0
+"""How long one leader may take. By then there may be another."""
+_PAUSE_SECONDS: Final = 0.1
 
 
 class EpochQuestion(NamedTuple):
@@ -51,6 +55,23 @@ async def epoch_ends(
     for result in results:
         answers |= result
     return answers
+
+
+async def epoch_end(connection: Connection, key: TopicPartition, leader_epoch: int) -> int:
+    """Ask for the end of one epoch until a leader answers. Raises the last error at the deadline."""
+    deadline = connection.deadline(None)
+    now = asyncio.get_running_loop().time
+    while True:
+        topic = await connection.topic(key.topic, deadline)
+        check_partition(topic, key.partition)
+        question = EpochQuestion(topic, key.partition, leader_epoch)
+        answer = (await epoch_ends(connection, [question], _ATTEMPT_SECONDS))[key]
+        if isinstance(answer, int):
+            return answer
+        may_pass = answer.retriable or answer.refresh_metadata
+        if not may_pass or deadline.expired(now()):
+            raise answer
+        await asyncio.sleep(_PAUSE_SECONDS)
 
 
 async def _ask_leader(
