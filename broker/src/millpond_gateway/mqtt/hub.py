@@ -111,7 +111,7 @@ class Hub:
         """
         client = await self.cluster.client()
         await self._learn_rights(client)
-        self._log = Log(client, self._dispatch_batch)
+        self._log = Log(client, self._dispatch_batch, self._cut_offsets)
         self._live = LiveForwarder(client, self._own, self._dispatch_live)
         self.catching_up = CatchingUp(self._log, self._routes)
         self._shares = Shares(
@@ -308,10 +308,11 @@ class Hub:
                 if was_apart or session.is_apart:
                     tasks.create_task(self.sessions.save(client), name="mqtt-save")
             settled = list(self._log.ends)
+            epochs = tuple(self._log.epochs)
         for client in kept:
             if not client.session.is_apart:
                 settled = list(map(min, settled, client.session.resume_offsets(settled)))
-        value = encode_heartbeat(tuple(settled), self._shares.names)
+        value = encode_heartbeat(tuple(settled), self._shares.names, epochs)
         self._beats += 1
         if value != self._said or self._beats >= BEATS_MAX:
             self._said, self._beats = value, 0
@@ -334,11 +335,19 @@ class Hub:
             for each in wanted:
                 each.client.offer(message, each)
 
+    def _cut_offsets(self, partition: int, end: int) -> None:
+        """Make all clients forget the offsets from `end` on, which new messages get."""
+        self.catching_up.interrupt()  # its passes may be beyond `end`
+        for client in self.sessions.connected.values():
+            client.order.cut_from(partition, end)
+            for held in client.session.cut_from(partition, end):
+                self._routes.replace(client, held)
+
     async def _dispatch_live(self, batch: Batch) -> None:
         """Deliver the messages with QoS 0 that other hubs have forwarded, after those that they follow."""
         for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
             if (after := message.after) and after.place.isdigit():
-                await self._log.wait_until_dispatched(int(after.place), after.number)
+                await self._log.wait_for_mark(int(after.place), after.number)
             message.partition = message.offset = -1  # the message is not in the log
             self._fan_out(message, self._routes.for_topic(message.topic))
             for share in self._shares.matching(message.topic):
@@ -439,7 +448,7 @@ class Hub:
         if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, Ack):
-            self._log.record_acknowledged(outcome.partition, outcome.offset)
+            self._log.record_acknowledged(outcome)
         return outcome if isinstance(outcome, Answer) else SUCCESS
 
     async def publish_will(self, will: Message) -> None:

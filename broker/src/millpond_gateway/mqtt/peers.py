@@ -26,6 +26,8 @@ class _HubState(NamedTuple):
 
     settled: tuple[int, ...] = ()
     shares: Collection[str] = ()
+    epochs: tuple[int, ...] = ()
+    """The leader epochs that belong to `settled`. Older gateways send none."""
 
 
 class Peers:
@@ -72,6 +74,10 @@ class Peers:
         """Return, for each partition, the offset below which a hub's clients had received everything."""
         return (self._members.value_of(hub) or _HubState()).settled
 
+    def settled_epochs_of(self, hub: str) -> tuple[int, ...]:
+        """Return the leader epochs that belong to a hub's settled offsets."""
+        return (self._members.value_of(hub) or _HubState()).epochs
+
     def hubs_with_share(self, share: str) -> list[str]:
         """Return the other hubs whose clients have this shared subscription."""
         return [hub for hub, state in self._members.live_members() if share in state.shares]
@@ -105,14 +111,23 @@ class Peers:
         return True
 
 
-def encode_heartbeat(settled: tuple[int, ...], shares: Collection[str]) -> bytes:
+def encode_heartbeat(
+    settled: tuple[int, ...], shares: Collection[str], epochs: tuple[int, ...] = ()
+) -> bytes:
     """Encode a hub's heartbeat."""
-    return json.dumps({"settled": settled, "shares": sorted(shares)}, separators=(",", ":")).encode()
+    state: dict[str, object] = {"settled": settled, "shares": sorted(shares)}
+    if epochs:
+        state["epochs"] = epochs
+    return json.dumps(state, separators=(",", ":")).encode()
 
 
 def _decode_heartbeat(value: bytes) -> _HubState:
     try:
         found = json.loads(value)
-        return _HubState(tuple(found.get("settled", ())), frozenset(found.get("shares", ())))
+        return _HubState(
+            tuple(found.get("settled", ())),
+            frozenset(found.get("shares", ())),
+            tuple(found.get("epochs", ())),
+        )
     except (ValueError, AttributeError, TypeError):
         return _HubState()  # a later version may use another format; its hub is alive all the same

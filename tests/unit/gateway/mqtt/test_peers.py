@@ -41,6 +41,13 @@ def test_a_heartbeat_is_stored_as_older_gateways_read_it():
     assert VALUE == b'{"settled":[5,7],"shares":["$share/a/b"]}'
 
 
+def test_a_heartbeat_has_the_leader_epochs_of_its_offsets():
+    hub = Peers("b")
+    hub.record_heartbeat("a", encode_heartbeat((5, 7), (), (2, 0)), 0)
+    hub.record_heartbeat("older", VALUE, 0)
+    assert (hub.settled_epochs_of("a"), hub.settled_epochs_of("older")) == ((2, 0), ())
+
+
 def test_nobody_has_died_while_the_cluster_was_away():
     hub = Hub()
     hub.hear("a")

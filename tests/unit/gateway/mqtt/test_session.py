@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from millpond_gateway.mqtt.messages import Message
@@ -25,7 +27,12 @@ from millpond_gateway.mqtt.routing.routes import Routes
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
 from millpond_gateway.mqtt.sessions.outgoing import WAITING_MAX
 from millpond_gateway.mqtt.sessions.session import Session
-from millpond_gateway.mqtt.sessions.stored import HeldSubscription, StoredSession
+from millpond_gateway.mqtt.sessions.stored import (
+    HeldSubscription,
+    StoredSession,
+    UnacknowledgedMessage,
+    only_to_release,
+)
 
 NOW_MS = 1_000_000
 V5 = Version.V5_0
@@ -247,7 +254,7 @@ def test_what_a_client_may_not_publish(publish: Publish, reason: ReasonCode):
 
 def resumed(session: Session, ends: list[int]) -> Session:
     """The session on another gateway, from what the cluster has."""
-    stored = StoredSession.from_bytes(session.to_stored("", ends, None).to_bytes())
+    stored = StoredSession.from_bytes(session.to_stored("", ends, (), None).to_bytes())
     again = kept(stored)
     again.behind.update(enumerate(stored.at))
     return again
@@ -364,3 +371,71 @@ def test_silence_is_longer_than_one_and_a_half_times_the_keep_alive_mqtt_3_1_2_2
     assert not session.is_silent(100.0, 115.0)
     assert session.is_silent(100.0, 115.1)
     assert not Session("c", connect()).is_silent(0.0, 1e9)
+
+
+# --- when the log loses records, and new ones get their offsets ----------------------------------------
+
+
+def test_a_subscription_covers_the_offsets_that_are_given_out_again():
+    session = kept()
+    session.add_subscription(held()._replace(since=(10, 10)))
+    assert [each.since for each in session.cut_from(0, 7)] == [(7, 10)]
+    assert session.cut_from(0, 8) == []
+    assert len(offer(session, message(7), session.subscriptions["t"])) == 1
+
+
+def test_the_acknowledgement_of_a_lost_message_does_not_count_for_the_new_one():
+    session = kept()
+    (lost,) = offer(session, message(7))
+    session.cut_from(0, 7)
+    offer(session, message(7, payload=b"new"))
+    session.acknowledge(Puback(lost.packet_id))
+    again = resumed(session, [8])
+    assert [each.payload for each in read_again(again, message(7, payload=b"new"))] == [b"new"]
+
+
+def test_the_packet_id_of_a_lost_message_with_qos_2_is_released():
+    """Otherwise the client would take a new message with that id for a repetition."""
+    session = kept()
+    (lost,) = offer(session, message(7, qos=2))
+    again = resumed(session, [8])
+    again.cut_from(0, 7)
+    release = again.writer.encode_packet(Pubrel(lost.packet_id))
+    assert [data for _, data in again.take_sendable(NOW_MS)] == [release]
+    (new,) = read_again(again, message(7, qos=2, payload=b"new"))
+    assert new.packet_id != lost.packet_id
+    again.acknowledge(Pubcomp(lost.packet_id))
+    assert list(again.outgoing.sent) == [new.packet_id]
+
+    session.cut_from(0, 7)
+    assert list(resumed(session, [7]).pubrels_to_resend()) == [release]
+
+
+def test_a_stored_session_is_cut_where_its_epochs_end():
+    kept_one = UnacknowledgedMessage(1, 1, 0, 6)
+    stored = StoredSession(
+        subscriptions={"t": held()._replace(since=(9, 9))},
+        at=(8, 8),
+        done=((0, 5), (0, 9), (1, 9)),
+        sent=(kept_one, UnacknowledgedMessage(2, 1, 0, 7), UnacknowledgedMessage(3, 2, 0, 8)),
+    )
+    assert stored.highest_offsets() == {0: 10, 1: 10}
+    assert stored.without_lost({0: 7}, {0: 7}) == StoredSession(
+        subscriptions={"t": held()._replace(since=(7, 9))},
+        at=(7, 8),
+        done=((0, 5), (1, 9)),
+        sent=(kept_one, only_to_release(3)),
+    )
+
+
+def test_a_heartbeat_of_a_later_epoch_counts_even_with_a_lower_offset():
+    stored = StoredSession(at=(10, 10, 10), at_epochs=(0, 0, 1), epochs=(0, 0, 1))
+    stored.advance((8, 12, 12, 3), (1, 0, 0, 0))
+    assert (stored.at, stored.at_epochs, stored.epochs) == ((8, 12, 10, 3), (1, 0, 1, 0), (0, 0, 1))
+    assert StoredSession.from_bytes(stored.to_bytes()) == stored
+
+
+def test_sessions_and_heartbeats_of_older_gateways_have_no_epochs():
+    stored = StoredSession.from_bytes(b'{"at":[10,10]}')
+    stored.advance((8, 12), ())
+    assert (json.loads(stored.to_bytes())["at"], stored.at_epochs) == ([10, 12], (-1, -1))

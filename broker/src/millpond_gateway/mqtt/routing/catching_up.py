@@ -192,6 +192,12 @@ class CatchingUp:
             if client in each.group:
                 each.leave(client)
 
+    def interrupt(self) -> None:
+        """End all passes. Their clients ask for new ones, which begin where their sessions are by then."""
+        for each in self._passes:
+            for client in list(each.group):
+                each.leave(client)
+
     async def run(self) -> None:
         """Start a pass whenever clients are waiting for one, until cancelled."""
         async with asyncio.TaskGroup() as tasks:

@@ -1,17 +1,25 @@
-"""The log of messages with QoS 1 and 2, `mqtt.messages`. Each hub reads it once, for all its clients."""
+"""The log of messages with QoS 1 and 2, `mqtt.messages`. Each hub reads it once, for all its clients.
+
+A new leader may lack the last records of a partition, and gives their offsets to others (rule 3). So before
+the first batch of a new leader epoch is dispatched, all offsets in the hub's memory are cut back to where
+that batch begins. Offsets that are stored have the hub's `epochs` beside them.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
+import time
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 import millpond
-from millpond.gateways import find_topic
+from millpond import Ack, TopicPartition
+from millpond.errors import OffsetOutOfRange
+from millpond.gateways import epoch_end, find_topic, position_epoch
 from millpond_gateway.mqtt.messages import Message, message_of
 from millpond_gateway.mqtt.routing.filters import BYTES_MAX, is_topic
 
@@ -23,6 +31,9 @@ PART_RECORDS: Final = 200
 PASSED_SECONDS: Final = 2.0
 RECORD_BYTES: Final = 200
 """The approximate memory that a record takes in addition to its value."""
+NO_EPOCH: Final = -1
+EPOCH_ENDS_MAX: Final = 1000
+"""How many ends of earlier leader epochs are remembered. Others are asked for again."""
 
 Batch = Any
 """A RecordBatch of the SDK."""
@@ -30,16 +41,32 @@ Batch = Any
 
 class Log:
     """Reads new records of `mqtt.messages`, and caches the recent ones. `dispatch` gets each batch once, in
-    the order of its partition, and must not wait once it has begun to offer its messages.
+    the order of its partition, and must not wait once it has begun to offer its messages. `on_cut` gets a
+    partition, and an offset from which the offsets in use may belong to lost records.
     """
 
-    def __init__(self, client: millpond.Client, dispatch: Callable[[Batch], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        client: millpond.Client,
+        dispatch: Callable[[Batch], Awaitable[None]],
+        on_cut: Callable[[int, int], None],
+    ) -> None:
         self._client = client
         self._dispatch = dispatch
+        self._on_cut = on_cut
         self.ends: list[int] = []
         """For each partition the offset after the last record that was dispatched."""
         self.stored: list[int] = []
         """For each partition the offset after the last record that this hub knows to be acknowledged."""
+        self.epochs: list[int] = []
+        """For each partition the leader epoch that belongs to the offsets in the hub's memory."""
+        self._resumed_to: dict[int, int] = {}
+        """By partition, the highest offset that a resumed session has brought along."""
+        self._new_epoch_at_ms: dict[int, int] = {}
+        self._epoch_ends: dict[tuple[int, int], int] = {}
+        """By partition and earlier leader epoch, the offset at which that epoch ends."""
+        self._asking = asyncio.Lock()
+        self._awaited_in_vain: dict[int, int] = {}
         self._recent: list[deque[Batch]] = []
         self._sizes: deque[tuple[int, int]] = deque()
         """Partition and size of each recent batch, the oldest first."""
@@ -53,6 +80,11 @@ class Log:
         for topic, partition in self._consumer.assignment:
             self._ensure_partition(partition)
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
+            self.epochs[partition] = self._consumer_epoch(partition)
+
+    def _consumer_epoch(self, partition: int) -> int:
+        epoch = position_epoch(self._consumer, TopicPartition(MESSAGES, partition))
+        return NO_EPOCH if epoch is None else epoch
 
     async def open_for_writing(self) -> None:
         """Only learn the number of partitions, for a hub that may not read."""
@@ -65,6 +97,10 @@ class Log:
             return
         async for whole in self._consumer.batches():
             self._ensure_partition(whole.partition)
+            epoch = self._consumer_epoch(whole.partition)
+            if epoch != self.epochs[whole.partition]:
+                start = whole.offsets[0] if len(whole) else whole.next_offset
+                self._begin_epoch(whole.partition, epoch, start)
             for batch in _split_batch(whole):
                 await self._dispatch(batch)
                 self.ends[batch.partition] = batch.next_offset
@@ -73,6 +109,55 @@ class Log:
                 if batch.next_offset < whole.next_offset:
                     await asyncio.sleep(0)
 
+    def _begin_epoch(self, partition: int, epoch: int, start: int) -> None:
+        """Note that a partition goes on at `start` with a new leader, and cut the offsets beyond that."""
+        in_use = max(self.ends[partition], self.stored[partition], self._resumed_to.pop(partition, 0))
+        for (number, earlier), end in self._epoch_ends.items():
+            if number == partition:
+                self._epoch_ends[number, earlier] = min(end, start)
+        self._remember_epoch_end(partition, self.epochs[partition], start)
+        self.epochs[partition] = epoch
+        self._new_epoch_at_ms[partition] = time.time_ns() // 1_000_000
+        self._awaited_in_vain.pop(partition, None)
+        if self.ends[partition] > start:
+            self.ends[partition] = start
+            self._drop_cached(partition)
+        self.stored[partition] = min(self.stored[partition], start)
+        if in_use > start:
+            self._on_cut(partition, start)
+
+    def _remember_epoch_end(self, partition: int, epoch: int, end: int) -> None:
+        if len(self._epoch_ends) >= EPOCH_ENDS_MAX:
+            self._epoch_ends.clear()
+        self._epoch_ends[partition, epoch] = end
+
+    async def ends_of_epochs(self, epochs: Sequence[int]) -> dict[int, int]:
+        """Return by partition how far offsets that were stored with these leader epochs are still valid.
+        Raises MillpondError.
+
+        Only epochs before the hub's own are looked up. It has yet to read what follows the others.
+        """
+        found = {}
+        for partition, (epoch, own) in enumerate(zip(epochs, self.epochs, strict=False)):
+            if NO_EPOCH < epoch < own:
+                found[partition] = await self._end_of_epoch(partition, epoch)
+        return found
+
+    async def _end_of_epoch(self, partition: int, epoch: int) -> int:
+        while (end := self._epoch_ends.get((partition, epoch))) is None:
+            async with self._asking:  # clients that return together share one request
+                if (partition, epoch) not in self._epoch_ends:
+                    own = self.epochs[partition]
+                    end = await epoch_end(self._client, TopicPartition(MESSAGES, partition), epoch)
+                    if own == self.epochs[partition]:  # otherwise a former leader may have answered
+                        self._remember_epoch_end(partition, epoch, end)
+        return end
+
+    def record_resumed(self, offsets: Mapping[int, int]) -> None:
+        """Note the highest offsets of a session that is resumed here. They may be past the hub's own."""
+        for partition, offset in offsets.items():
+            self._resumed_to[partition] = max(offset, self._resumed_to.get(partition, 0))
+
     def _ensure_partition(self, partition: int) -> None:
         """Extend the per-partition lists to this partition. One that is added later is read from its
         beginning.
@@ -80,6 +165,7 @@ class Log:
         while len(self.ends) <= partition:
             self.ends.append(0)
             self.stored.append(0)
+            self.epochs.append(NO_EPOCH)
             self._recent.append(deque())
 
     def _cache_batch(self, batch: Batch) -> None:
@@ -92,10 +178,16 @@ class Log:
             self._recent[partition].popleft()
             self._recent_bytes -= size
 
-    def record_acknowledged(self, partition: int, offset: int) -> None:
-        """Note that the cluster has acknowledged a record at this offset."""
-        self._ensure_partition(partition)
-        self.stored[partition] = max(self.stored[partition], offset + 1)
+    def _drop_cached(self, partition: int) -> None:
+        self._recent[partition].clear()
+        self._sizes = deque(each for each in self._sizes if each[0] != partition)
+        self._recent_bytes = sum(size for _, size in self._sizes)
+
+    def record_acknowledged(self, ack: Ack) -> None:
+        """Note that the cluster has acknowledged a record, unless a former leader may have done so."""
+        self._ensure_partition(ack.partition)
+        if ack.timestamp > self._new_epoch_at_ms.get(ack.partition, 0):
+            self.stored[ack.partition] = max(self.stored[ack.partition], ack.offset + 1)
 
     def current_offsets(self) -> tuple[int, ...]:
         """Return the offsets at which a new subscription begins: after everything acknowledged so far."""
@@ -114,9 +206,14 @@ class Log:
 
     async def read_from_cluster(self, partition: int, offset: int) -> AsyncGenerator[Batch, None]:
         """Yield the batches of one partition, from an offset up to its present end."""
-        consumer = await self._client.consumer(
-            MESSAGES, partitions=[partition], start=offset, stop="end", buffer_bytes=1 << 20
-        )
+        try:
+            consumer = await self._client.consumer(
+                MESSAGES, partitions=[partition], start=offset, stop="end", buffer_bytes=1 << 20
+            )
+        except OffsetOutOfRange as error:
+            if error.offset <= error.log_end:
+                raise
+            return  # the records are lost, which the hub learns with the next one
         try:
             async for batch in consumer.batches():
                 yield batch
@@ -136,6 +233,15 @@ class Log:
                 while not self.has_dispatched(partition, offset):
                     self._advanced.clear()
                     await self._advanced.wait()
+
+    async def wait_for_mark(self, partition: int, offset: int) -> None:
+        """As `wait_until_dispatched`, but in vain only once: the record may be lost, and any number of
+        messages may follow it.
+        """
+        if offset > self._awaited_in_vain.get(partition, 0):
+            await self.wait_until_dispatched(partition, offset)
+            if not self.has_dispatched(partition, offset):
+                self._awaited_in_vain[partition] = offset
 
 
 def _split_batch(batch: Batch) -> Iterator[Batch]:

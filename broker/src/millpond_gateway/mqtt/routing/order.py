@@ -61,6 +61,11 @@ class PublisherOrder:
         """Record that a message with QoS 0 was forwarded to the other hubs."""
         self._forwarded, self._forwarded_at_ms = mark, now_ms
 
+    def cut_from(self, partition: int, end: int) -> None:
+        """Let no message wait for offsets of a partition from `end` on, whose records may be lost."""
+        if self.logged is not None and self.logged[0] == partition:
+            self.logged = partition, min(self.logged[1], end)
+
     def mark_for_log(self, now_ms: int) -> Mark | None:
         """Return the forwarded message that the next one in the log follows, if that may be under way."""
         return self._forwarded if now_ms < self._forwarded_at_ms + FORWARDED_MS else None

@@ -42,6 +42,11 @@ class Routes(Generic[C]):
         self._tree.put(held.subscription.filter, client, held)
         self._known.clear()
 
+    def replace(self, client: C, held: HeldSubscription) -> None:
+        """Replace the subscription with the same filter, if there is one."""
+        if self._tree.has(held.subscription.filter, client):
+            self.add(client, held)
+
     def remove(self, client: C, topic_filter: str) -> None:
         """Remove a subscription, if it exists."""
         self._tree.remove(topic_filter, client)

@@ -72,6 +72,8 @@ class Share:
         """The subscribers, in round-robin order."""
         self._under_way: dict[_Delivery, None] = {}
         self._progress = Progress()
+        self._unsettled: dict[tuple[int, int], Message] = {}
+        """By partition and offset, the messages whose acknowledgements `_progress` waits for."""
         self._reached: dict[int, int] = {}
         """For each partition, the offset after the last batch that was handed to clients."""
         self._committed: dict[int, int] = {}
@@ -111,10 +113,33 @@ class Share:
     async def _consume(self) -> None:
         async for batch in self._consumer.batches():
             partition = batch.partition
+            if len(batch):
+                self._go_back_to(partition, batch.offsets[0])
             for message, _ in messages_of(batch, self._matches):
                 self._progress.mark_taken(partition, message.offset)
+                self._unsettled[partition, message.offset] = message
                 await self._deliver_to_next_client(message)
             self._reached[partition] = batch.next_offset
+
+    def _go_back_to(self, partition: int, position: int) -> None:
+        """Forget the offsets beyond the consumer's position. It goes back if the log has lost records."""
+        if position >= self._reached.get(partition, 0):
+            return
+        self._reached[partition] = position
+        self._committed[partition] = min(position, self._committed.get(partition, 0))
+        self._forget_messages(partition, position)
+
+    def _forget_messages(self, partition: int, start: int) -> None:
+        self._progress.cut_from(partition, start)
+        for number, offset in list(self._unsettled):
+            if number == partition and offset >= start:
+                del self._unsettled[number, offset]
+
+    def _settle(self, message: Message) -> None:
+        place = message.partition, message.offset
+        if self._unsettled.get(place) is message:  # otherwise the offset may be another message's by now
+            del self._unsettled[place]
+            self._progress.mark_acknowledged(*place)
 
     async def _deliver_to_next_client(self, message: Message) -> None:
         """Send a message to the next client that has room."""
@@ -145,12 +170,12 @@ class Share:
             break
         else:
             return  # nobody is left: the offset stays where it is
-        self._progress.mark_acknowledged(message.partition, message.offset)
+        self._settle(message)
 
     def acknowledged(self, delivery: _Delivery) -> None:
         """Record that a client has acknowledged a message."""
         if self._under_way.pop(delivery, 0) is None:
-            self._progress.mark_acknowledged(delivery.message.partition, delivery.message.offset)
+            self._settle(delivery.message)
 
     def remove_client(self, client: Connection) -> None:
         """Remove a client that has disconnected or unsubscribed. Others get its unacknowledged messages."""
@@ -187,6 +212,8 @@ class Share:
                 await self._commit()
 
     async def _commit(self) -> None:
+        for topic, partition in self._consumer.assignment:
+            self._go_back_to(partition, self._consumer.position(topic, partition))
         firsts = self._progress.first_unacknowledged
         offsets = {
             partition: firsts.get(partition, self._reached.get(partition, 0))
@@ -211,7 +238,7 @@ class Share:
         for partition in gone:
             self._reached.pop(partition, None)
             self._committed.pop(partition, None)
-            self._progress.forget(partition)
+            self._forget_messages(partition, 0)
 
 
 class Shares:

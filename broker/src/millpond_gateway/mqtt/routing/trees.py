@@ -30,6 +30,15 @@ class FilterTree(Generic[K, V]):
             node = node.below.setdefault(level, _Node())
         node.held[key] = value
 
+    def has(self, topic_filter: str, key: K) -> bool:
+        """Whether there is a value for a filter and key."""
+        node = self._root
+        for level in topic_filter.split("/"):
+            if level not in node.below:
+                return False
+            node = node.below[level]
+        return key in node.held
+
     def remove(self, topic_filter: str, key: K) -> None:
         """Remove the value for a filter and key, if there is one."""
         path, node = [], self._root

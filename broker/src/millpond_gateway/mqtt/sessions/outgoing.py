@@ -34,6 +34,8 @@ class OutgoingMessage:
     is_duplicate: bool = False
     is_released: bool = False
     """With QoS 2: whether PUBREC has arrived, so that PUBREL is resent instead of the PUBLISH."""
+    is_lost: bool = False
+    """Whether the log has lost the message, so that its offset may be another's."""
 
 
 class Outgoing:

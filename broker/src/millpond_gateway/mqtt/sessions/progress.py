@@ -44,10 +44,12 @@ class Progress:
         self.mark_acknowledged(partition, offset)
         return True
 
-    def forget(self, partition: int) -> None:
-        """Forget a partition that another hub takes over."""
-        self._order.pop(partition, None)
-        self.done = {each for each in self.done if each[0] != partition}
+    def cut_from(self, partition: int, end: int) -> None:
+        """Forget the messages of a partition from an offset on."""
+        kept = deque(offset for offset in self._order.pop(partition, ()) if offset < end)
+        if kept:
+            self._order[partition] = kept
+        self.done = {(number, offset) for number, offset in self.done if number != partition or offset < end}
 
     @property
     def first_unacknowledged(self) -> dict[int, int]:

@@ -31,7 +31,12 @@ from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import Incoming
 from millpond_gateway.mqtt.sessions.outgoing import SENT_MAX, Outgoing, OutgoingMessage
 from millpond_gateway.mqtt.sessions.progress import Progress
-from millpond_gateway.mqtt.sessions.stored import HeldSubscription, StoredSession, UnacknowledgedMessage
+from millpond_gateway.mqtt.sessions.stored import (
+    HeldSubscription,
+    StoredSession,
+    UnacknowledgedMessage,
+    only_to_release,
+)
 from millpond_gateway.mqtt.sessions.writer import Writer
 
 V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
@@ -195,6 +200,25 @@ class Session:
         for partition, end in enumerate(ends):
             self.behind.setdefault(partition, end)
 
+    def cut_from(self, partition: int, end: int) -> list[HeldSubscription]:
+        """Forget the offsets of a partition from `end` on, which new messages get. Those in memory are still
+        sent. Returns the subscriptions that have changed.
+        """
+        self.progress.cut_from(partition, end)
+        if partition in self.behind:
+            self.behind[partition] = min(self.behind[partition], end)
+        for due in (*self.outgoing.sent.values(), *self.outgoing.waiting):
+            if due.message.partition == partition and due.message.offset >= end:
+                due.is_lost = True
+        for place, sent in list(self._resent.items()):
+            if sent.is_beyond(partition, end):
+                self._give_up(self._resent.pop(place))
+        cut = (held.cut_from(partition, end) for held in self.subscriptions.values())
+        changed = [held for held in cut if held != self.subscriptions[held.subscription.filter]]
+        for held in changed:
+            self.add_subscription(held)
+        return changed
+
     def catch_up(self, message: Message, wanted: Route[Any]) -> None:
         """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
         partition, offset = message.partition, message.offset
@@ -244,6 +268,9 @@ class Session:
     def take_sendable(self, now_ms: int) -> Iterator[tuple[OutgoingMessage, bytes]]:
         """Take queued messages while there is credit, and yield each with its bytes."""
         while (due := self.outgoing.take_next()) is not None:
+            if due.is_released:
+                yield due, self.writer.encode_packet(Pubrel(due.packet_id))
+                continue
             data = self.writer.encode_message(due, now_ms)
             if data is None:  # [MQTT-3.1.2-25]: as if it had been sent
                 self.outgoing.discard_unsent(due)
@@ -259,9 +286,17 @@ class Session:
 
     def finish_replay(self) -> None:
         """Finish a replay: forget the earlier connection's messages that were not found in the log."""
+        for sent in self._resent.values():
+            self._give_up(sent)
         self._resent.clear()
         self.outgoing.queue_deferred()
         self.outgoing.reserved &= {due.packet_id for due in self.outgoing.waiting}
+
+    def _give_up(self, sent: UnacknowledgedMessage) -> None:
+        """Give up a message that the log lacks. With QoS 2 a PUBREL takes its place (`only_to_release`)."""
+        if sent.qos == 2:
+            due = OutgoingMessage(_placeholder_message(), 2, packet_id=sent.packet_id, is_released=True)
+            self.outgoing.add(due)
 
     # --- packets of the client ----------------------------------------------------------------------------
 
@@ -282,7 +317,8 @@ class Session:
         return answer
 
     def _record_progress(self, due: OutgoingMessage) -> None:
-        if due.qos and due.message.offset >= 0 and self.is_persistent:
+        is_in_log = due.message.offset >= 0 and not due.is_lost
+        if due.qos and is_in_log and self.is_persistent:
             self.progress.mark_acknowledged(due.message.partition, due.message.offset)
 
     def change_expiry(self, expiry_s: int | None) -> None:
@@ -323,10 +359,15 @@ class Session:
             for partition, end in enumerate(ends)
         )
 
-    def to_stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
-        """Return the state that another gateway needs to resume the session."""
+    def to_stored(
+        self, hub: str, ends: Sequence[int], epochs: Sequence[int], will: Message | None
+    ) -> StoredSession:
+        """Return the state that another gateway needs to resume the session. `epochs`: those of the hub."""
+        epochs = tuple(epochs) if self.is_persistent else ()
         sent = [
-            _to_sent_entry(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2
+            _to_sent_entry(due)
+            for due in self.outgoing.sent.values()
+            if _can_be_read_again(due) or due.qos == 2
         ]
         waiting = [_to_sent_entry(due) for due in self.outgoing.waiting if due.qos and due.message.offset < 0]
         return StoredSession(
@@ -336,6 +377,8 @@ class Session:
             expiry_s=self.expiry_s,
             subscriptions=self.subscriptions if self.is_persistent else {},
             at=self.resume_offsets(ends) if self.is_persistent else (),
+            at_epochs=epochs,
+            epochs=epochs,
             is_apart=self.is_apart,
             done=tuple(sorted(self.progress.done)),
             sent=(*sent, *self._resent.values(), *waiting) if self.is_persistent else (),
@@ -352,11 +395,14 @@ def _size_of(held: HeldSubscription) -> int:
     return SUBSCRIPTION_BYTES + len(held.subscription.filter) + properties
 
 
+def _can_be_read_again(due: OutgoingMessage) -> bool:
+    """Whether a resumed session can send a message again. A queue or a group does that for its own."""
+    return due.delivery is None and not due.is_lost
+
+
 def _to_sent_entry(due: OutgoingMessage) -> UnacknowledgedMessage:
-    if due.delivery is not None:
-        # Its queue or group hands the message out again. But the client has to forget the packet id, or it
-        # would take the next message with that id for a repetition, and acknowledge it unseen.
-        return UnacknowledgedMessage(due.packet_id, due.qos, -1, -1, "", is_released=True)
+    if not _can_be_read_again(due):
+        return only_to_release(due.packet_id)
     message = due.message
     topic = "" if message.offset >= 0 else message.topic
     return UnacknowledgedMessage(

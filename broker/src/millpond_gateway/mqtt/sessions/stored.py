@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 from millpond_gateway.mqtt.messages import Message, decode_message, encode_message
@@ -26,6 +28,10 @@ class HeldSubscription(NamedTuple):
         """The subscription identifier, or 0."""
         return self.properties.subscription_ids[0] if self.properties.subscription_ids else 0
 
+    def cut_from(self, partition: int, end: int) -> HeldSubscription:
+        """Return a subscription that covers a partition from `end` on, or from earlier as before."""
+        return self._replace(since=_at_most(self.since, partition, end))
+
 
 class UnacknowledgedMessage(NamedTuple):
     """A message that is unacknowledged, or was about to be sent. When the client returns, it is read again:
@@ -38,6 +44,10 @@ class UnacknowledgedMessage(NamedTuple):
     offset: int = -1
     topic: str = ""
     is_released: bool = False
+
+    def is_beyond(self, partition: int, end: int) -> bool:
+        """Whether the message is in this partition, at `end` or later."""
+        return self.partition == partition and self.offset >= end
 
 
 @dataclass(slots=True, kw_only=True)
@@ -58,6 +68,10 @@ class StoredSession:
     subscriptions: dict[str, HeldSubscription] = field(default_factory=dict)
     at: tuple[int, ...] = ()
     """For each partition, the first offset that the client may not have received."""
+    at_epochs: tuple[int, ...] = ()
+    """The leader epochs that belong to `at`, which may come from a heartbeat. Absent or -1: unknown."""
+    epochs: tuple[int, ...] = ()
+    """The leader epochs that belong to all other offsets, likewise."""
     is_apart: bool = False
     """While the client is connected: whether only `at` counts. Otherwise the client also has everything below
     its hub's settled offsets.
@@ -81,6 +95,41 @@ class StoredSession:
         """When an offline client's session expires, or None if it never does."""
         return None if self.expiry_s == FOREVER_SECONDS else self.away_since_ms + 1000 * self.expiry_s
 
+    def advance(self, settled: Sequence[int], epochs: Sequence[int]) -> None:
+        """Move `at` on to a hub's settled offsets. An offset of a later leader epoch counts as further."""
+        own = zip_longest(self.at_epochs[: len(self.at)], self.at, fillvalue=-1)
+        hubs = zip_longest(epochs[: len(settled)], settled, fillvalue=-1)
+        furthest = [max(pair) for pair in zip_longest(own, hubs, fillvalue=(-1, 0))]
+        self.at_epochs = tuple(epoch for epoch, _ in furthest)
+        self.at = tuple(offset for _, offset in furthest)
+
+    def highest_offsets(self) -> dict[int, int]:
+        """Return by partition the offset after all that the session says anything about."""
+        found = dict(enumerate(self.at))
+        ends = [each for held in self.subscriptions.values() for each in enumerate(held.since)]
+        ends += [(partition, offset + 1) for partition, offset in self.done]
+        ends += [(each.partition, each.offset + 1) for each in self.sent if each.partition >= 0]
+        for partition, end in ends:
+            found[partition] = max(end, found.get(partition, 0))
+        return found
+
+    def without_lost(self, at_ends: Mapping[int, int], ends: Mapping[int, int]) -> StoredSession:
+        """Return the session without offsets whose records are lost. The arguments say by partition where
+        `at_epochs` and `epochs` end.
+        """
+        cut = replace(self)
+        for partition, end in at_ends.items():
+            cut.at = _at_most(cut.at, partition, end)
+        for partition, end in ends.items():
+            cut.subscriptions = {
+                name: held.cut_from(partition, end) for name, held in cut.subscriptions.items()
+            }
+            cut.done = tuple(each for each in cut.done if each[0] != partition or each[1] < end)
+            kept = [each for each in cut.sent if not each.is_beyond(partition, end)]
+            lost = [each for each in cut.sent if each.is_beyond(partition, end)]
+            cut.sent = (*kept, *(only_to_release(each.packet_id) for each in lost if each.qos == 2))
+        return cut
+
     def to_bytes(self) -> bytes:
         """Encode the session as JSON, without empty fields."""
         held = [_subscription_to_json(each) for each in self.subscriptions.values()]
@@ -92,6 +141,8 @@ class StoredSession:
             "away": self.away_since_ms,
             "subscriptions": held,
             "at": self.at,
+            "at_epochs": None if self.at_epochs == self.epochs else self.at_epochs,
+            "epochs": self.epochs,
             "apart": self.is_apart,
             "done": self.done,
             "sent": self.sent,
@@ -117,6 +168,8 @@ class StoredSession:
             away_since_ms=found.get("away", 0),
             subscriptions={each.subscription.filter: each for each in held},
             at=tuple(found.get("at", ())),
+            at_epochs=tuple(found.get("at_epochs", found.get("epochs", ()))),
+            epochs=tuple(found.get("epochs", ())),
             is_apart=found.get("apart", False),
             done=tuple((partition, offset) for partition, offset in found.get("done", ())),
             sent=tuple(UnacknowledgedMessage(*each) for each in found.get("sent", ())),
@@ -124,6 +177,17 @@ class StoredSession:
             will=None if will is None else decode_message(b64decode(will)),
             will_delay_s=found.get("will_delay", 0),
         )
+
+
+def only_to_release(packet_id: int) -> UnacknowledgedMessage:
+    """Return the entry of a message with QoS 2 that cannot be read again. The client has to forget its packet
+    id, or it would take the next message with that id for a repetition, and acknowledge it unseen.
+    """
+    return UnacknowledgedMessage(packet_id, 2, is_released=True)
+
+
+def _at_most(offsets: tuple[int, ...], partition: int, end: int) -> tuple[int, ...]:
+    return tuple(min(offset, end) if number == partition else offset for number, offset in enumerate(offsets))
 
 
 def _subscription_to_json(held: HeldSubscription) -> list[Any]:

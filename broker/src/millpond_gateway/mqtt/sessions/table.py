@@ -12,7 +12,6 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from itertools import zip_longest
 from typing import Any, Final, Protocol
 
 import millpond
@@ -23,7 +22,7 @@ from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
 from millpond_gateway.mqtt.queue_port import Answer
-from millpond_gateway.mqtt.routing.log import Log
+from millpond_gateway.mqtt.routing.log import MESSAGES, Log
 from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.shared.tasks import Background, result_of
@@ -155,7 +154,7 @@ class Sessions:
                 await self.put(holder.session.id, self._to_stored_session(holder))
 
     def _to_stored_session(self, holder: ClientConnection) -> StoredSession:
-        return holder.session.to_stored(self._peers.own, self._log.ends, holder.will)
+        return holder.session.to_stored(self._peers.own, self._log.ends, self._log.epochs, holder.will)
 
     @asynccontextmanager
     async def _named_lock(self, name: str) -> AsyncIterator[None]:
@@ -200,11 +199,14 @@ class Sessions:
             goes_on = before.expiry_s > 0 and not has_ended and not connect.clean_start
             if before.will is not None and not goes_on:
                 await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
+        if before is not None and goes_on:
+            before = await self._fit_to_log(client_id, before)
+        # Nothing is awaited until the client is in `connected`, where the log's next cut reaches it.
         session = Session(client_id, connect, before if goes_on else None)
         session.owner = owner
         session.epoch = max(time.time_ns() / 1e6, 0 if before is None else before.epoch + 1)
         if before is not None and goes_on:
-            await self._set_replay_offsets(session, before.at)
+            self._set_replay_offsets(session, before)
         holder.session = session
         self.connected[client_id] = holder
         if not session.is_persistent and before is None:
@@ -237,12 +239,32 @@ class Sessions:
             self._looking = None
             await self.table.delete(LOOK + self._peers.own.encode())
 
-    async def _set_replay_offsets(self, session: Session, at: tuple[int, ...]) -> None:
-        """Set the offsets from which a resumed session replays the log. Waits for the hub to reach them."""
+    async def _fit_to_log(self, client_id: str, stored: StoredSession) -> StoredSession:
+        """Return a session without the offsets of records that the log has lost. Waits for the hub to reach
+        the others. Raises MillpondError.
+        """
+        while True:
+            epochs = list(self._log.epochs)
+            at_ends = await self._log.ends_of_epochs(stored.at_epochs)
+            cut = stored.without_lost(at_ends, await self._log.ends_of_epochs(stored.epochs))
+            for partition, offset in cut.highest_offsets().items():
+                await self._log.wait_for_mark(partition, offset)
+            if epochs == self._log.epochs:  # each further round needs another election
+                break
+        if cut.at != stored.at:
+            _log.warning(
+                "%s has lost messages that MQTT client %r had passed; it resumes before them",
+                *(MESSAGES, client_id),
+            )
+        return cut
+
+    def _set_replay_offsets(self, session: Session, stored: StoredSession) -> None:
+        """Set the offsets from which a resumed session replays the log."""
+        at = stored.at
         for partition in range(max(len(at), len(self._log.ends))):
             session.behind[partition] = at[partition] if partition < len(at) else 0
-            await self._log.wait_until_dispatched(partition, session.behind[partition])
         session.is_apart = True
+        self._log.record_resumed(stored.highest_offsets())
 
     async def _take_over_session(self, client_id: str, before: StoredSession) -> StoredSession | None:
         """Take over the session from the hub that has, or had, a connection of this client."""
@@ -278,7 +300,7 @@ class Sessions:
         """Return a dead hub's session as if its client had just disconnected."""
         if not before.is_apart:
             settled = self._peers.settled_offsets_of(before.hub)
-            before.at = tuple(map(max, zip_longest(before.at, settled, fillvalue=0)))
+            before.advance(settled, self._peers.settled_epochs_of(before.hub))
         before.hub, before.away_since_ms = "", now_ms()
         return before
 
@@ -295,7 +317,7 @@ class Sessions:
         if self.connected.get(session.id) is not holder:
             return
         del self.connected[session.id]
-        left = session.to_stored("", self._log.ends, will)
+        left = session.to_stored("", self._log.ends, self._log.epochs, will)
         left.away_since_ms = now_ms()
         while not self.is_over:
             try:
