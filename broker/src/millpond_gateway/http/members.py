@@ -10,6 +10,7 @@ group again and resumes at the committed offsets.
 from __future__ import annotations
 
 import asyncio
+import logging
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -19,10 +20,19 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from millpond import Consumer, TopicPartition
-from millpond.errors import CommitFenced, InvalidRequest, UnknownMember
+from millpond.errors import CommitFenced, UnknownMember
+from millpond.gateways import epoch_end, position_epoch, seek_with_epoch
 from millpond_gateway.http.errors import Refusal
-from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque, flatten_offsets
-from millpond_gateway.http.readers import AnyRecord, IsGone, count_fitting
+from millpond_gateway.http.pages import decode_opaque, encode_opaque
+from millpond_gateway.http.positions import (
+    PolledRecord,
+    Position,
+    decode_done,
+    encode_done,
+    leader_epoch_of,
+    poll_with_positions,
+)
+from millpond_gateway.http.readers import IsGone, count_fitting
 from millpond_gateway.shared.cluster import Cluster
 
 MEMBERS_MAX: Final = 1000
@@ -35,6 +45,8 @@ POLL_SECONDS: Final = 0.5
 ASSIGNED_SECONDS: Final = 15.0
 """How long a commit waits until the partitions are assigned again, after another gateway was lost."""
 BUFFER_BYTES: Final = 4 << 20
+
+_log: Final = logging.getLogger("millpond")
 
 
 class Subscription(msgspec.Struct, frozen=True, array_like=True):
@@ -54,18 +66,15 @@ class Member:
         self.id: Final = encode_opaque(subscription)
         self.consumer: Final = consumer
         self.silence_s: Final = subscription.silence_s
-        self.in_hand: list[AnyRecord] = []
+        self.in_hand: list[PolledRecord] = []
         """Records that the member has not confirmed: those of the last answer, and any that did not fit."""
         self.lock: Final = asyncio.Lock()
         self.heard_at = 0.0
 
 
-def done_token_of(records: list[AnyRecord]) -> str:
+def done_token_of(polled: list[PolledRecord]) -> str:
     """Return the token that a caller sends back as `done` to commit these records."""
-    offsets: Offsets = {}
-    for record in records:
-        offsets.setdefault(record.topic, {})[record.partition] = record.offset + 1
-    return encode_opaque(offsets) if offsets else ""
+    return encode_done({each.key: each.after for each in polled})
 
 
 class Members:
@@ -128,7 +137,7 @@ class Members:
 
     async def poll(
         self, member: Member, done: str, *, limit: int, wait: float, is_gone: IsGone
-    ) -> list[AnyRecord]:
+    ) -> list[PolledRecord]:
         """Commit the `done` token and return the next records, or the previous ones if not committed.
 
         Waits for some unless the caller is gone.
@@ -136,20 +145,23 @@ class Members:
         if done:
             await self.commit(member, done)
         held = set(member.consumer.assignment)
-        member.in_hand = [each for each in member.in_hand if _partition_of(each) in held]
+        member.in_hand = [each for each in member.in_hand if each.key in held]
         loop = asyncio.get_running_loop()
         until = loop.time() + wait
         while not member.in_hand and not self._cluster.stopping.is_set():
             left = max(until - loop.time(), 0.0)
-            member.in_hand = await member.consumer.poll(limit, timeout=min(left, POLL_SECONDS))
+            member.in_hand = await poll_with_positions(member.consumer, limit, min(left, POLL_SECONDS))
             if not left or (not member.in_hand and await is_gone()):
                 break
-        return member.in_hand[: min(limit, count_fitting(member.in_hand))]
+        fitting = count_fitting([each.record for each in member.in_hand])
+        return member.in_hand[: min(limit, fitting)]
 
     async def commit(self, member: Member, done: str) -> None:
         """Commit a `done` value. If some partitions have moved, commit the rest and raise CommitFenced."""
-        offsets = _decode_done_token(done)
-        await self._wait_for_assignment(member, offsets)
+        positions = decode_done(done)
+        await self._wait_for_assignment(member, positions)
+        valid = {key: await self._without_lost(member, key, each) for key, each in positions.items()}
+        offsets = {key: position.offset for key, position in valid.items()}
         fenced: CommitFenced | None = None
         stored = dict(offsets)
         try:
@@ -162,15 +174,32 @@ class Members:
                     fenced = error
                     del stored[key]
         member.in_hand = [
-            record for record in member.in_hand if record.offset >= offsets.get(_partition_of(record), 0)
+            each for each in member.in_hand if not positions.get(each.key, Position(0)).covers(each.after)
         ]
         for key, offset in stored.items():  # skip what was done through another gateway
             if key in member.consumer.assignment and member.consumer.position(*key) < offset:
-                await member.consumer.seek(*key, offset=offset)
+                await seek_with_epoch(member.consumer, key, *valid[key])
+                await member.consumer.commit({key: offset})  # only now it is stored with its leader epoch
         if fenced is not None:
             raise fenced
 
-    async def _wait_for_assignment(self, member: Member, offsets: dict[TopicPartition, int]) -> None:
+    async def _without_lost(self, member: Member, key: TopicPartition, position: Position) -> Position:
+        """Return a position, or the earlier one from which the log has lost its records."""
+        if position.epoch is None or key not in member.consumer.assignment:
+            return position
+        client = await self._cluster.client()
+        latest = max(leader_epoch_of(client, key), position_epoch(member.consumer, key) or 0)
+        if position.epoch >= latest:  # a leader refuses an epoch that it has not reached
+            return Position(position.offset, latest)
+        end = await epoch_end(client, key, position.epoch)
+        if end < position.offset:
+            _log.warning(
+                "%s-%d: offsets %d to %d were read over HTTP and then lost; the group continues at offset %d",
+                *(*key, end, position.offset - 1, end),
+            )
+        return Position(min(position.offset, end), position.epoch)
+
+    async def _wait_for_assignment(self, member: Member, offsets: dict[TopicPartition, Position]) -> None:
         """Wait for these partitions. Those of a lost gateway return only when its session has expired."""
         if member.in_hand:
             return
@@ -214,10 +243,6 @@ class Members:
                 pass
 
 
-def _partition_of(record: AnyRecord) -> TopicPartition:
-    return TopicPartition(record.topic, record.partition)
-
-
 def _decode_member_id(group: str, text: str) -> Subscription:
     try:
         found = decode_opaque(text, Subscription)
@@ -226,10 +251,3 @@ def _decode_member_id(group: str, text: str) -> Subscription:
     if found.group != group:
         raise UnknownMember(group=group, member=text)
     return found
-
-
-def _decode_done_token(done: str) -> dict[TopicPartition, int]:
-    try:
-        return flatten_offsets(decode_opaque(done, Offsets))
-    except ValueError:
-        raise InvalidRequest(reason="done: must be the text that came with the messages") from None

@@ -165,14 +165,15 @@ async def poll(gateway: Gateway, call: Call) -> Polled:
     """Return the next messages of a member. It returns the last ones again until they are `done`."""
     wanted: Poll = call.body
     async with gateway.members.use_member(call.path.group, call.path.member) as member:
-        records = await gateway.members.poll(
+        polled = await gateway.members.poll(
             member,
             wanted.done,
             limit=wanted.limit,
             wait=wanted.wait,
             is_gone=call.request.is_disconnected,
         )
-        return Polled(messages=await messages_of(gateway, records), done=done_token_of(records))
+        messages = await messages_of(gateway, [each.record for each in polled])
+        return Polled(messages=messages, done=done_token_of(polled))
 
 
 async def commit(gateway: Gateway, call: Call) -> Membership:

@@ -1,6 +1,6 @@
 """The messages of a topic as server-sent events.
 
-The id of an event has the next offset of every partition. So a browser that connects again, and sends the
+The id of an event has the position in every partition. So a browser that connects again, and sends the
 last id, continues where it was.
 """
 
@@ -14,12 +14,21 @@ import msgspec
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from millpond import Consumer
-from millpond.errors import InvalidRequest, MillpondError
+from millpond import Consumer, TopicPartition
+from millpond.errors import MillpondError
+from millpond.gateways import seek_with_epoch
 from millpond_gateway.http.errors import encode, error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import Call, Operation, Partition
+from millpond_gateway.http.positions import (
+    Position,
+    encode_event_id,
+    leader_epoch_of,
+    parse_event_id,
+    poll_with_positions,
+    position_of,
+)
 from millpond_gateway.http.readers import BUFFER_BYTES
 from millpond_gateway.http.values import messages_of
 
@@ -56,7 +65,7 @@ async def stream(gateway: Gateway, call: Call) -> Response:
     wanted: Stream = call.query
     if call.request.method == "HEAD":
         return Response(media_type=MEDIA_TYPE)
-    before = _parse_event_id(header_of(call.request, b"last-event-id") or "")
+    before = parse_event_id(header_of(call.request, b"last-event-id") or "")
     client = await gateway.cluster.client()
     async with AsyncExitStack() as stack:
         stack.enter_context(gateway.readers.count_reader())
@@ -71,52 +80,52 @@ async def stream(gateway: Gateway, call: Call) -> Response:
         if before:
             ends = await client.admin.list_offsets(call.path.topic, at="end")
             for key in consumer.assignment:
-                offset = before.get(key.partition, 0)
-                if offset <= ends.get(key, 0):
-                    await consumer.seek(*key, offset=offset)
-                else:  # the topic was recreated
-                    await consumer.seek(*key, to="beginning")
-        positions = {key.partition: consumer.position(*key) for key in consumer.assignment}
+                position = before.get(key.partition, Position(0))
+                await _resume(consumer, key, position, ends.get(key, 0), leader_epoch_of(client, key))
+        positions = {key.partition: position_of(consumer, key) for key in consumer.assignment}
         return _EventStream(_generate_events(gateway, consumer, positions), stack.pop_all())
 
 
+async def _resume(
+    consumer: Consumer[bytes | None, bytes | None],
+    key: TopicPartition,
+    position: Position,
+    end: int,
+    leader_epoch: int,
+) -> None:
+    """Continue at a position of an earlier stream, or where the log has lost records since."""
+    offset, epoch = position
+    if epoch is not None and epoch < leader_epoch:
+        await seek_with_epoch(consumer, key, offset, epoch)
+    elif offset <= end:  # a leader refuses an epoch that it has not reached
+        await seek_with_epoch(consumer, key, offset, None if epoch is None else leader_epoch)
+    else:  # the topic was recreated
+        await consumer.seek(*key, to="beginning")
+
+
 async def _generate_events(
-    gateway: Gateway, consumer: Consumer[bytes | None, bytes | None], positions: dict[int, int]
+    gateway: Gateway, consumer: Consumer[bytes | None, bytes | None], positions: dict[int, Position]
 ) -> AsyncIterator[bytes]:
-    yield b"retry: 2000\nid: %s\n\n" % _encode_event_id(positions)
+    yield b"retry: 2000\nid: %s\n\n" % encode_event_id(positions)
     looks = 0
     try:
         while not gateway.cluster.stopping.is_set():
-            records = await consumer.poll(PIECE, timeout=POLL_SECONDS)
+            polled = await poll_with_positions(consumer, PIECE, POLL_SECONDS)
+            records = [each.record for each in polled]
             looks = 0 if records else looks + 1
             if looks >= KEEP_ALIVE_POLLS:
                 looks = 0
                 yield b": nothing new\n\n"
             events = []
-            for record, message in zip(records, await messages_of(gateway, records), strict=True):
-                positions[record.partition] = record.offset + 1
+            for (record, after), message in zip(polled, await messages_of(gateway, records), strict=True):
+                positions[record.partition] = after
                 # JSON may have been written over several lines, of which each needs its own field.
                 data = b"\ndata: ".join(encode(message).splitlines())
-                events.append(b"id: %s\ndata: %s\n\n" % (_encode_event_id(positions), data))
+                events.append(b"id: %s\ndata: %s\n\n" % (encode_event_id(positions), data))
             if events:
                 yield b"".join(events)
     except MillpondError as error:
         yield b"event: failure\ndata: %s\n\n" % encode(error_object(error))
-
-
-def _encode_event_id(positions: dict[int, int]) -> bytes:
-    return ",".join(f"{partition}:{offset}" for partition, offset in positions.items()).encode()
-
-
-def _parse_event_id(event_id: str) -> dict[int, int]:
-    """Parse a Last-Event-ID into the next offset of each partition. Raises InvalidRequest."""
-    positions = {}
-    for each in event_id.split(",") if event_id else ():
-        partition, _, offset = each.partition(":")
-        if not (partition.isdecimal() and offset.isdecimal()) or max(len(partition), len(offset)) > 18:
-            raise InvalidRequest(reason="Last-Event-ID must be an id of this stream")
-        positions[int(partition)] = int(offset)
-    return positions
 
 
 OPERATIONS = (

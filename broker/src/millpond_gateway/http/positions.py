@@ -1,0 +1,143 @@
+"""Positions that callers keep for the gateway, in the ids of events and in `done`.
+
+Each offset has its leader epoch beside it, since a log that loses records gives their offsets to others
+(rule 3). Both formats name a partition twice: first with the epoch, then with the offset. Older gateways
+take the last, and write only that.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+import millpond
+from millpond import Consumer, TopicPartition
+from millpond.errors import InvalidRequest
+from millpond.gateways import position_epoch, view_of
+from millpond_gateway.http.pages import Offsets, decode_opaque, flatten_offsets
+from millpond_gateway.http.readers import AnyRecord
+
+DIGITS_MAX: Final = 18
+"""Numbers of this length fit into 64 bits."""
+
+
+class Position(NamedTuple):
+    """The next offset in a partition, and the leader epoch that belongs to it, if that is known."""
+
+    offset: int
+    epoch: int | None = None
+
+    def covers(self, other: Position) -> bool:
+        """Whether a reader at this position has passed the other."""
+        if self.epoch is None or other.epoch is None:
+            return self.offset >= other.offset
+        return (self.epoch, self.offset) >= (other.epoch, other.offset)
+
+
+class PolledRecord(NamedTuple):
+    """A record, and the position after it."""
+
+    record: AnyRecord
+    after: Position
+
+    @property
+    def key(self) -> TopicPartition:
+        """The record's partition."""
+        return TopicPartition(self.record.topic, self.record.partition)
+
+
+def position_of(consumer: Consumer[Any, Any], key: TopicPartition) -> Position:
+    """Return where a consumer is in a partition that it reads."""
+    return Position(consumer.position(*key), position_epoch(consumer, key))
+
+
+async def poll_with_positions(consumer: Consumer[Any, Any], limit: int, wait_s: float) -> list[PolledRecord]:
+    """Poll a consumer, and return each record with the position after it."""
+    before = {key: position_epoch(consumer, key) for key in consumer.assignment}
+    records = await consumer.poll(limit, timeout=wait_s)
+    after = {key: position_of(consumer, key) for key in consumer.assignment}
+    return with_positions(records, before, after)
+
+
+def with_positions(
+    records: list[AnyRecord],
+    epochs_before: Mapping[TopicPartition, int | None],
+    positions_after: Mapping[TopicPartition, Position],
+) -> list[PolledRecord]:
+    """Add positions to the records of one poll. The consumer's last epoch vouches for a record unless the
+    offsets have gone back since. An earlier epoch at worst repeats records.
+    """
+    following = dict(positions_after)
+    found = []
+    for record in reversed(records):
+        key = TopicPartition(record.topic, record.partition)
+        later = following.get(key)
+        is_continued = later is not None and record.offset < later.offset
+        epoch = later.epoch if later is not None and is_continued else epochs_before.get(key)
+        following[key] = Position(record.offset, epoch)
+        found.append(PolledRecord(record, Position(record.offset + 1, epoch)))
+    return found[::-1]
+
+
+def leader_epoch_of(client: millpond.Client, key: TopicPartition) -> int:
+    """Return a partition's latest leader epoch that the client has heard of, or -1."""
+    topic = view_of(client).topics.get(key.topic)
+    if topic is None or key.partition >= len(topic.partitions):
+        return -1
+    return topic.partitions[key.partition].leader_epoch
+
+
+def encode_event_id(positions: Mapping[int, Position]) -> bytes:
+    """Encode the position of each partition as the id of an event."""
+    return b",".join(
+        b"%d:%d" % (partition, offset)
+        if epoch is None
+        else b"%d:%d,%d:%d" % (partition, epoch, partition, offset)
+        for partition, (offset, epoch) in positions.items()
+    )
+
+
+def parse_event_id(event_id: str) -> dict[int, Position]:
+    """Parse a Last-Event-ID into the position of each partition. Raises InvalidRequest."""
+    positions: dict[int, Position] = {}
+    for each in event_id.split(",") if event_id else ():
+        partition, _, number = each.partition(":")
+        if not all(part.isdecimal() and len(part) <= DIGITS_MAX for part in (partition, number)):
+            raise InvalidRequest(reason="Last-Event-ID must be an id of this stream")
+        first = positions.get(int(partition))
+        positions[int(partition)] = Position(int(number), None if first is None else first.offset)
+    return positions
+
+
+def encode_done(positions: Mapping[TopicPartition, Position]) -> str:
+    """Encode the `done` with which a member commits these positions."""
+    epochs: Offsets = {}
+    offsets: Offsets = {}
+    for (topic, partition), (offset, epoch) in positions.items():
+        offsets.setdefault(topic, {})[partition] = offset
+        if epoch is not None:
+            epochs.setdefault(topic, {})[partition] = epoch
+    if not offsets:
+        return ""
+    members = (msgspec.json.encode(each)[1:-1] for each in (epochs, offsets) if each)
+    return base64.urlsafe_b64encode(b"{%s}" % b",".join(members)).decode("ascii").rstrip("=")
+
+
+def decode_done(done: str) -> dict[TopicPartition, Position]:
+    """Decode a `done`. Raises InvalidRequest."""
+    try:
+        offsets = flatten_offsets(decode_opaque(done, Offsets))
+        members = json.loads(base64.urlsafe_b64decode(done + "=" * (-len(done) % 4)), object_pairs_hook=list)
+    except ValueError:
+        raise InvalidRequest(reason="done: must be the text that came with the messages") from None
+    names = {topic for topic, _ in members}
+    epochs = {
+        TopicPartition(topic, int(partition)): epoch
+        for topic, partitions in members[: len(members) - len(names)]
+        for partition, epoch in partitions
+    }
+    return {key: Position(offset, epochs.get(key)) for key, offset in offsets.items()}

@@ -1,0 +1,61 @@
+"""The positions that HTTP callers keep have leader epochs, in formats that older gateways read."""
+
+from __future__ import annotations
+
+import pytest
+
+from millpond import Record, TopicPartition
+from millpond.errors import InvalidRequest
+from millpond.wire.record import NO_HEADERS
+from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque
+from millpond_gateway.http.positions import (
+    Position,
+    decode_done,
+    encode_done,
+    encode_event_id,
+    parse_event_id,
+    with_positions,
+)
+
+KEY = TopicPartition("t", 0)
+
+
+def test_an_event_id_names_a_partition_with_its_offset_last():
+    positions = {0: Position(17, 2), 1: Position(5)}
+    assert encode_event_id(positions) == b"0:2,0:17,1:5"
+    assert parse_event_id("0:2,0:17,1:5") == positions
+
+
+def test_done_is_read_by_older_gateways_and_theirs_by_this_one():
+    positions = {
+        KEY: Position(17, 2),
+        TopicPartition("t", 1): Position(5),
+        TopicPartition("u", 0): Position(3),
+    }
+    done = encode_done(positions)
+    assert decode_done(done) == positions
+    assert decode_opaque(done, Offsets) == {"t": {0: 17, 1: 5}, "u": {0: 3}}
+    assert decode_done(encode_opaque({"t": {0: 17}})) == {KEY: Position(17)}
+
+
+@pytest.mark.parametrize("epoch", [-1, "x"])
+def test_done_with_a_wrong_epoch_is_refused(epoch):
+    with pytest.raises(InvalidRequest):
+        decode_done(encode_done({KEY: Position(17, epoch)}))
+
+
+@pytest.mark.parametrize(
+    ("offsets", "end", "epochs"),
+    [([8, 9], 10, [1, 1]), ([5, 9, 7, 8], 9, [0, 0, 1, 1]), ([8, 9], 7, [0, 0])],
+    ids=["no loss", "a loss between them", "a loss after them"],
+)
+def test_a_later_epoch_does_not_vouch_for_records_before_a_loss(offsets, end, epochs):
+    records = [Record("t", 0, offset, 0, None, None, NO_HEADERS) for offset in offsets]
+    polled = with_positions(records, {KEY: 0}, {KEY: Position(end, 1)})
+    assert [each.after.epoch for each in polled] == epochs
+
+
+def test_a_position_does_not_cover_lower_offsets_of_a_later_epoch():
+    assert not Position(10, 0).covers(Position(8, 1))
+    assert Position(8, 1).covers(Position(10, 0))
+    assert Position(10).covers(Position(8, 1))
