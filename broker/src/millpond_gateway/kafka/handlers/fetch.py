@@ -1,6 +1,9 @@
 """Fetch: returns the records of the partitions that a client asks for.
 
 What a client asks for next is mostly what follows, so the gateway reads ahead for it.
+
+A client that names an outdated leader epoch gets no records, as with Kafka. It then asks where its own epoch
+ends, and so learns whether the new leader has lost what it had read (rule 3).
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ from kio.schema.errors import ErrorCode
 
 import millpond
 from millpond import TopicPartition
-from millpond.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
+from millpond.errors import CorruptBatch, FencedEpoch, MillpondError, OffsetOutOfRange, UnsupportedFormat
 from millpond.gateways import (
+    Batch,
     BatchReader,
     OffsetAnswer,
     Question,
@@ -56,6 +60,7 @@ IDS_VERSION: Final = 13
 """From this version on topics have ids in place of names."""
 ZSTD_VERSION: Final = 10
 """Clients that send older versions may not know zstd."""
+NO_EPOCH: Final = -1
 
 
 class ClientReaders:
@@ -128,19 +133,25 @@ async def fetch(call: Call) -> Any:
         for place in partitions
         if (name := place.topic if names is None else names.get(place.topic)) is not None
     }
-    found = (
-        {}
-        if not keys
-        else await reader.read(
-            {
-                key: (partitions[place].fetch_offset, partitions[place].partition_max_bytes)
-                for place, key in keys.items()
-            },
-            bytes_min=request.min_bytes,
-            bytes_max=min(request.max_bytes, ANSWER_BYTES_MAX),
-            wait_s=min(max(request.max_wait.total_seconds(), 0.0), WAIT_SECONDS_MAX),
+    epochs = {
+        key: getattr(partitions[place], "current_leader_epoch", NO_EPOCH) for place, key in keys.items()
+    }
+    wanted = {
+        key: (partitions[place].fetch_offset, partitions[place].partition_max_bytes)
+        for place, key in keys.items()
+    }
+    wait_s = min(max(request.max_wait.total_seconds(), 0.0), WAIT_SECONDS_MAX)
+    if any(_fence(client, key, epoch, []) for key, epoch in epochs.items()):
+        wait_s = 0.0
+    found: dict[TopicPartition, Read] = {}
+    if wanted:
+        bytes_max = min(request.max_bytes, ANSWER_BYTES_MAX)
+        found = await reader.read(
+            wanted, bytes_min=request.min_bytes, bytes_max=bytes_max, wait_s=wait_s, epochs=epochs
         )
-    )
+    for key, epoch in epochs.items():
+        if (refusal := _fence(client, key, epoch, found[key].batches)) is not None:
+            found[key] = Read([], -1, -1, refusal)
     await _add_unknown_ends(client, found)
     topics: dict[Any, list[Any]] = {}
     conversion = _Conversion(call.gateway.large)
@@ -162,6 +173,17 @@ async def fetch(call: Call) -> Any:
             for topic, parts in topics.items()
         ),
     )
+
+
+def _fence(
+    client: millpond.Client, key: TopicPartition, epoch: int, batches: list[Batch]
+) -> FencedEpoch | None:
+    """Return the refusal for a client that names an outdated leader epoch, or None."""
+    current = batches[-1].header.leader_epoch if batches else NO_EPOCH  # they may be ahead of the metadata
+    topic = view_of(client).topics.get(key.topic)
+    if topic is not None and 0 <= key.partition < len(topic.partitions):
+        current = max(current, topic.partitions[key.partition].leader_epoch)
+    return FencedEpoch(epoch=epoch, current=current) if NO_EPOCH < epoch < current else None
 
 
 async def _add_unknown_ends(client: millpond.Client, found: dict[TopicPartition, Read]) -> None:
@@ -230,6 +252,8 @@ async def _partition_response(
 
 def _read_error_code(error: MillpondError) -> ErrorCode:
     """Return the code for a failed read. Transient errors become one after which clients ask again."""
+    if isinstance(error, FencedEpoch):
+        return explained(ErrorCode.fenced_leader_epoch, error)
     if error.retriable and not isinstance(error, OffsetOutOfRange):
         return explained(ErrorCode.not_leader_or_follower, error)
     return code_of(error)

@@ -80,14 +80,22 @@ class PartitionFetcher(Fetcher):
         self._skips_holes: Final = skips_holes
         self._buffer_limit: Final = buffer_bytes
         self._wanted_at: dict[TopicPartition, float] = {}
+        self._client_epochs: dict[TopicPartition, int | None] = {}
 
-    def want(self, key: TopicPartition, topic_id: bytes, offset: int, now: float) -> bool:
-        """Read a partition from an offset on. Returns whether that changes a subscription."""
-        self._wanted_at[key] = now
+    def want(
+        self, key: TopicPartition, topic_id: bytes, offset: int, now: float, client_epoch: int | None = None
+    ) -> bool:
+        """Read a partition from an offset on. Returns whether that changes a subscription.
+
+        `client_epoch`: the leader epoch that the client has heard of. When it changes, what was read ahead is
+        dropped: the client has checked its position by then, and would not notice lost records after it.
+        """
         cursor = self.cursors.get(key)
-        if cursor is not None and cursor.topic_id != topic_id:
+        if cursor is not None and (cursor.topic_id != topic_id or self._client_epochs[key] != client_epoch):
             self.remove(key)
             cursor = None
+        self._wanted_at[key] = now
+        self._client_epochs[key] = client_epoch
         if cursor is None:
             self.add(key, topic_id, offset)
             return True
@@ -100,6 +108,7 @@ class PartitionFetcher(Fetcher):
     def remove(self, key: TopicPartition) -> None:
         self._drop_buffered(self.cursors[key])
         self._wanted_at.pop(key, None)
+        self._client_epochs.pop(key, None)
         super().remove(key)
 
     def _drop_buffered(self, cursor: Cursor) -> None:

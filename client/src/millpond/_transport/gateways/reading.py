@@ -75,16 +75,19 @@ class BatchReader:
         bytes_min: int,
         bytes_max: int,
         wait_s: float,
+        epochs: Mapping[TopicPartition, int] | None = None,
     ) -> dict[TopicPartition, Read]:
         """Read partitions; `wanted` maps each to its offset and byte limit. The first batch is returned
-        whatever its size. Waits up to `wait_s` for `bytes_min` in total, or for an error.
+        whatever its size. Waits up to `wait_s` for `bytes_min` in total, or for an error. `epochs`: the
+        leader epochs that the client has heard of.
         """
         found: dict[TopicPartition, Read] = {}
         now = self._loop.time()
         is_new, buffered = False, self._fetcher.buffer.bytes
         for key, (offset, _) in wanted.items():
+            epoch = None if epochs is None else epochs[key]
             try:
-                is_new |= self._fetcher.want(key, self._topic_id(key), offset, now)
+                is_new |= self._fetcher.want(key, self._topic_id(key), offset, now, epoch)
             except MillpondError as error:
                 found[key] = Read([], -1, -1, error)
         self._fetcher.drop_unwanted(wanted, now - UNWANTED_SECONDS)
