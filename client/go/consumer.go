@@ -43,7 +43,7 @@ type Consumer struct {
 
 type position struct {
 	offset int64
-	epoch  int32 // the leader epoch of the last record before offset; -1: unknown
+	epoch  int32 // of a leader whose log had the records before offset (rule 3); -1: unknown
 }
 
 // cursor is where the consumer stands in a partition.
@@ -181,10 +181,6 @@ func (k *Consumer) check() error {
 // beginning returns where a partition without a committed offset is read from.
 func (k *Consumer) beginning(ctx context.Context, id partitionID) (position, error) {
 	at := position{epoch: -1}
-	if k.start.offset != nil {
-		at.offset = *k.start.offset
-		return at, nil
-	}
 	query := &pb.OffsetQuery{TopicId: []byte(id.topicID), Partition: id.number, Timestamp: k.start.timeMs}
 	err := k.client.callLeader(
 		ctx,
@@ -194,21 +190,33 @@ func (k *Consumer) beginning(ctx context.Context, id partitionID) (position, err
 			request := &pb.ListOffsetsRequest{Queries: []*pb.OffsetQuery{query}}
 			response, err := pb.NewOffsetServiceClient(c).ListOffsets(ctx, request)
 			for _, found := range response.GetOffsets() {
-				switch {
-				case found.Error != nil:
+				if found.Error != nil {
 					return errorOf(found.Error)
-				case found.Offset != nil:
-					at.offset = *found.Offset
-				case k.start.atEnd || k.start.timeMs != nil:
-					at.offset = found.HighWatermark
-				default:
-					at.offset = found.LogStart
 				}
+				at = k.start.in(found)
 			}
 			return err
 		},
 	)
 	return at, err
+}
+
+// in returns the position at which this start lies in a log.
+func (s start) in(log *pb.PartitionOffsets) position {
+	at := position{log.LogStart, -1}
+	switch {
+	case s.offset != nil:
+		at.offset = *s.offset
+	case log.Offset != nil:
+		at.offset = *log.Offset
+	case s.atEnd || s.timeMs != nil:
+		at.offset = log.HighWatermark
+	}
+	// The epoch at the high watermark vouches for every offset up to it.
+	if epoch, isKnown := log.Epochs[log.HighWatermark]; isKnown && at.offset <= log.HighWatermark {
+		at.epoch = epoch
+	}
+	return at
 }
 
 // Records yields records until the context ends or the consumer is closed. An error is the last thing that it

@@ -260,5 +260,5 @@ func (k *Consumer) skip(c *cursor, end *pb.Fetched) {
 			to,
 		)
 	}
-	c.position = position{to, -1}
+	c.offset = to // the epoch stays: it tells of a further loss before the next record
 }
