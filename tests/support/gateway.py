@@ -8,7 +8,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 
 END_SECONDS = 30
@@ -88,3 +88,21 @@ def running(bootstrap: str, *options: str) -> Iterator[Gateway]:
                 assert process.wait(END_SECONDS) == 0
         finally:
             process.kill()
+
+
+@contextmanager
+def open_stream(gateway: Gateway, path: str, **headers: str) -> Iterator[http.client.HTTPResponse]:
+    with closing(gateway.connect()) as connection:
+        connection.request("GET", path, headers=headers)
+        with connection.getresponse() as answer:
+            assert answer.headers["Content-Type"].startswith("text/event-stream")
+            yield answer
+
+
+def next_event(answer: http.client.HTTPResponse) -> dict[str, str]:
+    """As browsers read it."""
+    found: dict[str, str] = {}
+    while line := answer.readline().decode().rstrip("\n"):
+        name, _, text = line.partition(": ")
+        found[name] = f"{found[name]}\n{text}" if name == "data" and name in found else text
+    return found

@@ -7,13 +7,13 @@ import resource
 import socket
 import threading
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
-from tests.support.gateway import Gateway, running
+from tests.support.gateway import Gateway, next_event, open_stream, running
 from tests.support.waiting import block_until
 
 IDLE_CONNECTIONS = 10_000
@@ -88,24 +88,6 @@ def test_a_reader_waits_for_the_next_message(gateway: Gateway):
     assert values(found[0]) == ["now"]
     later = int(time.time() * 1000) + 3_600_000
     assert gateway.ok("GET", f"{path}?timestamp={later}")["next_offset"] == 1
-
-
-@contextmanager
-def open_stream(gateway: Gateway, path: str, **headers: str):
-    with closing(gateway.connect()) as connection:
-        connection.request("GET", path, headers=headers)
-        with connection.getresponse() as answer:
-            assert answer.headers["Content-Type"].startswith("text/event-stream")
-            yield answer
-
-
-def next_event(answer) -> dict[str, str]:
-    """As browsers read it."""
-    found: dict[str, str] = {}
-    while line := answer.readline().decode().rstrip("\n"):
-        name, _, text = line.partition(": ")
-        found[name] = f"{found[name]}\n{text}" if name == "data" and name in found else text
-    return found
 
 
 def test_a_stream_continues_where_it_was(gateway: Gateway):
