@@ -62,6 +62,7 @@ class Partition:
 
     stable_bounds = bounds
     stable_end = 10
+    lost_records = ()
 
     def without_aborted(self, stored):
         return [each.batch.data for each in stored]
