@@ -118,9 +118,13 @@ class Receipts:
         while True:
             places = self._partitions_to_ask(topic, group)
             try:
-                return await self._receive_from_partitions(places, messages_max, lease, deadline)
+                found = await self._receive_from_partitions(places, messages_max, lease, deadline)
             except MillpondError as error:
                 failed = error
+            else:
+                if found is None:
+                    continue
+                return found
             # The topic of a priority or of dead letters may be deleted while the queue stays.
             is_gone = any(place.partition.topic not in self._connection.view.topics for place in places)
             if not is_gone:
@@ -128,11 +132,12 @@ class Receipts:
 
     async def _receive_from_partitions(
         self, places: Sequence[QueuePartition], messages_max: int, lease: float, deadline: Deadline
-    ) -> list[LeasedMessage]:
+    ) -> list[LeasedMessage] | None:
         """Lease messages from one partition after the other. If there are none, raises the error of a
-        partition that has not answered.
+        partition that has not answered, or returns None if one has only passed offsets without a message.
         """
         found: list[LeasedMessage] = []
+        may_have_more = False
         error: MillpondError | None = None
         try:
             for place in places:
@@ -144,7 +149,9 @@ class Receipts:
                 attempt = self._connection.deadline(min(ATTEMPT_SECONDS, self._connection.left_s(deadline)))
                 room = messages_max - len(found)
                 try:
-                    found += await receiving.receive(self._connection, place, room, lease, attempt)
+                    taken = await receiving.receive(self._connection, place, room, lease, attempt)
+                    may_have_more |= taken is None
+                    found += taken or []
                 except MillpondError as failed:
                     if isinstance(failed, InvalidRequest) and not found:
                         raise
@@ -158,7 +165,7 @@ class Receipts:
             raise
         if error is not None and not found:
             raise error
-        return found
+        return None if may_have_more and not found else found
 
     async def _release_messages(self, outcomes: Sequence[Outcome]) -> None:
         with suppress(MillpondError):  # if this fails, the leases expire

@@ -72,8 +72,11 @@ class Settlement(NamedTuple):
 
 async def receive(
     connection: Connection, place: QueuePartition, messages_max: int, lease: float, deadline: Deadline
-) -> list[LeasedMessage]:
-    """Lease up to `messages_max` messages of a partition for `lease` seconds; 0 uses the queue's setting."""
+) -> list[LeasedMessage] | None:
+    """Lease up to `messages_max` messages of a partition for `lease` seconds; 0 uses the queue's setting.
+
+    Returns None if the leased offsets had no message, as those of an aborted transaction. More may follow.
+    """
     request = pb.ReceiveRequest(
         **place.fields(),
         messages_max=messages_max,
@@ -100,7 +103,7 @@ async def receive(
     if unread:
         with suppress(MillpondError):  # they come again
             await settle(connection, place.partition, unread, deadline)
-    return taken
+    return None if unread and not taken else taken
 
 
 def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, Record[Any, Any]], str]:

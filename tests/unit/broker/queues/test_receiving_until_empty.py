@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -13,9 +15,9 @@ from tests.sim.cluster.script import play, state_of, within
 from tests.sim.cluster.world import World
 
 
-async def drain(client: Client) -> list[bytes | None]:
+async def drain(client: Client, each: int = 500) -> list[bytes | None]:
     values = []
-    while got := await client.receipts.receive("jobs", "g", 500):
+    while got := await client.receipts.receive("jobs", "g", each):
         values += [message.value for message in got]
         assert not any(await client.receipts.settle(Outcome(message.receipt) for message in got))
     return values
@@ -75,3 +77,20 @@ def test_a_rate_ends_a_call_at_once() -> None:
         assert world.loop.time() - began < 1
 
     play(story)
+
+
+def test_offsets_without_a_message_are_not_taken_for_the_end() -> None:
+    async def story(_world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=1)
+        async with client.producer(transactional_id="t") as producer:
+            for value in (b"first", b"second"):
+                with suppress(KeyError):
+                    async with producer.transaction():
+                        await producer.send_many("jobs", [b"aborted"] * 3)
+                        raise KeyError
+                async with producer.transaction():
+                    await producer.send("jobs", value)
+        await asyncio.sleep(1)
+        assert await drain(client, 1) == [b"first", b"second"]
+
+    play(story, brokers=1, voters=1)
