@@ -341,6 +341,15 @@ async def test_an_epoch_that_the_log_never_had_stops_no_description_and_no_backu
     assert (await back_up(client, Shelf())).groups == 1
 
 
+@story
+async def test_a_group_reads_on_from_an_epoch_that_the_log_never_had(world, client):
+    kept = await send(client, "kept", 3)
+    foreign = GroupOffset(1, state_of(world, "jobs").leader_epoch + 7)
+    await set_offsets(client.connection, "g", {JOBS: foreign})
+    async with asyncio.timeout(10):
+        assert await read_as_group(client) == kept[1:]
+
+
 def test_a_backup_reads_the_queues_again_after_a_loss_while_it_copies(monkeypatch):
     async def told(world, client):
         await send(client, "kept", 1)

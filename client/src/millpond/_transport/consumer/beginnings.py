@@ -88,7 +88,9 @@ class Beginnings:
 
     async def _find(self, committed: Mapping[Partition, Position | None]) -> dict[Partition, Beginning]:
         keys = await self._resolve_topic_names(committed)
+        committed = await self._without_foreign_epochs(committed, keys)
         view = self._connection.view
+        keys = {partition: key for partition, key in keys.items() if key.topic in view.topics}
         asked = {
             partition: key
             for partition, key in keys.items()
@@ -111,6 +113,39 @@ class Beginnings:
                 key, position, is_floating, is_known, view.topics[key.topic].compacted
             )
         return found
+
+    async def _without_foreign_epochs(
+        self, committed: Mapping[Partition, Position | None], keys: Mapping[Partition, TopicPartition]
+    ) -> dict[Partition, Position | None]:
+        """Replace leader epochs that a partition has never had, as a Kafka client can commit them. Its leader
+        would refuse such a position for ever.
+
+        The client's view may only be behind, so the leader is asked, which confirms that it leads (rule 49).
+        """
+        positions = dict(committed)
+        topics = self._connection.view.topics
+        suspect = {each: key for each, key in keys.items() if self._is_ahead_of_view(key, committed[each])}
+        if not suspect:
+            return positions
+        questions = [
+            OffsetQuestion(topics[key.topic], key.partition, uncommitted=True) for key in suspect.values()
+        ]
+        deadline = self._connection.deadline(min(ATTEMPT_SECONDS, self._trouble_timeout))
+        answers = await list_offsets(self._connection, questions, deadline)
+        for partition, key in suspect.items():
+            position = committed[partition]
+            if position is not None and self._is_ahead_of_view(key, position):
+                epoch = answers[key].epoch_for(position.next_offset)
+                positions[partition] = position._replace(leader_epoch=epoch)
+        return positions
+
+    def _is_ahead_of_view(self, key: TopicPartition, position: Position | None) -> bool:
+        """Whether a position has a later leader epoch than the client has heard of."""
+        topic = self._connection.view.topics.get(key.topic)
+        if topic is None or key.partition >= len(topic.partitions):
+            return False
+        epoch = None if position is None else position.leader_epoch
+        return epoch is not None and epoch > topic.partitions[key.partition].leader_epoch
 
     async def _fetch_log_bounds(
         self, view: ClusterView, keys: set[TopicPartition]
