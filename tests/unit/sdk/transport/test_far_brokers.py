@@ -8,6 +8,7 @@ import pytest
 
 from millpond._core.cluster_view import Unreached
 from millpond._runtime.tasks import Tasks
+from millpond._transport.admin.metadata import wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.channel import Link
 from millpond._transport.connection import METADATA, Connection
@@ -17,7 +18,7 @@ from millpond.errors import ClusterUnavailable, OperationTimeout
 from millpond_broker.rpc.server import SILENCE_MS
 from tests.sim.loop import SimLoop, simulated
 
-ANSWER = SimpleNamespace(cluster_id=b"c", told_by=1)
+ANSWER = SimpleNamespace(cluster_id=b"c", told_by=1, version=7)
 
 
 class FarLink:
@@ -81,6 +82,19 @@ def test_a_leaders_answer_arrives_however_long_it_takes():
         connection.link = lambda _: far
         retry = Retry(connection, connection.deadline(None))
         assert await retry.call_routed(lambda _: 1, METADATA, "M", None) is ANSWER
+
+    run(story)
+
+
+@pytest.mark.parametrize("seconds", [3, 100])
+def test_a_far_broker_gets_the_time_to_confirm_a_change(seconds):
+    async def story():
+        connection = Connection(("far:1",), "tests", 1000.0)
+        far = FarLink(seconds)
+        connection.link = lambda _: far
+        brokers = {1: SimpleNamespace(id=1, state="running")}
+        connection.view = SimpleNamespace(cluster_id=b"c", version=7, brokers=brokers)
+        await wait_for_all_leaders(connection, 7, connection.deadline(None))
 
     run(story)
 

@@ -25,6 +25,8 @@ timeout, by which the broker has either caught up or lost contact.
 EVERYWHERE_SECONDS: Final = 2.0
 """How long a change may take to reach every broker. Mostly it takes some milliseconds."""
 POLL_SECONDS: Final = 0.02
+MAY_LEAD: Final = ("running", "stopping")
+"""The states of a broker that is not fenced."""
 
 
 class ReportedMetadata(NamedTuple):
@@ -117,32 +119,47 @@ async def wait_for_all_brokers(connection: Connection, version: int, deadline: D
 async def wait_for_all_leaders(connection: Connection, version: int, deadline: Deadline) -> None:
     """Wait until every broker has this version, or is fenced and leads nothing. Raises OperationTimeout."""
     await connection.newer_than(version - 1, deadline)
-    confirmed: set[int] = set()
-    while left := [
-        broker.id
-        for broker in connection.view.brokers.values()
-        if broker.state in ("running", "stopping") and broker.id not in confirmed
-    ]:
-        if (left_s := connection.left_s(deadline)) <= 0:
-            what = f"the change is stored, but confirming it at broker {left[0]}"
-            raise OperationTimeout(what=what, timeout=deadline.timeout)
+    asking: dict[int, asyncio.Task[None]] = {}
+    try:
+        while True:
+            may_lead = [it.id for it in connection.view.brokers.values() if it.state in MAY_LEAD]
+            for broker in may_lead:
+                if broker not in asking:
+                    asking[broker] = connection.start(_confirm(connection, broker, version), "confirm")
+            left = [broker for broker in may_lead if not asking[broker].done()]
+            if not left:
+                return
+            if (left_s := connection.left_s(deadline)) <= 0:
+                what = f"the change is stored, but confirming it at broker {left[0]}"
+                raise OperationTimeout(what=what, timeout=deadline.timeout)
+            events = [connection.changed(), *(asking[broker] for broker in left)]
+            await asyncio.wait(events, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+            connection.check()  # closing ends the tasks without a confirmation
+    finally:
+        for task in asking.values():
+            task.cancel()
+        await asyncio.gather(*asking.values(), return_exceptions=True)
 
-        async def confirm(broker: int) -> None:
-            if await _wait_for_broker_version(connection, broker, version):
-                confirmed.add(broker)
-            else:
-                await asyncio.sleep(POLL_SECONDS)
 
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(EVERYWHERE_SECONDS, left_s)):
-                await asyncio.gather(*map(confirm, left))
+async def _confirm(connection: Connection, broker: int, version: int) -> None:
+    """Ask a broker until it has this version. Its link may be slow, so a long failure buys more patience."""
+    now = asyncio.get_running_loop().time
+    patience_s = EVERYWHERE_SECONDS
+    while True:
+        began = now()
+        if await _wait_for_broker_version(connection, broker, version, patience_s):
+            return
+        patience_s = max(patience_s, 2 * (now() - began))
+        await asyncio.sleep(POLL_SECONDS)
 
 
-async def _wait_for_broker_version(connection: Connection, broker: int, version: int) -> bool:
+async def _wait_for_broker_version(
+    connection: Connection, broker: int, version: int, patience_s: float = EVERYWHERE_SECONDS
+) -> bool:
     with suppress(MillpondError):
         link = connection.link(broker)
         while True:
-            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
+            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, patience_s)
             if answer.version >= version:
                 return True
             await asyncio.sleep(POLL_SECONDS)
