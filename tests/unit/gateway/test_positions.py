@@ -57,5 +57,13 @@ def test_a_later_epoch_does_not_vouch_for_records_before_a_loss(offsets, end, ep
 
 def test_a_position_does_not_cover_lower_offsets_of_a_later_epoch():
     assert not Position(10, 0).covers(Position(8, 1))
-    assert Position(8, 1).covers(Position(10, 0))
+    assert Position(10, 1).covers(Position(8, 0))
     assert Position(10).covers(Position(8, 1))
+
+
+def test_done_of_a_long_poll_does_not_cover_the_next_records_of_a_short_one():
+    """Nothing is lost: a new leader has begun at offset 8. Of the long poll, two records fit an answer."""
+    records = [Record("t", 0, offset, 0, None, None, NO_HEADERS) for offset in range(10)]
+    done = with_positions(records, {KEY: 0}, {KEY: Position(10, 1)})[1].after
+    at_another_gateway = with_positions(records[2:5], {KEY: 0}, {KEY: Position(5, 0)})
+    assert not any(done.covers(each.after) for each in at_another_gateway)

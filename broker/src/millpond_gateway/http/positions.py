@@ -32,10 +32,11 @@ class Position(NamedTuple):
     epoch: int | None = None
 
     def covers(self, other: Position) -> bool:
-        """Whether a reader at this position has passed the other."""
-        if self.epoch is None or other.epoch is None:
-            return self.offset >= other.offset
-        return (self.epoch, self.offset) >= (other.epoch, other.offset)
+        """Whether a reader at this position has certainly passed the other. A later epoch alone does not
+        show that, since a record gets the last epoch of its poll.
+        """
+        is_earlier = self.epoch is not None and other.epoch is not None and self.epoch < other.epoch
+        return self.offset >= other.offset and not is_earlier
 
 
 class PolledRecord(NamedTuple):
