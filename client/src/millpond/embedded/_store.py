@@ -129,7 +129,7 @@ class Store:
         inventory.begin()
         self.data = self._partitions[: settings.partitions]
         self._files, self._offsets_log = files, offsets
-        self.offsets = GroupOffsets(offsets, self.commits, _now_ms)
+        self.offsets = GroupOffsets(files, offsets, self.commits, _now_ms)
         self.offsets.clamp([each.log for each in self.data])
 
         def open_single(topic: str, options: LogOptions) -> Partition:

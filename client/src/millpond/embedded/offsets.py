@@ -3,6 +3,8 @@ r"""The committed offsets of consumer groups, in a log that is read when the que
 The key of a record is `<group>\0<partition>`, and its value is the next offset in 8 bytes. The log is
 compacted when it has more than one segment and more than twice its size after the last compaction: the
 current offsets are written again, and all earlier records are trimmed.
+
+A damaged log takes no appends. Offsets that have to be moved back then go to a document in its directory.
 """
 
 from __future__ import annotations
@@ -17,17 +19,23 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.errors import CorruptBatch, MillpondError
+from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
+from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
 
 _NEXT_OFFSET: Final = struct.Struct(">q")
 _READ_BYTES: Final = 1 << 20
+_TAKEN_BACK: Final = "taken-back"
 _logger = logging.getLogger("millpond.embedded")
 
 
 class GroupOffsets:
     """Stores the committed offset (the next to read) of each consumer group and partition. Thread-safe."""
 
-    def __init__(self, partition: Partition, commits: Commits, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, files: Files, partition: Partition, commits: Commits, now_ms: Callable[[], int]
+    ) -> None:
+        self._files = files
         self._partition = partition
         self._commits = commits
         self._now_ms = now_ms
@@ -53,6 +61,19 @@ class GroupOffsets:
             _logger.error(  # noqa: TRY400 - a traceback would not help
                 "later commits of groups are lost, and new ones are refused: %s", error
             )
+            self._load_taken_back()
+
+    def _load_taken_back(self) -> None:
+        """Apply what `take_back` has stored beside the damaged log. Raises OSError."""
+        try:
+            content = read_document(self._files, self._partition.log.directory / _TAKEN_BACK, _TAKEN_BACK)
+        except DocumentDamaged as error:
+            _logger.error("groups start from the beginning: %s", error)  # noqa: TRY400 - as above
+            self._next.clear()
+            return
+        for group, partition, next_offset in [] if content is None else content["offsets"]:
+            if (group, partition) in self._next:
+                self._next[group, partition] = min(next_offset, self._next[group, partition])
 
     def get(self, group: str, partition: int) -> int | None:
         """The committed offset of a group in a partition, or None."""
@@ -96,16 +117,19 @@ class GroupOffsets:
                     self.take_back(group, number, log.log_end)
 
     def take_back(self, group: str, partition: int, next_offset: int) -> None:
-        """Move a committed offset back after its records were lost. Raises the errors of `commit`.
+        """Move a committed offset back after its records were lost. Raises OSError, and the errors of
+        an append.
 
         The correction is durable when this returns, whatever the queue's flush setting: new records get the
-        lost offsets, and the error could not be detected later. If the log is damaged, only the memory is
-        corrected.
+        lost offsets, and the error could not be detected later.
         """
         if self.damage is None:
             self._wait_durable(self._append(group, partition, next_offset))
+            return
         with self._lock:
             self._next[group, partition] = next_offset
+            content = {"offsets": [[*key, offset] for key, offset in self._next.items()]}
+        write_document(self._files, self._partition.log.directory / _TAKEN_BACK, _TAKEN_BACK, content)
 
     def _append(self, group: str, partition: int, next_offset: int) -> PendingAppend:
         """Append a commit and update the memory, under one lock so that both have the same order.

@@ -209,7 +209,7 @@ def test_taking_a_commit_back_is_durable_before_new_records_can_be() -> None:
 
 
 def test_a_commit_past_the_end_is_not_believed_though_the_offsets_log_is_damaged() -> None:
-    """It cannot be corrected on disk then, but the group must not miss what gets those offsets."""
+    """That log takes no correction, but the group must not miss what gets those offsets, at any start."""
     for seed in range(10):
         files = SimFiles(Random(seed))
         lose_records_but_not_commits(files, keep=3, records=10)
@@ -223,6 +223,8 @@ def test_a_commit_past_the_end_is_not_believed_though_the_offsets_log_is_damaged
             queue.produce_many([(b"k", b"new %d" % n) for n in range(20)])
             found = [record.value for record in queue.consume("group", timeout=0)]
         assert found == [b"new %d" % n for n in range(20)], f"seed {seed}, the log ended at {end}"
+        with embedded.open(HOME, partitions=1, flush="interval", config=LAZY, files=files) as queue:
+            assert [record.value for record in queue.consume("group", timeout=0)] == found, f"seed {seed}"
 
 
 DURABLE = {"log_start": 0, "durable_end": 2, "corrupt_at": None, "clean": None}
