@@ -263,7 +263,7 @@ class Admin(
         Adding partitions changes the partition of many keys, and the records of a key are ordered only within
         a partition. Raises UnknownTopic, InvalidConfig, and InvalidRequest for fewer partitions than the
         topic has, or for more while a queue with an order has messages to settle. The change also applies to
-        the topic's companions, such as its priority topics. Every broker has it when this returns.
+        the topic's companions, such as its priority topics. Every running broker has it on return.
         """
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")

@@ -1,7 +1,8 @@
 """Records which messages are being handled, so that the next process knows them if this one is killed.
 
 Each such message takes a slot in a file that is never synced. The writes survive the death of the process.
-They need not survive a power loss, which is not the fault of a message.
+After a power loss the file may be in any earlier state. A message is then charged only if it had begun, and
+its outcome was not stored.
 """
 
 from __future__ import annotations
