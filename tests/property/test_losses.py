@@ -318,6 +318,16 @@ async def test_a_backup_has_the_new_records_as_waiting(world, client):
 
 
 @story
+async def test_the_dead_letters_of_a_topic_that_is_not_synced_are_restored_and_stay_synced(world, client):
+    letters = await send(client, "dead", 2)
+    await reject_all(client)
+    await back_up(client, shelf := Shelf())
+    await restored(client, shelf)
+    assert await values_of(client, "jobs.dlq") == letters
+    assert replica(world, 1, "jobs.dlq").options.waits_for_sync
+
+
+@story
 async def test_a_restored_group_reads_the_new_records_after_a_loss(world, client):
     await send(client, "lost", 10)
     await read_as_group(client)

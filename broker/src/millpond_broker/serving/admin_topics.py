@@ -100,7 +100,7 @@ class Topics:
     ) -> tuple[TopicImage, int]:
         """Create a topic. Return it once it accepts records, with the metadata version that contains it. A
         companion inherits the settings of the topic `companion_of`; of the other arguments only `partitions`
-        applies, and only to a dead-letter topic. `admit` raises QuotaExceeded.
+        and `flush` apply, and only to a dead-letter topic. `admit` raises QuotaExceeded.
 
         Raises InvalidTopicName, TopicExists, NotEnoughBrokers, InvalidConfig, InvalidRequest; UnknownTopic if
         the topic was deleted before the request was answered, or `companion_of` does not exist.
@@ -111,8 +111,9 @@ class Topics:
 
         def plan_topic(image: MetadataImage) -> CreateTopic:
             if companion_of:
+                owner = self._find_changeable_topic(companion_of)
                 command = new_companion(
-                    image, self._find_changeable_topic(companion_of), name, topic_id, partitions
+                    image, owner, name, topic_id, partitions, flush=config.get("flush", "")
                 )
             else:
                 command = new_topic(

@@ -426,7 +426,10 @@ class _RestoreRun:
                 continue
             owned = connection.view.topics[owner]
             partitions = request["partitions"]
-            await admin.create_companion(connection, owned, name, connection.deadline(None), partitions)
+            flush = config.pop("flush", "commit")  # it is fixed when a topic is created
+            await admin.create_companion(
+                connection, owned, name, connection.deadline(None), partitions, flush=flush
+            )
             inherited = self._topics[owner].request.get("config", {}).keys() - config.keys()
             await admin.alter_topic(
                 connection,
@@ -434,7 +437,7 @@ class _RestoreRun:
                 connection.deadline(None),
                 partitions=None,
                 config=config,
-                unset=sorted(inherited - {"cleanup_policy"}),
+                unset=sorted(inherited - {"cleanup_policy", "flush"}),
                 min_insync=None,
             )
 

@@ -28,16 +28,23 @@ OWN_SETTINGS_OF_LETTERS: Final = (
 
 
 def new_companion(
-    image: MetadataImage, owner: TopicImage, name: str, random_id: bytes, partitions: int = 0
+    image: MetadataImage,
+    owner: TopicImage,
+    name: str,
+    random_id: bytes,
+    partitions: int = 0,
+    *,
+    flush: str = "",
 ) -> CreateTopic:
     """Return the command for a companion with the partitions, replicas and settings of its topic. Dead
-    letters can have another number of partitions.
+    letters can have another number of partitions, and another `flush`.
 
     Raises the errors of `new_topic`, and InvalidRequest if it is not the name of a companion.
     """
     if name not in {owner.name + ending for ending in ENDINGS}:
         raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
     left_out = {"has_grown"}
+    own = {"flush": flush} if flush and flush != owner.config.flush and name.endswith(DEAD_LETTERS) else {}
     if name.endswith(DEAD_LETTERS):  # dead letters are never compacted, and need no schema
         left_out |= {"cleanup_policy", "compaction_lag_ms_max", "key_index", "schema"}
     command = new_topic(
@@ -47,7 +54,7 @@ def new_companion(
         partitions=(partitions if name.endswith(DEAD_LETTERS) else 0) or len(owner.partitions),
         replicas=owner.replicas,
         min_insync=owner.min_insync,
-        config={key: value for key, value in owner.config_set if key not in left_out},
+        config={key: value for key, value in owner.config_set if key not in left_out} | own,
     )
     return owned_by(image, command, owner.topic_id)
 

@@ -67,10 +67,16 @@ async def create_topic(
 
 
 async def create_companion(
-    connection: Connection, owner: TopicView, name: str, deadline: Deadline, partitions: int | None = None
+    connection: Connection,
+    owner: TopicView,
+    name: str,
+    deadline: Deadline,
+    partitions: int | None = None,
+    *,
+    flush: str | None = None,
 ) -> None:
     """Create a topic that belongs to `owner` and has its settings, unless it exists. By default, it also has
-    as many partitions.
+    as many partitions, and the same `flush`, which cannot be changed later.
     """
     request = admin_pb2.CreateTopicRequest(
         name=name,
@@ -78,7 +84,7 @@ async def create_companion(
         partitions=partitions or len(owner.partitions),
         replicas=owner.replicas,
         min_insync=owner.min_insync,
-        config=owner.config,
+        config=owner.config if flush is None else {**owner.config, "flush": flush},
     )
     try:
         response = await connection.call_any(ADMIN, "CreateTopic", request, deadline)
