@@ -292,6 +292,21 @@ async def test_a_table_shows_its_own_write_at_the_offset_of_a_lost_record(world,
         assert dict(table) == {b"new": b"value"}
 
 
+@story
+async def test_a_table_shows_its_own_transaction_at_the_offset_of_a_lost_record(world, client):
+    await client.admin.create_topic(
+        "state", partitions=1, config=NEVER_SYNCED | {"cleanup_policy": "compact"}
+    )
+    async with client.table("state") as table, client.producer(transactional_id="one") as producer:
+        async with losing(world, "state"):
+            for number in range(5):
+                await table.set(b"lost", b"%d" % number)
+            table._consumer.pause()  # so that it hears of the loss late
+        async with producer.transaction() as transaction:
+            transaction.set(table, b"new", b"value")
+        assert table.get(b"new") == b"value"
+
+
 # --- backups ----------------------------------------------------------------------------------------------
 
 

@@ -127,6 +127,15 @@ class TableReader(Consumer[Any, Any]):
         cursor = self._fetcher.cursors.get(key)
         return 0 if cursor is None else cursor.next_offset
 
+    def shown_to_in(self, partition: int, leader_epoch: int) -> int:
+        """As `shown_to`, for comparing with a record of this epoch. 0 if the reader has none of that epoch:
+        its offset may then be that of records that the log has lost (rule 3).
+        """
+        cursor = self._fetcher.cursors.get(TopicPartition(self._topic.name, partition))
+        if cursor is None or cursor.has_diverged or (cursor.fetched_epoch or 0) < leader_epoch:
+            return 0
+        return self.shown_to(partition)
+
     def has_shown(self, key: TopicPartition, end: int) -> bool:
         """Whether `step` has returned all records below `end`, or those that have replaced them."""
         cursor = self._fetcher.cursors.get(key)

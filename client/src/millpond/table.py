@@ -359,8 +359,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         """Apply batches that this program has just committed."""
         if self._own_meanwhile is not None:
             self._own_meanwhile.update(batches)
-        decoded = [
-            decode_own_batch(
+        decoded = {
+            pending: decode_own_batch(
                 TopicPartition(self.topic, pending.queue.partition),
                 batch,
                 pending.acked_base_offset,
@@ -368,10 +368,11 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             )
             for pending, batch in batches.items()
             if pending.queue.topic_id == self._consumer.topic_id
-        ]
+        }
         with self._changing:
-            for records in decoded:
-                self._values.apply_own(records, self._consumer.shown_to(records.partition))
+            for pending, records in decoded.items():
+                position = self._consumer.shown_to_in(records.partition, pending.acked_epoch)
+                self._values.apply_own(records, position)
 
     # --- following the topic ----------------------------------------------------------------------------
 

@@ -79,6 +79,7 @@ class PendingBatch:
 
     __slots__ = (
         "acked_base_offset",
+        "acked_epoch",
         "attempt",
         "base_sequence",
         "claims",
@@ -156,6 +157,7 @@ class PendingBatch:
         """The error of the last attempt."""
         self.settled = False
         self.acked_base_offset = -1
+        self.acked_epoch = 0  # the epoch of the acknowledging leader, if `Sender.acked_in` is kept
         self.error: MillpondError | None = None
         self.waiters: dict[Callable[[], None], None] = {}
         """Callbacks that are called once, when the batch is settled."""

@@ -191,7 +191,7 @@ class Sender:
         self.flush_up_to = 0
         """Batches up to this number are sent without lingering."""
         self.acked_in: dict[tuple[bytes, int], int] | None = None
-        """For a table: by topic id and partition, the latest leader epoch that has acknowledged a batch."""
+        """For tables: by topic id and partition, the latest leader epoch that has acknowledged a batch."""
         self.throttled_ms = 0
         """Total ms for which brokers have delayed responses because of a quota."""
         self._jitter = jitter
@@ -505,6 +505,7 @@ class Sender:
         assert self.acked_in is not None, "somebody wants them"
         for attempt, epoch in epochs:
             if (batch := session.outstanding.get(attempt)) is not None:
+                batch.acked_epoch = epoch
                 place = batch.queue.topic_id, batch.queue.partition
                 self.acked_in[place] = max(epoch, self.acked_in.get(place, 0))
 

@@ -75,6 +75,7 @@ class Transactional:
         self._connection = connection
         self._pipeline = pipeline
         pipeline.transactional_id = transactional_id
+        pipeline.sender.acked_in = {}  # a table shows what a transaction has written to it
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex
         self._next: Identity | None = None
