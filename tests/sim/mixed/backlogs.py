@@ -58,6 +58,7 @@ def judge_order(team: Team, entry: Entry, excused: Collection[Entry] = ()) -> No
     """A worker of an ordered queue begins this message. Raises Anomaly."""
     for earlier in () if entry.is_lost else entry.log.by_key[entry.key]:
         is_owed = entry.log.start <= earlier.offset < entry.offset and earlier.is_visible
+        is_owed = is_owed and not earlier.has_returned
         if is_owed and not any(each in team.done or each in excused for each in earlier.lineage()):
             raise Anomaly("out-of-order", f"{entry} is begun before {earlier}")
 

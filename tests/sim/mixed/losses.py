@@ -287,7 +287,8 @@ class Accountant(Program):
             entry
             for entry in committed
             if entry not in team.done and entry.key != team.rejected_key
-            if not entry.is_lost and entry.offset >= entry.log.start and not _is_behind_open(entry)
+            if not (entry.is_lost or entry.has_returned)
+            if entry.offset >= entry.log.start and not _is_behind_open(entry)
         ]
         self.world.count("backlogs counted after a loss")
         if counted < len(owed) and not topic.is_deleted:

@@ -128,6 +128,8 @@ class Entry:
     batch: bytes = b""
     """The stored batch that it is in."""
     lost_at: float = inf
+    has_returned: bool = False
+    """Whether it was lost, and a later election has brought it back. It is owed to nobody."""
 
     def __repr__(self) -> str:
         return f"<{self.log}@{self.offset} {self.key.decode()}: {self.write}>"
