@@ -16,13 +16,25 @@ def every_write_goes_to_the_journal(monkeypatch):
     monkeypatch.setattr(group_sync, "JOURNAL_LOGS_MIN", 1)
 
 
-@pytest.mark.parametrize("losers", [{1}, {2}, {1, 2, 3}], ids=str)
-def test_the_loss_is_reported_and_costs_no_record_that_another_replica_has(losers):
-    async def story(world, client):
+async def send_what_no_checkpoint_counts(world, client):
+    """Only the journal then knows of the record. A log that misses what its checkpoint counts is damaged."""
+    for attempt in range(20):
         await client.admin.create_topic("orders", partitions=1)
         async with client.producer() as producer:
             await producer.send("orders", b"order")
         await asyncio.sleep(group_sync.ENDS_SECONDS / 4)
+        logs = [replica(world, each, "orders").log for each in world.hosts]
+        if not any(log._checkpoint.current.durable_end for log in logs):
+            return
+        await client.admin.delete_topic("orders")
+        await asyncio.sleep(group_sync.ENDS_SECONDS + attempt / 10)
+    pytest.fail("a checkpoint has always come first")
+
+
+@pytest.mark.parametrize("losers", [{1}, {2}, {1, 2, 3}], ids=str)
+def test_the_loss_is_reported_and_costs_no_record_that_another_replica_has(losers):
+    async def story(world, client):
+        await send_what_no_checkpoint_counts(world, client)
         segments = {each: replica(world, each, "orders").log._segments.last.path for each in losers}
         for host in world.hosts.values():
             host.kill(power=True)
