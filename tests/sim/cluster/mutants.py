@@ -198,9 +198,9 @@ def _sends_under_another_sequence(self: Any, batch: Any, **_arrived: Any) -> Non
     self._advance()
 
 
-def _seeks_over_what_is_read_ahead(self: Any, key: Any, offset: int, *, floating: bool) -> None:
+def _seeks_over_what_is_read_ahead(self: Any, key: Any, offset: int, **options: Any) -> None:
     generation = self.cursors[key].generation
-    _seek(self, key, offset, floating=floating)
+    _seek(self, key, offset, **options)
     self.cursors[key].generation = generation
 
 
@@ -230,7 +230,7 @@ MUTANTS: Final = (
         "_answer",
         _serves_whatever,
         ("log-matching", "leader-completeness", "exception"),
-        found_by=29,
+        found_by=12,
     ),
     Mutant(
         "the high watermark moves below the minimum ISR",
