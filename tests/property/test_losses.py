@@ -343,6 +343,18 @@ async def test_the_dead_letters_of_a_topic_that_is_not_synced_are_restored_and_s
 
 
 @story
+async def test_a_restore_brings_back_no_trimmed_record_of_a_topic_that_is_not_synced(world, client):
+    await client.admin.alter_topic("jobs", config={"flush_interval_ms": 100})
+    values = await send(client, "job", 10)
+    await asyncio.sleep(1)
+    await client.admin.trim_topic("jobs", before=7)
+    await client.admin.alter_topic("jobs", config=NEVER_SYNCED)
+    await back_up(client, shelf := Shelf())
+    await restored(client, shelf)
+    assert await values_of(client, "jobs") == values[7:]
+
+
+@story
 async def test_a_restored_group_reads_the_new_records_after_a_loss(world, client):
     await send(client, "lost", 10)
     await read_as_group(client)

@@ -36,6 +36,8 @@ BATCHES_MAX: Final = 1000
 """The maximum number of batches in one request, which take a few milliseconds to append."""
 WAIT_SECONDS_MAX: Final = 60.0
 """How long a request waits for the disk and the replicas, whatever its own deadline."""
+SYNC_POLL_SECONDS: Final = 0.002
+"""The time between two looks at a log that is being synced."""
 UNFINISHED_MAX: Final = 64
 """How many states may await their next part. Beyond that, the restore of the oldest begins again."""
 
@@ -259,6 +261,9 @@ async def _wait_until_committed(partition: Partition) -> Bounds:
     answer = WaitingCaller(asyncio.get_running_loop().create_future())
     if not leader.wait(partition.bounds().log_end, Acks.ALL, answer):
         await answer.done
+    # With flush=interval, committed records need not be synced yet. A trim would then leave them in the log.
+    while partition.leading()[0].durable_end < leader.high_watermark:  # noqa: ASYNC110 - syncs tell nobody
+        await asyncio.sleep(SYNC_POLL_SECONDS)
     # Without records, only its start says where the log goes on. The next leader must not begin again at 0.
     await partition.wait_until_isr_trimmed(partition.bounds().log_start)
     return partition.bounds()

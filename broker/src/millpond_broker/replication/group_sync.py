@@ -109,7 +109,8 @@ class Syncer:
         if partition in self._due or partition in self._for_journal:
             return
         log = partition.log
-        if partition.options.waits_for_sync or log is None or log.failure is not None or log.is_sealing:
+        is_awaited = partition.options.waits_for_sync or partition.options.is_restoring
+        if is_awaited or log is None or log.failure is not None or log.is_sealing:
             self._make_due(partition)
         else:
             self._make_due_in(partition.options.flush_interval_ms / 1000, partition)
