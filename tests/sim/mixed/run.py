@@ -86,7 +86,7 @@ class Run:
         self.stage = Stage(world, _features_of(plan), dict(plan.habits))
         self._losses = None if plan.loss is None else losses.Losses(self.stage, plan.loss)
         self._nemesis = Nemesis(world, mix)
-        self.stage.faults = self._nemesis.mix.kinds
+        self.stage.faults = mix.kinds if plan.loss is None else (*mix.kinds, "a loss")
         self._nemesis.on_client_crash = self._crash_one
         world.may_be_logged = self._is_table_of_deleted
 
