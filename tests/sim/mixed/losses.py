@@ -206,7 +206,8 @@ class Losses:
         if log.topic.image.config.flush == "commit":  # other copies may be torn, and are cut at their start
             others = [host for host in self._world.hosts.values() if host is not leader]
             files = [data for host in others for data in _contents(host, DATA_DIR / "partitions")]
-            copies = [entry for entry in entries if any(entry.batch in data for data in files)]
+            visible = (entry for entry in entries if entry.is_visible)  # aborted records are not set aside
+            copies = [entry for entry in visible if any(entry.batch in data for data in files)]
         self._losses.append(_Loss(log, entries, copies))
 
     def wrong(self) -> Iterator[Anomaly]:
