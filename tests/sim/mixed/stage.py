@@ -80,6 +80,11 @@ class Stage:
         self.troupes: list[Troupe] = []
         self.next_host = itertools.count(FIRST_HOST).__next__
 
+    @property
+    def is_faultless(self) -> bool:
+        """Whether no fault strikes, and no feature ends a broker."""
+        return not self.faults and self.features.isdisjoint(("balancing", "journal loss"))
+
     def habit(self, random: Random, name: str, *choices: T) -> T:
         """One of these, unless the story says which."""
         drawn = random.choice(choices)

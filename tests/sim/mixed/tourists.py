@@ -68,7 +68,7 @@ class Tourist(Program):
         try:
             await getattr(self, f"_see_{stop}")(client, f"sight{next(self._numbers)}")
         except MillpondError as error:
-            if not self.stage.faults:
+            if self.stage.is_faultless:
                 raise Anomaly("wrong-answer", f"the stop {stop} ends with {error!r}") from None
             raise
         self.world.count(f"sights: {stop}")
@@ -125,7 +125,7 @@ class Tourist(Program):
             async with client.producer(transactional_id=name) as producer, producer.transaction():
                 await producer.send(TOPIC, name.encode())
                 listed = {each.transactional_id for each in await client.admin.list_transactions()}
-                if not self.stage.faults:  # or it may have ended
+                if self.stage.is_faultless:  # or it may have ended
                     _check("whether an open transaction is listed", name in listed, True)
                 await client.admin.abort_transaction(name)
             raise Anomaly("wrong-answer", "a transaction commits after it was aborted")

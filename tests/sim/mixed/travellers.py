@@ -61,7 +61,7 @@ class Traveller(Program):
         try:
             await self._write_and_read(client)
         except MillpondError as error:
-            if not self.stage.faults:
+            if self.stage.is_faultless:
                 raise Anomaly("no-way", f"behind a wall to broker {leader}: {error!r}") from None
             raise
         finally:
