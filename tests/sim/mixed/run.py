@@ -162,7 +162,7 @@ class Run:
             self._world.run(POLL_SECONDS + (loop.time() - since) / 4)
 
     def _judge(self) -> None:
-        is_calm = not self._nemesis.mix.kinds and self._plan.story is None and self._losses is None
+        is_calm = self.stage.is_faultless and self._plan.story is None
         for anomaly in judge.wrong(self.stage.model, is_calm=is_calm):
             raise anomaly
         for anomaly in wrong_with_runs(self.stage.model):
