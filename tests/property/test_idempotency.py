@@ -8,10 +8,10 @@ import pytest
 
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.core.metadata import topic_config
-from millpond_broker.core.storage import idempotency_keys
+from millpond_broker.core.storage import idempotency_keys, producer_state
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication import idempotency
-from millpond_broker.replication.key_loans import KeyLoans
+from millpond_broker.replication.producer_loans import ProducerLoans
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.cluster import process
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -110,7 +110,7 @@ class Loans:
 @pytest.fixture
 def loans(monkeypatch):
     async def ask(self, broker_id, question, usual=OtherBrokers.ask):
-        if getattr(question, "wants_keys", False):
+        if getattr(question, "wants_keys", False) and not question.wants_producers:
             if made.asked >= made.allowed:
                 raise BrokerNotReady(reason="the request was lost")
             made.asked += 1
@@ -262,6 +262,34 @@ def test_a_log_without_keys_asks_for_none(loans):
     play(story)
 
 
+@pytest.mark.parametrize("told_by_leader", [True, False])
+def test_the_last_batches_of_producers_move_with_the_only_replica(told_by_leader, monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, replicas=1)
+        await client.admin.reassign("orders", {0: [1]}, wait=True)
+        for batches in (1, 7, 3):
+            async with client.producer() as producer:
+                for _ in range(batches):
+                    await producer.send_many("orders", [b"v"])
+        await client.admin.trim_topic("orders", before="end")
+        remembered = replica(world, 1, "orders").log.producers.snapshot()
+        assert sorted(len(batches) for _, _, batches in remembered) == [1, 3, 5]
+        if told_by_leader:
+            await client.admin.reassign("orders", {0: [2]}, wait=True)
+        else:
+            await client.admin.reassign("orders", {0: [2, 1]}, wait=False)
+            await within(35, lambda: 2 in state_of(world, "orders").isr)
+            await client.admin.elect_leaders("orders")
+            await asyncio.sleep(5)  # for an upkeep, at which the new leader asks by itself
+        await lose_power(world, 2)
+        assert replica(world, 2, "orders").log.producers.snapshot() == remembered
+
+    monkeypatch.setattr(producer_state, "LOAN_BATCHES_MAX", 2)
+    if not told_by_leader:
+        monkeypatch.setattr(ProducerLoans, "served", lambda *_told: None)
+    play(story)
+
+
 def test_a_leader_asks_for_the_keys_that_an_older_leader_did_not_mention():
     async def story(world, client):
         await trimmed(world, client, [1], min_insync=1)
@@ -275,5 +303,5 @@ def test_a_leader_asks_for_the_keys_that_an_older_leader_did_not_mention():
         await send(client, range(30))
         assert log_end(world) == 30
 
-    with patch.object(KeyLoans, "served"):
+    with patch.object(ProducerLoans, "served"):
         play(story)

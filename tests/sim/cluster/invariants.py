@@ -9,6 +9,8 @@ high watermark are compared once on each replica, and again, all of them, on eac
     leader-completeness     a new leader has everything that was committed before it
     isr-reaches-hw          so has every registered member of ISR and ELR that is there, and cut nothing;
                             one whose disk forgot is marked as unverified
+    producers-known         a new leader knows each producer's last committed batch, also a deleted one, or
+                            knows that it has yet to borrow it (rule 16)
     maximal-isr             the leader of the latest epoch counts whoever the controller may elect
     acknowledged            what is acknowledged to all is committed
     uncommitted-read        what a reader is given is committed
@@ -25,6 +27,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.replication.leader import Acks, Leader
@@ -47,6 +50,7 @@ class Committed(NamedTuple):
     crc: int
     by: str
     """Who had it there first."""
+    producer_id: int
 
 
 @dataclass
@@ -56,6 +60,8 @@ class _Truth:
     is_compacted: bool = False
     batches: dict[int, Committed] = field(default_factory=dict)
     """By base offset."""
+    last_batches: dict[int, int] = field(default_factory=dict)
+    """By producer id, the base offset of its last batch or marker."""
     has_holes: bool = False
     """Some of it could not be read where it was committed."""
     high_watermark: int = 0
@@ -236,6 +242,8 @@ class Invariants:
             if self._may_lose(partition.key):
                 self._forget_lost(host, partition, truth)
             self._complete(log, truth, f"{where}, new leader of epoch {epoch}")
+            if not self._may_lose(partition.key):
+                _check_producers(log, truth, f"{where}, new leader of epoch {epoch}")
             seen.compared_to = truth.high_watermark
         known = truth.by_epoch.get(epoch, 0)
         if high_watermark < known:
@@ -247,6 +255,8 @@ class Invariants:
         end = start = max(truth.high_watermark, log.log_start)
         for base, batch in _batches(log, start, high_watermark, where):
             truth.batches[base] = batch
+            if NO_PRODUCER_ID < batch.producer_id < KEYED_ID_MIN:
+                truth.last_batches[batch.producer_id] = base
             end = batch.next_offset
         truth.has_holes |= end < high_watermark
         truth.high_watermark = max(truth.high_watermark, high_watermark)
@@ -371,6 +381,16 @@ class Invariants:
         return truth
 
 
+def _check_producers(log: Log, truth: _Truth, where: str) -> None:
+    if log.corruption is not None:
+        return  # it refuses appends (rule 15)
+    for producer_id, offset in truth.last_batches.items():
+        if offset >= log.producers.lacks_below and log.producers.get(producer_id) is None:
+            raise Anomaly(
+                "producers-known", f"{where}: producer {producer_id} wrote at {offset}, and is unknown"
+            )
+
+
 def _is_compacted(image: MetadataImage, key: Key) -> bool:
     topic = image.topics.get(key[0])
     return topic is not None and topic.config.cleanup_policy != "delete"
@@ -386,7 +406,7 @@ def _batches(log: Log, start: int, end: int, where: str) -> list[tuple[int, Comm
             header = stored.batch.header
             if header.base_offset >= end:
                 break
-            batch = Committed(header.next_offset, header.leader_epoch, header.crc, where)
+            batch = Committed(header.next_offset, header.leader_epoch, header.crc, where, header.producer_id)
             found.append((header.base_offset, batch))
     except (LogDamaged, OSError):
         pass

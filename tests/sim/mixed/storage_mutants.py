@@ -1,10 +1,11 @@
-"""Planted bugs in how brokers notice a lost journal, and in the order of repairs."""
+"""Planted bugs in how brokers notice a lost journal, in the order of repairs, and in what moves along."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from millpond_broker.core.cluster import balancer
+from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import journal
 from millpond_broker.storage.journal_ends import NOTHING_LISTED
 from tests.sim.mixed.planting import Mutant
@@ -12,6 +13,9 @@ from tests.sim.mixed.stories import story
 
 LOST_JOURNAL: Final = story("journal loss", seconds=5.0)
 REPLACED_BROKER: Final = story("balancing", seconds=5.0, stays_away_for=6.0)
+TRIMMED_AND_MOVED: Final = story(
+    "trimming", "reassignment", seconds=6.0, replicas=1, trims_to="end", changes=("join", "leave")
+)
 
 STORAGE: Final = (
     Mutant(
@@ -28,5 +32,11 @@ STORAGE: Final = (
             (balancer._Part, "refuses_writes", False),
         ),
         REPLACED_BROKER,
+    ),
+    Mutant(
+        "a replica that begins behind a trim does not get the producers (rule 16)",
+        ("producers-known",),
+        ((Producers, "matter_below", lambda _self, _offset: False),),
+        TRIMMED_AND_MOVED,
     ),
 )

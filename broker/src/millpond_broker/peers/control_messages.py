@@ -157,6 +157,8 @@ class Borrow:
     """Asks for the first undamaged batches after the offset, if that is damaged (rule 52)."""
     wants_keys: bool = False
     """Asks for idempotency keys below the offset instead (rule 71)."""
+    wants_producers: bool = False
+    """Together with `wants_keys`: asks for the producers' last batches below the offset instead (rule 16)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,8 @@ from millpond_broker.storage.replica import parse_push
 
 if TYPE_CHECKING:
     from millpond_broker.replication.bookkeeper import Bookkeeper
-    from millpond_broker.replication.key_loans import KeyLoans
     from millpond_broker.replication.partition import Partition
+    from millpond_broker.replication.producer_loans import ProducerLoans
 
 FromLeader = TypeVar("FromLeader", Serving, Push)
 ToLeader = TypeVar("ToLeader", Statement, Acknowledgement)
@@ -42,7 +42,7 @@ class FollowerHost(Protocol):
     """What a follower needs from its broker. None of these methods block."""
 
     bookkeeper: Bookkeeper
-    key_loans: KeyLoans
+    producer_loans: ProducerLoans
 
     def request_sync(self, partition: Partition) -> None:
         """Schedule a sync, or the repair of a log that failed."""
@@ -156,7 +156,7 @@ class Following:
                     self.leader_epoch,
                     self.session,
                 ):
-                    self._host.key_loans.served(self._partition, log, has_keys=answer.has_keys)
+                    self._host.producer_loans.served(self._partition, log, answer)
             self._apply_effects(turn)
 
     def pushed(self, push: Push, data: bytes) -> bool:
@@ -285,8 +285,8 @@ class Following:
             self._interrupt_and_retry()
         self._was_eligible = is_eligible
 
-    def keys_stored(self) -> None:
-        """Tell the leader that this replica no longer lacks idempotency keys (rule 71)."""
+    def producers_stored(self) -> None:
+        """Tell the leader that this replica no longer lacks producers or idempotency keys (rule 16)."""
         if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
             self._interrupt_and_retry()
 
@@ -350,8 +350,8 @@ class Following:
         if turn.state is not None:
             cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
             stated = replace(turn.state, write_error=self._write_error, cleaned_to=cleaned_to)
-            if log is not None and (below := log.producers.keys.lacks_below):
-                stated = replace(stated, lacks_keys_below=below)
+            if log is not None and log.producers.lacks_any_below:
+                stated = replace(stated, lacks_keys_below=log.producers.lacks_any_below)
             send(Stated(topic_id, number, self._with_stored_start(stated)))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))

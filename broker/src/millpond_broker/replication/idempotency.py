@@ -58,8 +58,8 @@ class KeyWindows:
                     log=str(log.partition),
                     silent_seconds=silent_seconds,
                 )
-            # Nobody tells a leader whether there are keys where it lacks them, so it asks.
-            if keys.is_incomplete or (keys.lacks_below and partition.leader is not None):
+            # Nobody tells a leader whether there are keys or producers where it lacks them, so it asks.
+            if keys.is_incomplete or (log.producers.lacks_any_below and partition.leader is not None):
                 self._borrow(partition)
             if not keys.is_blank:
                 logs.append(log)

@@ -582,11 +582,15 @@ class Partition:
             refusal = FencedLeaderEpoch if statement.leader_epoch < self.last_epoch else UnknownLeaderEpoch
             return refusal(statement.leader_epoch, statement.session, max(0, self.last_epoch))
         has_keys = self.log.producers.keys.matter_below(statement.lacks_keys_below)
-        if statement.lacks_keys_below and not (has_keys and self.log.options.postpones_files):
+        has_producers = self.log.producers.matter_below(statement.lacks_keys_below)
+        must_borrow = (has_keys or has_producers) and self.log.options.postpones_files
+        if statement.lacks_keys_below and not must_borrow:
             statement = replace(statement, lacks_keys_below=0)  # there is nothing to wait for
         answer, step = self.leader.stated(statement, self.log.epochs, self._monotonic_ms())
         self._apply_effects(step)
-        return replace(answer, has_keys=True) if has_keys and isinstance(answer, Serving) else answer
+        if isinstance(answer, Serving) and (has_keys or has_producers):
+            return replace(answer, has_keys=has_keys, has_producers=has_producers)
+        return answer
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
         """Handle an acknowledgement of a follower."""

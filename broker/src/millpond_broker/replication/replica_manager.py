@@ -66,12 +66,12 @@ from millpond_broker.replication.full_disk import FullDisk
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX, KeyWindows
 from millpond_broker.replication.isr_requests import Requests
-from millpond_broker.replication.key_loans import KeyLoans
 from millpond_broker.replication.last_copies import LastCopies, known_in
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
 from millpond_broker.replication.mender import Mender
 from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
+from millpond_broker.replication.producer_loans import ProducerLoans
 from millpond_broker.replication.recovered import Recovered, log_report, partitions_relying_on
 from millpond_broker.replication.repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
@@ -172,7 +172,7 @@ class ReplicaManager:
         self._held: dict[Key, Partition] = {}
         # The partitions whose logs the controller wants to know, with their partition epochs.
         self._compared: dict[Partition, int] = {}
-        self.mender, self.key_loans = self._make_borrowers(others)
+        self.mender, self.producer_loans = self._make_borrowers(others)
         self._upkeep, self.scrubber = self._make_upkeep(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock, self._rate_of_move)
         self._followers = StreamsToFollowers(
@@ -227,7 +227,7 @@ class ReplicaManager:
                 self._clock,
                 self._options.idempotency_bytes_max,
                 lambda partition: self.broker_id in self._isr_of(partition),
-                self.key_loans.request,
+                self.producer_loans.request,
             ),
             corrupt=self.corrupt,
             log_failed=self._log_failed,
@@ -236,7 +236,7 @@ class ReplicaManager:
             recovering_epoch=self._recovering_epoch_of,
         )
 
-    def _make_borrowers(self, others: OtherBrokers) -> tuple[Mender, KeyLoans]:
+    def _make_borrowers(self, others: OtherBrokers) -> tuple[Mender, ProducerLoans]:
         mender = Mender(
             self._files,
             others,
@@ -248,9 +248,9 @@ class ReplicaManager:
             lenders=self._replicas_to_borrow_from,
             place_again=self._place_again,
         )
-        return mender, KeyLoans(others, self._disk, self._clock, self._lenders_of_keys)
+        return mender, ProducerLoans(others, self._disk, self._clock, self._lenders_of_producers)
 
-    def _lenders_of_keys(self, key: Key) -> list[int]:
+    def _lenders_of_producers(self, key: Key) -> list[int]:
         """Return all other replicas: one that is away may have the only copy."""
         if (found := self._state_of(key)) is None:
             return []
@@ -360,7 +360,7 @@ class ReplicaManager:
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
             tasks.create_task(self.mender.run(), name="mender")
-            tasks.create_task(self.key_loans.run(), name="key loans")
+            tasks.create_task(self.producer_loans.run(), name="producer loans")
             tasks.create_task(self.cold_reads.run(), name="cold reads")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
@@ -391,8 +391,8 @@ class ReplicaManager:
         await self._followers.serve(stream)
 
     async def lend(self, asked: Borrow) -> Coordinated:
-        """Return batches or idempotency keys to another replica that lacks them."""
-        lender = self.key_loans if asked.wants_keys else self.mender
+        """Return batches or producer state to another replica that lacks them."""
+        lender = self.producer_loans if asked.wants_keys else self.mender
         return await lender.lend(self._held.get((asked.topic_id, asked.partition)), asked)
 
     async def reached(self, version: int) -> None:

@@ -72,6 +72,8 @@ class ProducerFiles:
             content["transactions"] = producers.transactions.snapshot()
         if sequences := producers.sequences_snapshot():
             content["sequences"] = sequences
+        if producers.lacks_below:
+            content["lacks_below"] = producers.lacks_below
         stored[log_end] = list(map(self._write_block if with_blocks else _name_of, producers.keys.blocks))
         if not producers.keys.is_blank:
             content["keys"] = {**producers.keys.snapshot(), "blocks": stored[log_end]}
@@ -123,6 +125,7 @@ class ProducerFiles:
                     candidate,
                     keys,
                 )
+                producers.lacks_below = content.get("lacks_below", 0)
                 if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep
                     producers.keys.note_lost(producers.keys.blocks[0].times[0])
                 offset = candidate
@@ -131,8 +134,10 @@ class ProducerFiles:
             self._files.sync_directory(self._directory)
         for header in headers_from(segments, offset):
             producers.observe(header)
-        if offset < segments[0].base_offset and producers.keys.count:  # the batches between them are gone
-            producers.keys.note_lost(TIMESTAMP_MAX_MS)
+        if offset < segments[0].base_offset:  # the batches between the snapshot and the log are gone
+            producers.lacks_below = segments[0].base_offset
+            if producers.keys.count:
+                producers.keys.note_lost(TIMESTAMP_MAX_MS)
         producers.transactions.close_before(log_start)
         return producers
 

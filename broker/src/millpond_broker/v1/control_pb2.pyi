@@ -371,18 +371,20 @@ class ControlTunnelNotice(_message.Message):
     def __init__(self, source: _Optional[str] = ..., origin: _Optional[str] = ...) -> None: ...
 
 class ControlBorrow(_message.Message):
-    __slots__ = ("topic_id", "partition", "offset", "skips_damage", "wants_keys")
+    __slots__ = ("topic_id", "partition", "offset", "skips_damage", "wants_keys", "wants_producers")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     SKIPS_DAMAGE_FIELD_NUMBER: _ClassVar[int]
     WANTS_KEYS_FIELD_NUMBER: _ClassVar[int]
+    WANTS_PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     offset: int
     skips_damage: bool
     wants_keys: bool
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., skips_damage: bool = ..., wants_keys: bool = ...) -> None: ...
+    wants_producers: bool
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., skips_damage: bool = ..., wants_keys: bool = ..., wants_producers: bool = ...) -> None: ...
 
 class ControlTransact(_message.Message):
     __slots__ = ("request",)

@@ -104,18 +104,20 @@ class ReplicaTaken(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class ReplicaServing(_message.Message):
-    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "has_keys")
+    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "has_keys", "has_producers")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     HAS_KEYS_FIELD_NUMBER: _ClassVar[int]
+    HAS_PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     from_offset: int
     high_watermark: int
     log_start: int
     has_keys: bool
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., has_keys: bool = ...) -> None: ...
+    has_producers: bool
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., has_keys: bool = ..., has_producers: bool = ...) -> None: ...
 
 class ReplicaDiverging(_message.Message):
     __slots__ = ("session", "epoch", "end")

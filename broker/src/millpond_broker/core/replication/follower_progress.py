@@ -86,12 +86,12 @@ class Follower:
     answered_roll_call: int = 0
     # Since when it owes an answer and has given none; None if it owes none.
     silent_since_ms: int | None = None
-    # Whether it has yet to borrow idempotency keys, and since when only that keeps it out of the ISR.
+    # Whether it has yet to borrow producer state, and since when only that keeps it out of the ISR.
     lacks_keys: bool = False
     held_since_ms: int | None = None
 
     def hold_for_keys(self, now_ms: int, *, is_needed: bool) -> bool:
-        """Return whether a follower that has caught up must still wait for idempotency keys (rule 71)."""
+        """Return whether a follower that has caught up must still wait for producer state (rule 16)."""
         if not self.lacks_keys:
             return False
         if self.held_since_ms is None:

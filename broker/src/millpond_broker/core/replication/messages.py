@@ -49,7 +49,7 @@ class Statement:
     cleaned_to: int = 0
     """All of its log was copied from leaders that had compacted this far (rule 43)."""
     lacks_keys_below: int = 0
-    """It does not know the idempotency keys below this offset (rule 71)."""
+    """It does not know the producers or the idempotency keys below this offset (rules 16 and 71)."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the statement -----------------------
@@ -68,6 +68,8 @@ class Serving:
     log_start: int
     has_keys: bool = False
     """There are or were idempotency keys below `lacks_keys_below` of the statement."""
+    has_producers: bool = False
+    """Producers may still retry batches below that offset."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -169,6 +169,7 @@ ROWS: Final[dict[type, Row]] = {
                 from_offset=m.answer.from_offset,
                 high_watermark=m.answer.high_watermark,
                 has_keys=m.answer.has_keys,
+                has_producers=m.answer.has_producers,
                 log_start=m.answer.log_start,
             )
         ),
@@ -181,6 +182,7 @@ ROWS: Final[dict[type, Row]] = {
                 m.high_watermark,
                 m.log_start,
                 m.has_keys,
+                m.has_producers,
             ),
         ),
     ),

@@ -32,7 +32,7 @@ ids = st.binary(min_size=16, max_size=16)
 texts = st.text(max_size=40)
 
 answers = st.one_of(
-    st.builds(core.Serving, u32, u64, u64, u64, u64, st.booleans()),
+    st.builds(core.Serving, u32, u64, u64, u64, u64, st.booleans(), st.booleans()),
     st.builds(core.Diverging, u32, u64, u32, u64),
     st.builds(core.OutOfRange, u32, u64, u64, u64, u64),
     st.builds(core.FencedLeaderEpoch, u32, u64, u32),

@@ -1,0 +1,180 @@
+"""Gets the producer state of records that a replica has never seen, and lends it to others (rule 16).
+
+A replica whose log begins after a trim or after retention would otherwise take a retry for a new batch. The
+state has two parts, which are borrowed one after the other: the producers' last batches, and the idempotency
+keys (rule 71).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final
+
+from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond_broker.core.metadata.results import Refused
+from millpond_broker.core.replication.follower import FollowerState
+from millpond_broker.core.replication.messages import Serving
+from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys
+from millpond_broker.core.storage.producer_state import Producers
+from millpond_broker.observe.logs import event
+from millpond_broker.peers.control_messages import Borrow, Coordinated
+from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.replication.partition import Key, Partition, State
+from millpond_broker.storage.log import Log
+from millpond_broker.system import Blocking, ClusterClock
+
+_log: Final = logging.getLogger(__name__)
+
+AT_ONCE: Final = 2
+"""How many loans a broker asks of each other one at a time. Each has up to 1.2 MB."""
+AGAIN_SECONDS_MIN: Final = 0.05
+AGAIN_SECONDS_MAX: Final = 2.0
+"""The pause while a replica waits for a lender or for its disk. It doubles each time."""
+
+
+class _Outcome(Enum):
+    """What came of asking the other replicas for one loan."""
+
+    LACKS_LESS = auto()
+    NOBODY_HAS_MORE = auto()
+    UNANSWERED = auto()
+    """A replica that may have more has not answered."""
+
+
+class ProducerLoans:
+    """`run` is its task. `lenders` returns the other replicas of a partition, in the order to ask them."""
+
+    def __init__(
+        self,
+        others: OtherBrokers,
+        disk: Blocking,
+        clock: ClusterClock,
+        lenders: Callable[[Key], Sequence[int]],
+    ) -> None:
+        self._others = others
+        self._disk = disk
+        self._clock = clock
+        self._lenders = lenders
+        # A truncation gives a log another table. Each table is due or under way at most once.
+        self._tables: set[Producers] = set()
+        self._due: list[tuple[Partition, Log, Producers]] = []
+        self._wake = asyncio.Event()
+        self._turns: dict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(AT_ONCE))
+
+    def served(self, partition: Partition, log: Log, answer: Serving) -> None:
+        """Take the leader's word on whether there are producers and keys where this replica lacks them."""
+        keys = log.producers.keys
+        do_leaders_say = log.options.postpones_files  # below feature level 11, a leader may not
+        if answer.has_keys:
+            if keys.lacks_below and not keys.is_owed:
+                keys.is_owed = True
+                keys.begins_ms = self._clock.now_ms()
+        elif do_leaders_say and not keys.is_owed:
+            keys.lack_nothing()
+        if do_leaders_say and not answer.has_producers:
+            log.producers.lacks_below = 0
+        if answer.has_keys or answer.has_producers:
+            self.request(partition)
+
+    def request(self, partition: Partition) -> None:
+        """Begin to borrow what a replica lacks, unless that is under way or the feature level is below 11."""
+        log = partition.log
+        if log is not None and log.options.postpones_files and log.producers not in self._tables:
+            self._tables.add(log.producers)
+            self._due.append((partition, log, log.producers))
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Borrow until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                while self._due:
+                    tasks.create_task(self._complete(*self._due.pop()), name="producer loan")
+
+    async def _complete(self, partition: Partition, log: Log, producers: Producers) -> None:
+        """Borrow and store, until that is done or the replica stops using this table."""
+        pause = AGAIN_SECONDS_MIN
+        lacking_when_saved = None
+        while _is_in_use(partition, producers):
+            got_batches = producers.lacks_below > 0 and await self._borrow_batches(partition, producers)
+            got_keys = producers.keys.lacks_below > 0 and await self._borrow_keys(partition, log, producers)
+            if got_batches or got_keys:
+                pause = AGAIN_SECONDS_MIN
+                continue
+            if not _is_in_use(partition, producers):
+                break
+            lacking = (producers.lacks_below, producers.keys.lacks_below)
+            if lacking != lacking_when_saved:
+                lacking_when_saved = lacking
+                log.snapshot_producers()
+            log.note_high_watermark(partition.high_watermark)
+            is_stored = log.store_snapshot() and not log.postponed.is_due
+            if is_stored and not producers.lacks_any_below:
+                if partition.following is not None:
+                    partition.following.producers_stored()
+                break
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, AGAIN_SECONDS_MAX)
+        self._tables.remove(producers)
+
+    async def _borrow_batches(self, partition: Partition, producers: Producers) -> bool:
+        """Get one loan of the producers' last batches. Return False if a lender has yet to answer."""
+        asked = Borrow(*partition.key, producers.lacks_below, wants_keys=True, wants_producers=True)
+        outcome = await self._ask_in_turn(partition, producers, producers, asked)
+        if outcome is _Outcome.NOBODY_HAS_MORE:
+            producers.lacks_below = 0
+        return outcome is not _Outcome.UNANSWERED
+
+    async def _borrow_keys(self, partition: Partition, log: Log, producers: Producers) -> bool:
+        """Get one block of idempotency keys. Return False if a lender has yet to answer."""
+        keys = producers.keys
+        asked = Borrow(*partition.key, keys.lacks_below, wants_keys=True)
+        outcome = await self._ask_in_turn(partition, producers, keys, asked)
+        if outcome is _Outcome.LACKS_LESS:
+            keys.keep_latest(log.options.idempotency_keys_max)
+        elif outcome is _Outcome.NOBODY_HAS_MORE:
+            if keys.is_incomplete:
+                keys.note_lost(keys.begins_ms or self._clock.now_ms())
+            keys.lack_nothing()
+        return outcome is not _Outcome.UNANSWERED
+
+    async def _ask_in_turn(
+        self, partition: Partition, producers: Producers, part: Producers | IdempotencyKeys, asked: Borrow
+    ) -> _Outcome:
+        """Ask one replica after the other, until one lends something for this part of `producers`."""
+        outcome = _Outcome.NOBODY_HAS_MORE
+        for lender in self._lenders(partition.key):
+            try:
+                async with self._turns[lender]:
+                    loan = await self._others.ask(lender, asked)
+                if not _is_in_use(partition, producers):
+                    return _Outcome.UNANSWERED
+                has_changed_meanwhile = part.lacks_below != asked.offset
+                if has_changed_meanwhile or part.borrow(loan):
+                    return _Outcome.LACKS_LESS
+            except (MillpondError, ValueError) as error:
+                event(_log, logging.DEBUG, "keys_not_lent", log=str(partition.name), error=str(error))
+                outcome = _Outcome.UNANSWERED
+        return outcome
+
+    async def lend(self, partition: Partition | None, asked: Borrow) -> Coordinated:
+        """Answer a `Borrow` that wants keys or producers."""
+        if partition is not None and partition.log is not None and asked.offset <= partition.high_watermark:
+            following = partition.following
+            if partition.leader is not None or (following and following.state is FollowerState.FOLLOWING):
+                producers = partition.log.producers.frozen()
+                part = producers if asked.wants_producers else producers.keys
+                return Coordinated(await self._disk.run(lambda: part.lend(asked.offset)))
+        return Coordinated(b"", Refused.of(BrokerNotReady(reason="its replica has not caught up")))
+
+
+def _is_in_use(partition: Partition, producers: Producers) -> bool:
+    log = partition.log
+    is_sound = log is not None and log.producers is producers and not (log.failure or log.corruption)
+    return is_sound and partition.state in (State.LEADING, State.FOLLOWING)
