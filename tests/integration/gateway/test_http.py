@@ -94,7 +94,7 @@ def test_a_stream_continues_where_it_was(gateway: Gateway):
     topic = gateway.topic()
     gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "a\nb"}, {"value": "c"}])
     with open_stream(gateway, f"/v1/topics/{topic}/stream") as answer:
-        assert next_event(answer)["id"] == "0:0"
+        assert next_event(answer)["id"].endswith(",0:0")
         first, second = next_event(answer), next_event(answer)
     assert [json.loads(event["data"])["value"] for event in (first, second)] == ["a\nb", "c"]
     with open_stream(gateway, f"/v1/topics/{topic}/stream", **{"Last-Event-ID": first["id"]}) as answer:
@@ -115,6 +115,55 @@ def test_a_stream_that_starts_at_the_end_misses_nothing_while_it_is_away(gateway
         next_event(answer)
         assert json.loads(next_event(answer)["data"])["value"] == {"a": [1]}
     assert gateway.call("HEAD", path).status == 200
+
+
+def recreate(gateway: Gateway, topic: str, new_values: list[str]) -> None:
+    gateway.ok("DELETE", f"/v1/topics/{topic}")
+    gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 1})
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in new_values])
+
+
+@pytest.mark.parametrize("start", ["beginning", "end"])
+def test_a_stream_reads_a_recreated_topic_from_its_beginning(gateway: Gateway, start: str):
+    topic = gateway.topic()
+    path = f"/v1/topics/{topic}/stream?start={start}"
+    with open_stream(gateway, path) as answer:
+        next_event(answer)
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", {"value": "old"})
+        last_id = next_event(answer)["id"]
+    recreate(gateway, topic, ["first", "second"])
+    with open_stream(gateway, path, **{"Last-Event-ID": last_id}) as answer:
+        next_event(answer)
+        first = next_event(answer)
+    assert json.loads(first["data"])["value"] == "first"
+    with open_stream(gateway, path, **{"Last-Event-ID": first["id"]}) as answer:
+        next_event(answer)
+        assert json.loads(next_event(answer)["data"])["value"] == "second"
+
+
+def test_an_open_stream_ends_with_its_topic_although_another_has_the_name(gateway: Gateway):
+    """Its ids would mix positions in the two topics. A slow caller keeps it from seeing the name unused."""
+    topic = gateway.topic()
+    old = "x" * 500_000
+    for _ in range(40):  # more than the sockets hold
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", {"value": old})
+    with open_stream(gateway, f"/v1/topics/{topic}/stream") as answer:
+        next_event(answer)
+        event = next_event(answer)
+        gateway.ok("GET", f"/v1/topics/{topic}/partitions/0/messages?offset=30")  # the stream fills them
+        recreate(gateway, topic, ["new"])
+        while old in event["data"]:
+            event = next_event(answer)
+    assert event.get("event") == "failure"
+    assert "UNKNOWN_TOPIC" in event["data"]
+
+
+def test_a_stream_continues_at_the_id_of_a_released_version(gateway: Gateway):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "a"}, {"value": "b"}])
+    with open_stream(gateway, f"/v1/topics/{topic}/stream", **{"Last-Event-ID": "0:1"}) as answer:
+        next_event(answer)
+        assert json.loads(next_event(answer)["data"])["value"] == "b"
 
 
 BAD_BODIES = [

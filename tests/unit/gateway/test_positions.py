@@ -9,11 +9,13 @@ from millpond.errors import InvalidRequest
 from millpond.wire.record import NO_HEADERS
 from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque
 from millpond_gateway.http.positions import (
+    EventId,
     Position,
     decode_done,
     encode_done,
     encode_event_id,
     parse_event_id,
+    topic_mark_of,
     with_positions,
 )
 
@@ -21,9 +23,25 @@ KEY = TopicPartition("t", 0)
 
 
 def test_an_event_id_names_a_partition_with_its_offset_last():
-    positions = {0: Position(17, 2), 1: Position(5)}
-    assert encode_event_id(positions) == b"0:2,0:17,1:5"
-    assert parse_event_id("0:2,0:17,1:5") == positions
+    event_id = EventId(5312096274, {0: Position(17, 2), 1: Position(5)})
+    assert encode_event_id(event_id) == b"0:5312096274,0:2,0:17,1:5"
+    assert parse_event_id("0:5312096274,0:2,0:17,1:5") == event_id
+
+
+@pytest.mark.parametrize("position", [Position(0), Position(17, 2), Position(1 << 40), Position(1 << 40, 2)])
+def test_an_event_id_tells_its_topic_from_another_and_is_read_by_older_gateways(position):
+    text = encode_event_id(EventId(topic_mark_of(b"old"), {3: position})).decode()
+    parsed = parse_event_id(text)
+    assert parsed.positions == {3: position}
+    assert parsed.is_of_another_topic(b"new")
+    assert not parsed.is_of_another_topic(b"old")
+    assert dict(entry.split(":") for entry in text.split(",")) == {"3": str(position.offset)}
+
+
+def test_the_event_id_of_an_older_gateway_fits_any_topic():
+    parsed = parse_event_id("0:5312096274,1:5")
+    assert parsed.positions == {0: Position(5312096274), 1: Position(5)}
+    assert not parsed.is_of_another_topic(b"any")
 
 
 def test_done_is_read_by_older_gateways_and_theirs_by_this_one():

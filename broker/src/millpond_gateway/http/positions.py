@@ -3,12 +3,16 @@
 Each offset has its leader epoch beside it, since a log that loses records gives their offsets to others
 (rule 3). Both formats name a partition twice: first with the epoch, then with the offset. Older gateways
 take the last, and write only that.
+
+The id of an event also tells its topic from an earlier one of the same name. It begins by naming its first
+partition once more, with the topic's *mark*: `0:5312096274,0:2,0:17` is offset 17 in leader epoch 2.
 """
 
 from __future__ import annotations
 
 import base64
 import json
+import zlib
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +27,8 @@ from millpond_gateway.http.readers import AnyRecord
 
 DIGITS_MAX: Final = 18
 """Numbers of this length fit into 64 bits."""
+MARK_MIN: Final = 1 << 32
+"""The marks of topics begin here, so that none can be taken for a leader epoch."""
 
 
 class Position(NamedTuple):
@@ -37,6 +43,19 @@ class Position(NamedTuple):
         """
         is_earlier = self.epoch is not None and other.epoch is not None and self.epoch < other.epoch
         return self.offset >= other.offset and not is_earlier
+
+
+class EventId(NamedTuple):
+    """Where a stream stands."""
+
+    topic_mark: int | None
+    """None in the ids of older gateways."""
+    positions: dict[int, Position]
+    """By partition."""
+
+    def is_of_another_topic(self, topic_id: bytes) -> bool:
+        """Whether its positions are certainly not in this topic, as after the topic was recreated."""
+        return self.topic_mark is not None and self.topic_mark != topic_mark_of(topic_id)
 
 
 class PolledRecord(NamedTuple):
@@ -92,26 +111,41 @@ def leader_epoch_of(client: millpond.Client, key: TopicPartition) -> int:
     return topic.partitions[key.partition].leader_epoch
 
 
-def encode_event_id(positions: Mapping[int, Position]) -> bytes:
-    """Encode the position of each partition as the id of an event."""
-    return b",".join(
-        b"%d:%d" % (partition, offset)
-        if epoch is None
-        else b"%d:%d,%d:%d" % (partition, epoch, partition, offset)
-        for partition, (offset, epoch) in positions.items()
-    )
+def topic_mark_of(topic_id: bytes) -> int:
+    """Return the number that stands for a topic in the ids of events."""
+    return MARK_MIN + zlib.crc32(topic_id)
 
 
-def parse_event_id(event_id: str) -> dict[int, Position]:
-    """Parse a Last-Event-ID into the position of each partition. Raises InvalidRequest."""
-    positions: dict[int, Position] = {}
-    for each in event_id.split(",") if event_id else ():
+def encode_event_id(event_id: EventId) -> bytes:
+    """Encode the id of an event."""
+    entries = []
+    if event_id.topic_mark is not None:
+        first_partition = next(iter(event_id.positions))
+        entries.append(b"%d:%d" % (first_partition, event_id.topic_mark))
+    for partition, (offset, epoch) in event_id.positions.items():
+        if epoch is not None:
+            entries.append(b"%d:%d" % (partition, epoch))
+        entries.append(b"%d:%d" % (partition, offset))
+    return b",".join(entries)
+
+
+def parse_event_id(text: str) -> EventId:
+    """Parse a Last-Event-ID, which may be empty. Raises InvalidRequest."""
+    numbers: dict[int, list[int]] = {}
+    for each in text.split(",") if text else ():
         partition, _, number = each.partition(":")
         if not all(part.isdecimal() and len(part) <= DIGITS_MAX for part in (partition, number)):
             raise InvalidRequest(reason="Last-Event-ID must be an id of this stream")
-        first = positions.get(int(partition))
-        positions[int(partition)] = Position(int(number), None if first is None else first.offset)
-    return positions
+        numbers.setdefault(int(partition), []).append(int(number))
+    topic_mark = None
+    positions = {}
+    for index, (*before_offset, offset) in numbers.items():
+        has_mark = bool(before_offset) and before_offset[0] >= MARK_MIN
+        if has_mark:
+            topic_mark = before_offset.pop(0)
+        epoch = before_offset[-1] if before_offset else None
+        positions[index] = Position(offset, epoch)
+    return EventId(topic_mark, positions)
 
 
 def encode_done(positions: Mapping[TopicPartition, Position]) -> str:

@@ -1,7 +1,7 @@
 """The messages of a topic as server-sent events.
 
 The id of an event has the position in every partition. So a browser that connects again, and sends the
-last id, continues where it was.
+last id, continues where it was. If the topic was recreated since, it gets the new one from its beginning.
 """
 
 from __future__ import annotations
@@ -14,20 +14,22 @@ import msgspec
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from millpond import Consumer, TopicPartition
-from millpond.errors import MillpondError
-from millpond.gateways import seek_with_epoch
+from millpond import Client, Consumer, TopicPartition
+from millpond.errors import MillpondError, UnknownTopic
+from millpond.gateways import TopicView, find_topic, seek_with_epoch, view_of
 from millpond_gateway.http.errors import encode, error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import Call, Operation, Partition
 from millpond_gateway.http.positions import (
+    EventId,
     Position,
     encode_event_id,
     leader_epoch_of,
     parse_event_id,
     poll_with_positions,
     position_of,
+    topic_mark_of,
 )
 from millpond_gateway.http.readers import BUFFER_BYTES
 from millpond_gateway.http.values import messages_of
@@ -69,21 +71,25 @@ async def stream(gateway: Gateway, call: Call) -> Response:
     client = await gateway.cluster.client()
     async with AsyncExitStack() as stack:
         stack.enter_context(gateway.readers.count_reader())
+        topic = await find_topic(client, call.path.topic)
+        is_recreated = before.is_of_another_topic(topic.topic_id)
         consumer = await stack.enter_async_context(
             client.consumer(
                 call.path.topic,
                 partitions=None if wanted.partition is None else [wanted.partition],
-                start=wanted.start,
+                start="beginning" if is_recreated else wanted.start,
                 buffer_bytes=BUFFER_BYTES,
             )
         )
-        if before:
+        if before.positions and not is_recreated:
             ends = await client.admin.list_offsets(call.path.topic, at="end")
             for key in consumer.assignment:
-                position = before.get(key.partition, Position(0))
+                position = before.positions.get(key.partition, Position(0))
                 await _resume(consumer, key, position, ends.get(key, 0), leader_epoch_of(client, key))
         positions = {key.partition: position_of(consumer, key) for key in consumer.assignment}
-        return _EventStream(_generate_events(gateway, consumer, positions), stack.pop_all())
+        _check_not_deleted(client, topic)
+        events = _generate_events(gateway, client, topic, consumer, positions)
+        return _EventStream(events, stack.pop_all())
 
 
 async def _resume(
@@ -99,18 +105,33 @@ async def _resume(
         await seek_with_epoch(consumer, key, offset, epoch)
     elif offset <= end:  # a leader refuses an epoch that it has not reached
         await seek_with_epoch(consumer, key, offset, None if epoch is None else leader_epoch)
-    else:  # the topic was recreated
+    else:  # as when the topic was recreated, and the id has no mark to show that
         await consumer.seek(*key, to="beginning")
 
 
+def _check_not_deleted(client: Client, topic: TopicView) -> None:
+    """Raise UnknownTopic, also if the topic was created again. The consumer would go on in the new one, and
+    the ids would mix positions in both.
+    """
+    current = view_of(client).topics.get(topic.name)
+    if current is None or current.topic_id != topic.topic_id:
+        raise UnknownTopic(topic=topic.name)
+
+
 async def _generate_events(
-    gateway: Gateway, consumer: Consumer[bytes | None, bytes | None], positions: dict[int, Position]
+    gateway: Gateway,
+    client: Client,
+    topic: TopicView,
+    consumer: Consumer[bytes | None, bytes | None],
+    positions: dict[int, Position],
 ) -> AsyncIterator[bytes]:
-    yield b"retry: 2000\nid: %s\n\n" % encode_event_id(positions)
+    event_id = EventId(topic_mark_of(topic.topic_id), positions)
+    yield b"retry: 2000\nid: %s\n\n" % encode_event_id(event_id)
     looks = 0
     try:
         while not gateway.cluster.stopping.is_set():
             polled = await poll_with_positions(consumer, PIECE, POLL_SECONDS)
+            _check_not_deleted(client, topic)
             records = [each.record for each in polled]
             looks = 0 if records else looks + 1
             if looks >= KEEP_ALIVE_POLLS:
@@ -118,10 +139,10 @@ async def _generate_events(
                 yield b": nothing new\n\n"
             events = []
             for (record, after), message in zip(polled, await messages_of(gateway, records), strict=True):
-                positions[record.partition] = after
+                event_id.positions[record.partition] = after
                 # JSON may have been written over several lines, of which each needs its own field.
                 data = b"\ndata: ".join(encode(message).splitlines())
-                events.append(b"id: %s\ndata: %s\n\n" % (encode_event_id(positions), data))
+                events.append(b"id: %s\ndata: %s\n\n" % (encode_event_id(event_id), data))
             if events:
                 yield b"".join(events)
     except MillpondError as error:
