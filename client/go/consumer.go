@@ -180,8 +180,42 @@ func (k *Consumer) check() error {
 
 // beginning returns where a partition without a committed offset is read from.
 func (k *Consumer) beginning(ctx context.Context, id partitionID) (position, error) {
-	at := position{epoch: -1}
-	query := &pb.OffsetQuery{TopicId: []byte(id.topicID), Partition: id.number, Timestamp: k.start.timeMs}
+	log, err := k.askLeader(ctx, id, &pb.OffsetQuery{Timestamp: k.start.timeMs})
+	if err != nil {
+		return position{epoch: -1}, err
+	}
+	return k.start.in(log), nil
+}
+
+// withoutForeignEpoch replaces a leader epoch that the partition has never had, as a Kafka client can commit
+// it. The leader would refuse such a position for ever (rule 3).
+//
+// The client's view may only be behind, so the leader is asked, which confirms that it leads (rule 49).
+func (k *Consumer) withoutForeignEpoch(ctx context.Context, id partitionID, at position) (position, error) {
+	if !k.isAheadOfView(id, at) {
+		return at, nil
+	}
+	log, err := k.askLeader(ctx, id, &pb.OffsetQuery{Uncommitted: true})
+	if err != nil || !k.isAheadOfView(id, at) {
+		return at, err
+	}
+	return start{offset: &at.offset}.in(log), nil
+}
+
+// isAheadOfView says whether a position has a later leader epoch than the client has heard of.
+func (k *Consumer) isAheadOfView(id partitionID, at position) bool {
+	return at.epoch > k.client.view.Load().partition(id).GetLeaderEpoch()
+}
+
+// askLeader completes a query with the partition, and returns its leader's answer.
+func (k *Consumer) askLeader(
+	ctx context.Context,
+	id partitionID,
+	query *pb.OffsetQuery,
+) (*pb.PartitionOffsets, error) {
+	query.TopicId = []byte(id.topicID)
+	query.Partition = id.number
+	log := &pb.PartitionOffsets{}
 	err := k.client.callLeader(
 		ctx,
 		"asking for offsets",
@@ -193,12 +227,12 @@ func (k *Consumer) beginning(ctx context.Context, id partitionID) (position, err
 				if found.Error != nil {
 					return errorOf(found.Error)
 				}
-				at = k.start.in(found)
+				log = found
 			}
 			return err
 		},
 	)
-	return at, err
+	return log, err
 }
 
 // in returns the position at which this start lies in a log.

@@ -213,6 +213,24 @@ func TestAGroupContinuesBehindWhatWasFinishedOrCommitted(t *testing.T) {
 	equal(t, s.read(s.consumer(InGroup(s.name)), 1), []string{"3"})
 }
 
+// A Kafka client can commit any leader epoch.
+func TestAGroupReadsOnFromAnEpochThatTheLogNeverHad(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(3)...)
+	s.python(
+		"import asyncio",
+		"from millpond.gateways import GroupOffset, set_offsets",
+		"async def commit():",
+		" async with millpond.connect() as other:",
+		"  await set_offsets(other, topic, {millpond.TopicPartition(topic, 0): GroupOffset(1, 1000)})",
+		"asyncio.run(commit())")
+	first := s.consumer(InGroup(s.name))
+	equal(t, s.read(first, 1), []string{"1"})
+	s.ok(first.Commit(s.ctx))
+	s.ok(first.Close())
+	equal(t, s.read(s.consumer(InGroup(s.name)), 1), []string{"2"})
+}
+
 func TestPartitionsMoveBetweenMembersWithoutARepeat(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 4})
 	type read struct{ member, partition, offset int }

@@ -314,22 +314,16 @@ func (m *member) place() *Error {
 	ctx, cancel := context.WithTimeout(m.ctx, min(m.session/3, pingInterval)) // heartbeats wait meanwhile
 	defer cancel()
 	for _, c := range unplaced {
-		if offset := stored[c.id]; offset != nil {
-			c.position = position{offset.NextOffset, *cmp.Or(offset.LeaderEpoch, proto.Int32(-1))}
-			c.marked, c.committed, c.isPlaced, c.isReady = c.position, c.position, true, true
-			m.resume(c)
-			continue
-		}
-		at, isKnown := m.ends[c.id]
 		var err error
-		if !isKnown {
-			m.mu.Unlock()
-			at, err = m.beginning(ctx, c.id)
-			m.mu.Lock()
+		if offset := stored[c.id]; offset != nil {
+			err = m.placeAtCommitted(ctx, c, offset)
+		} else {
+			err = m.placeAtStart(ctx, c)
 		}
 		if err == nil {
-			c.position, c.marked, c.committed, c.isPlaced = at, at, position{-1, -1}, true
-		} else if e := asError(err); isDenial(e) {
+			continue
+		}
+		if e := asError(err); isDenial(e) {
 			return e
 		} else if m.lastError = e; ctx.Err() != nil {
 			c.retryAt = time.Now().Add(pingInterval) // the other partitions get the next round
@@ -338,6 +332,35 @@ func (m *member) place() *Error {
 	}
 	m.Consumer.wake.raise()
 	return nil
+}
+
+// placeAtCommitted places a cursor at the group's offset. It releases the lock meanwhile.
+func (m *member) placeAtCommitted(ctx context.Context, c *cursor, offset *pb.GroupOffset) error {
+	stored := position{offset.NextOffset, *cmp.Or(offset.LeaderEpoch, proto.Int32(-1))}
+	m.mu.Unlock()
+	at, err := m.withoutForeignEpoch(ctx, c.id, stored)
+	m.mu.Lock()
+	if err != nil || c.isGone {
+		return err
+	}
+	c.position, c.marked, c.committed = at, at, at
+	c.isPlaced, c.isReady = true, true
+	m.resume(c)
+	return nil
+}
+
+// placeAtStart places a cursor for which the group has no offset. It may release the lock meanwhile.
+func (m *member) placeAtStart(ctx context.Context, c *cursor) (err error) {
+	at, isKnown := m.ends[c.id]
+	if !isKnown {
+		m.mu.Unlock()
+		at, err = m.beginning(ctx, c.id)
+		m.mu.Lock()
+	}
+	if err == nil {
+		c.position, c.marked, c.committed, c.isPlaced = at, at, position{-1, -1}, true
+	}
+	return err
 }
 
 // resume continues where the member was when the group dropped it, unless another has committed since (rule
