@@ -12,6 +12,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -360,8 +361,10 @@ func TestALargeRequestGoesInPiecesUntilTheLinkIsFast(t *testing.T) {
 	equal(t, s.writePieces(call, request), nil)
 	s.knowsSigns.Store(true)
 	equal(t, s.writePieces(call, request), nil)
-	s.isFast.Store(true)
-	equal(t, s.writePieces(call, request), nil)
+	synctest.Test(t, func(t *testing.T) { // the verdict cannot expire meanwhile
+		s.noteFast()
+		equal(t, s.writePieces(call, request), nil)
+	})
 	equal(t, call.sent, []int{len(request), 5 + pieceBytes, 5 + 1, len(request)})
 	for gap, want := range map[time.Duration]bool{7 * time.Millisecond: true, 8 * time.Millisecond: false} {
 		sample, now, isFast := linkSample{}, time.Now(), false
@@ -370,6 +373,33 @@ func TestALargeRequestGoesInPiecesUntilTheLinkIsFast(t *testing.T) {
 		}
 		equal(t, isFast, want)
 	}
+}
+
+func TestALinkMustProveAgainThatItIsFastAfterASecondWithoutALargeRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // the sleeps move a simulated clock
+		s := &stream{opened: func() {}}
+		s.knowsSigns.Store(true)
+		hearFast := func() {
+			ctx, cancel := context.WithCancel(t.Context())
+			s.cancel = cancel
+			s.exchange(ctx, &scriptedCall{responses: []string{noticeFast}}, nil, "")
+		}
+		messagesAfter := func(pause time.Duration, requestBytes int) int {
+			time.Sleep(pause)
+			call := new(scriptedCall)
+			equal(t, s.writePieces(call, make([]byte, requestBytes)), nil)
+			return len(call.sent)
+		}
+		const pause, small, large = 900 * time.Millisecond, pieceBytes, pieceBytes + 1
+		hearFast()
+		equal(t, messagesAfter(pause, large), 1)
+		equal(t, messagesAfter(pause, large), 1) // each large request renews the second
+		equal(t, messagesAfter(pause, small), 1) // a small one does not
+		equal(t, messagesAfter(pause, large), 2)
+		equal(t, messagesAfter(0, large), 2) // nor does one in pieces
+		hearFast()
+		equal(t, messagesAfter(0, large), 1)
+	})
 }
 
 // On a slow link, a whole message would look like silence.

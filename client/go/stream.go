@@ -39,12 +39,13 @@ type stream struct {
 	cancel     context.CancelFunc
 	unsent     chan proto.Message // nil closes this side
 	notices    chan string
-	verdict    signal       // isFast has become true
+	verdict    signal       // the broker has said that the link is fast
 	misses     atomic.Int32 // how often its owner has looked for a sign of life since the last one
 	hasMoved   atomic.Bool  // the responses come on the socket
 	knowsSigns atomic.Bool  // the broker takes probes and pieces
-	isFast     atomic.Bool  // it wants no more pieces
-	isSilent   atomic.Bool  // its owner has given it up for that
+	isSilent   atomic.Bool  // its owner has given it up for its silence
+
+	fastUntil atomic.Pointer[time.Time] // until then, the broker wants no pieces; nil before its first verdict
 
 	// These are called by one goroutine at a time. A response is valid until deliver returns.
 	opened  func()
@@ -125,7 +126,7 @@ func (s *stream) exchange(ctx context.Context, call grpc.ClientStream, c *Client
 		case has(noticeAlive):
 			s.knowsSigns.Store(true)
 		case has(noticeFast):
-			s.isFast.Store(true)
+			s.noteFast()
 			s.verdict.raise()
 		case has(noticeOffer) && m.offer == nil && len(message) >= len(noticeOffer)+offerBytes:
 			m.offer = message[len(noticeOffer):]
