@@ -185,7 +185,7 @@ class World:
             return
         producer_id, first, _ = letters.posting
         batch = first, first + len(found) - 1
-        if first == self.sequences[producer_id]:
+        if first == self.sequences.setdefault(producer_id, 0):
             self.sequences[producer_id] += len(found)
             self.batches.add((producer_id, *batch))
             self.letters.update(offset for offset, _ in found)

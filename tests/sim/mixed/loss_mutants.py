@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
+from millpond_broker.core.queues import machine
 from millpond_broker.core.queues.machine import QueueMachine, ReadProgress
-from millpond_broker.core.queues.progress import Progress
 from millpond_broker.replication.log_tasks import Delete, LogWork
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.troubles import Troubles
@@ -57,6 +57,13 @@ FILTERED: Final = losing(
 )
 REPLACED: Final = losing(FORGET, seconds=9, replaces_the_absent=True)
 
+
+def _only_among_leased(sound: Any, key: Any, stored: Any, log: Any) -> int | None:
+    offset: int | None = sound(key, stored, log)
+    is_leased = offset is not None and offset < max(stored.progress.head, stored.progress.leased_to)
+    return offset if is_leased else None
+
+
 LOSSES: Final = (
     Mutant(
         "a queue is counted without comparing leader epochs (rule Q1)",
@@ -67,7 +74,7 @@ LOSSES: Final = (
     Mutant(
         "a load overlooks lost records that were settled without a lease (rule Q1)",
         ("job-lost", "miscounted-jobs"),
-        ((Progress, "reaches", lambda progress, offset: offset < max(progress.head, progress.leased_to)),),
+        (around(machine, "_lost_from", _only_among_leased),),
         FILTERED,
     ),
     Mutant(

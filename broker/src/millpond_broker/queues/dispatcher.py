@@ -15,7 +15,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import WEIGHTS
-from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader, Outcome
 from millpond.wire.ranges import Range
 from millpond_broker.core.metadata.commands import (
     HOLDERS_LEVEL,
@@ -591,8 +591,8 @@ class Dispatcher:
             self._wake.set()
 
     async def _store_step(self, change: Change, holders: HoldersChange | None) -> bool:
-        """Store one step. Return False if another leader has loaded the state, or the leadership has
-        ended.
+        """Store one step. Return False if the coordinator's state is no longer the one that was loaded, or
+        the leadership has ended.
         """
         self._step += 1
         while self._is_leading:
@@ -602,9 +602,13 @@ class Dispatcher:
                 )
             except NotLeader as error:
                 if error.topic == self.key[1]:  # about this partition, not about the coordinator's
-                    self._is_superseded = True
-                    self._wake.set()
+                    self._give_way()
                     return False
+            except InvalidRequest as error:  # the coordinator's log has lost earlier steps (rule Q1)
+                group, log_name = self.key[0], str(self.partition.name)
+                event(_log, logging.WARNING, "queue_state_lost", group=group, log=log_name, error=str(error))
+                self._give_way()
+                return False
             except (MillpondError, TimeoutError) as error:
                 log_name = str(self.partition.name)
                 event(_log, logging.DEBUG, "delivery_not_stored", log=log_name, error=repr(error))
@@ -613,6 +617,11 @@ class Dispatcher:
                 return True
             await asyncio.sleep(RETRY_SECONDS)
         return False
+
+    def _give_way(self) -> None:
+        """End this dispatcher. If this broker still leads, the next worker starts one that loads anew."""
+        self._is_superseded = True
+        self._wake.set()
 
 
 class Dispatchers:

@@ -67,9 +67,10 @@ class WorkLog:
         with self._lock:
             # A broker finds the cut by leader epochs. These logs have only one, so it is named here.
             now_ms = _now_ms()
-            (loaded,) = self._machine.decide(LoadProgress(key, ((LEADER_EPOCH, 0),), log_end), now_ms).events
-            assert isinstance(loaded, ProgressLoaded), "a load is one event"
-            self._wait_durable(self._append([loaded._replace(cut_from=log_end)], now_ms))
+            request = LoadProgress(key, ((LEADER_EPOCH, 0),), log_end)
+            loaded, *others = self._machine.decide(request, now_ms).events
+            assert isinstance(loaded, ProgressLoaded), "a load begins with this event"
+            self._wait_durable(self._append([loaded._replace(cut_from=log_end), *others], now_ms))
         return True
 
     def sync_with(self, messages: Partition) -> None:

@@ -25,7 +25,7 @@ class ProgressLoaded(NamedTuple):
     topic_id: str
     partition: int
     load: int
-    """Greater than the number of any earlier load, of any group."""
+    """Greater than the number of any earlier load of this group and partition."""
     cut_from: int
     """The log has lost its records from this offset on, so their state is dropped; -1: none."""
     epochs: tuple[int, ...]

@@ -20,6 +20,8 @@ from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.cuts import Cut, with_cut
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
+from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD
+from millpond_broker.core.queues.pending_dead_letters import first_batch, renewed
 from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
 from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
@@ -33,6 +35,13 @@ RANGES_MAX: Final = 10_000
 
 SNAPSHOTS: Final = (SnapshotRule(share=0.5), SnapshotRule(floor=1 / 8, share=1 / 16, age_s=10.0))
 """Sooner than for other machines: the pages of a snapshot load far faster than events of their size."""
+
+LOADS_SINCE_SECONDS: Final = 1_700_000_000
+"""The number of a load is at least the seconds since this time."""
+LOAD_MARGIN_SECONDS: Final = 60
+"""A new coordinator begins so far ahead of its clock, since that of the last one may have been ahead."""
+LOAD_BY_CLOCK_MAX: Final = 7 << 28
+"""It is reached in 2083. Whatever a clock says, loads can count on from there within 31 bits."""
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
 """How many fields of a redelivery are stored without a `ProgressMarked`."""
@@ -125,6 +134,7 @@ class QueueMachine:
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
         self._load = 0
+        self._least_load: int | None = None  # of those that this machine decides
         self._of_groups: dict[str, dict[Key, Progress]] = {}
         self._line = Line()
         self._rates = KeyRates()
@@ -152,15 +162,32 @@ class QueueMachine:
         stored = self._stored.get(request.key, _StoredProgress())
         cut_from = _lost_from(request.key, stored, History(tuple(request.epochs), request.log_end))
         progress = stored.progress.copy()
-        load = self._load + 1
+        load = self._next_load(request.key)
         cuts = stored.cuts
         if cut_from is not None:
             progress.cut_from(cut_from)
             cuts = with_cut(cuts, Cut(cut_from, load), progress.head)
         epochs, starts = zip(*request.epochs, strict=True)
-        event = e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
+        events: list[Event] = [
+            e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
+        ]
+        if progress.posting is not None and not _has_same_first_letters(progress, stored.progress):
+            progress.posting = renewed(progress.posting, load * TICKETS_OF_LOAD)
+            events += changed(request.key, 0, Change(posting=progress.posting))
         holders = tuple(sorted(stored.holders))
-        return Decision([event], reply=Loaded(load, progress, holders, cuts if request.wants_cuts else ()))
+        return Decision(events, reply=Loaded(load, progress, holders, cuts if request.wants_cuts else ()))
+
+    def _next_load(self, key: Key) -> int:
+        """Return a number above those of a queue's earlier loads, also of those that this log has lost.
+
+        The clock provides that. Each queue counts by itself, so that many loads at once do not outrun it.
+        """
+        now_seconds = self._now_ms // 1000 - LOADS_SINCE_SECONDS
+        if self._least_load is None:
+            self._least_load = now_seconds + LOAD_MARGIN_SECONDS
+        last = self._stored[key].load if key in self._stored else self._load  # it may have been deleted
+        by_clock = min(max(now_seconds, self._least_load), LOAD_BY_CLOCK_MAX)
+        return max(last + 1, by_clock)
 
     def _decide_store(self, request: StoreProgress) -> Decision:
         stored = self._stored.get(request.key)
@@ -318,9 +345,11 @@ class QueueMachine:
 def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
     """Return the offset from which the stored state is about records that a leader's log lacks (rule Q1).
     Raises NotLeader if a later leader has loaded the state.
+
+    The state need not reach that offset: the steps that leased records there may be lost too.
     """
     if not stored.epochs:
-        return None
+        return 0
     stored_in, _ = stored.epochs[-1]
     asked_in, _ = log.epochs[-1]
     if asked_in < stored_in:
@@ -329,8 +358,13 @@ def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
         raise NotLeader(topic=topic_id, partition=partition)
     if asked_in == stored_in:  # a leader loses nothing within its epoch (rule 12)
         return None
-    offset = divergence_offset(stored.epochs, log.epochs, log.log_end)
-    return offset if offset is not None and stored.progress.reaches(offset) else None
+    return divergence_offset(stored.epochs, log.epochs, log.log_end)
+
+
+def _has_same_first_letters(loaded: Progress, stored: Progress) -> bool:
+    """Whether the stored posting is for dead letters that still wait after the load (rule Q9)."""
+    letters = first_batch(stored)
+    return bool(letters) and first_batch(loaded) == letters
 
 
 def _priority_of(request: StoreProgress) -> str:

@@ -2,17 +2,23 @@
 
 The first letter is posted alone. While more wait, several go as one batch. The size of a batch is stored
 before it is posted, so that the next leader posts the same batch, and the log recognises it as a repetition.
+
+A sequence must never serve two different batches, or the log would drop the second. A stored sequence is
+certain only for the batch that was stored with it: after a loss, later ones may have been used already. So
+letters go on under a new producer id after a load, and whenever the first batch changes.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
+from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.pending_changes import PendingChanges
-from millpond_broker.core.queues.progress import Posting, Redelivery
+from millpond_broker.core.queues.progress import Posting, Progress, Redelivery
 
 RETENTION_MS: Final = 30 * 24 * 3600 * 1000
 """How long dead letters are kept by default."""
@@ -23,6 +29,18 @@ Letter = tuple[int, Redelivery]
 """The offset of a message, and why it is dead."""
 
 
+def renewed(posting: Posting, ticket: int) -> Posting:
+    """Return a posting with a producer id that nobody has used. No `ticket` may be passed twice."""
+    digest = hashlib.sha256(f"{posting.producer_id}/{ticket}".encode()).digest()
+    return Posting(int.from_bytes(digest) % KEYED_ID_MIN, 0)
+
+
+def first_batch(progress: Progress) -> list[int]:
+    """Return the tickets of the letters that the stored posting is for. They may have been posted."""
+    count = 1 if progress.posting is None else max(1, progress.posting.together)
+    return sorted(entry.ticket for entry in progress.again.values() if entry.is_dead)[:count]
+
+
 class Letters:
     """The dead letters of one group and partition that wait to be posted."""
 
@@ -30,6 +48,7 @@ class Letters:
         self._changes = changes
         self._waiting: dict[int, int] = {}
         """Offsets by ticket, in order."""
+        self._loaded_producer_id = None if self.posting is None else self.posting.producer_id
         for offset, entry in sorted(changes.progress.again.items(), key=lambda item: item[1].ticket):
             if entry.is_dead:
                 self._waiting[entry.ticket] = offset
@@ -65,7 +84,7 @@ class Letters:
 
     def drop_before(self, log_start: int) -> None:
         """Drop letters whose messages retention has removed. The first may have been posted without an
-        answer, so its sequence is skipped: another letter with that sequence would be taken for a repetition.
+        answer, so its sequence is not used again.
         """
         kept = self.kept
         dropped = [
@@ -73,7 +92,7 @@ class Letters:
         ]
         first = self.next()
         if dropped and first and first[0][1].ticket == dropped[0] and self.posting is not None:
-            self._changes.pending.posting = self.posting._replace(sequence=self.posting.sequence + 1)
+            self._changes.pending.posting = self._renewed()
         for ticket in dropped:
             del self._waiting[ticket]
 
@@ -101,9 +120,11 @@ class Letters:
         there = [self._waiting.pop(again.ticket, None) for _, again in letters]
         if None in there:
             return  # retention has removed the message meanwhile
-        sequence = self.posting.sequence + len(letters)
-        together = together if together > 1 else 0
-        self._changes.pending.posting = Posting(self.posting.producer_id, sequence, together)
+        if self.posting.producer_id == self._loaded_producer_id:
+            following = self._renewed()
+        else:
+            following = Posting(self.posting.producer_id, self.posting.sequence + len(letters))
+        self._changes.pending.posting = following._replace(together=together if together > 1 else 0)
         for offset, again in letters:
             self._changes.settle(Range(offset, offset + 1))
             self._changes.count_dead(Range(offset, offset + 1), again.reason)
@@ -121,4 +142,8 @@ class Letters:
         ((offset, again),) = letters
         if self._waiting.pop(again.ticket, None) is not None:
             self._changes.pending.again[offset] = again._replace(ticket=self._changes.new_ticket())
-            self._changes.pending.posting = self.posting
+            self._changes.pending.posting = self._renewed()
+
+    def _renewed(self) -> Posting:
+        assert self.posting is not None, "there is one to replace"
+        return renewed(self.posting, self._changes.new_ticket())

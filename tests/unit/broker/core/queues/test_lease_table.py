@@ -135,7 +135,7 @@ def test_a_dead_letter_never_has_the_sequence_of_one_that_retention_removed():
     queue.table.letters.posted(first)
     queue.store()
     assert [offset for offset, _ in queue.table.letters.next()] == [1]
-    assert queue.table.letters.posting == (7, 1, 0)
+    assert queue.table.letters.posting.producer_id != 7
 
 
 def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
@@ -149,10 +149,12 @@ def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
     letters.refused(letters.next())
     assert letters.next() == [], "the new order is not stored yet"
     queue.store()
+    producer_id = letters.posting.producer_id
+    assert producer_id != 7, "a state that has lost this step gives that sequence to the refused letter"
     letters.posted(letters.next())
     queue.store()
     assert [offset for offset, _ in letters.next()] == [0]
-    assert letters.posting == (7, 1, 0)
+    assert letters.posting == (producer_id, 1, 0)
 
 
 def test_several_dead_letters_go_together_and_the_next_leader_posts_the_same_ones():
