@@ -261,7 +261,7 @@ address: ## set the public address: URL=https://HOST/OWNER/NAME, and IMAGE=REGIS
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
 	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
-	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-tasks fuzz; do \
+	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-forgetful sim-tasks fuzz; do \
 		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
 	try search-tests FIRST=$$first; \
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
@@ -281,6 +281,9 @@ sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wi
 
 sim-large: $(VENV)/.installed-dev ## one simulated cluster through kills and restarts, and what each step costs: BROKERS=100 PARTITIONS=20000 TOPICS=20
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.large $(if $(BROKERS),--brokers $(BROKERS)) $(if $(PARTITIONS),--partitions $(PARTITIONS)) $(if $(TOPICS),--topics $(TOPICS)) $(if $(SEED),--seed $(SEED))
+
+sim-forgetful: $(VENV)/.installed-dev ## SEEDS=n runs from FIRST on, in which any log may lose its end, also a coordinator's
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.forgetful --seeds $(SEEDS) --first $(FIRST)
 
 sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
 	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
