@@ -28,6 +28,7 @@ from millpond.wire.errors import (
     MillpondError,
     OperationTimeout,
     Outcome,
+    OutOfOrderSequence,
     UnknownTopic,
     caused,
 )
@@ -208,7 +209,13 @@ class _PartitionScheduler:
             try:
                 answer = await self._attempt(calls, request)
             except MillpondError as error:
-                if not is_transient(error):
+                if isinstance(error, OutOfOrderSequence) and self._transaction is None:
+                    # The log has lost earlier requests, and does not have this one: begin anew (rule S1).
+                    self._producer_id = pipeline.new_producer_id()
+                    self._sequence = 0
+                    request.producer_id = self._producer_id
+                    request.sequence = self._sequence
+                elif not is_transient(error):
                     for call in calls:
                         call.fail(error)
                     break
