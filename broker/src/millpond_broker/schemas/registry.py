@@ -11,6 +11,7 @@ from millpond.wire.errors import BrokerNotReady, IncompatibleSchema, InvalidSche
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEMAS
+from millpond_broker.core.leadership import Leadership, leadership_of
 from millpond_broker.core.metadata.commands import SCHEMAS_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.schemas.machine import (
@@ -53,8 +54,9 @@ class SchemaCoordinator:
         clock: Clock,
         has_lease: Callable[[], bool],
         feature_level: Callable[[], int],
+        leadership: Callable[[], Leadership],
     ) -> None:
-        self.machine: Final = SchemaMachine()
+        self.machine: Final = SchemaMachine(leadership)
         self.host: Final = MachineHost(
             partition, self.machine, clock=clock, has_lease=has_lease, feature_level=feature_level
         )
@@ -86,11 +88,13 @@ class SchemaRegistry:
         self._checking = checking or ProcessChecker()
 
         def start(partition: Partition) -> SchemaCoordinator:
+            leader_epoch = partition.leading()[1].term.leader_epoch
             return SchemaCoordinator(
                 partition,
                 clock=clock,
                 has_lease=partitions.has_lease,
                 feature_level=lambda: metadata.image.feature_level,
+                leadership=lambda: leadership_of(metadata.image, *partition.key, leader_epoch),
             )
 
         self._coordinators = Coordinators(SCHEMAS, partitions, metadata, start, broker_id)

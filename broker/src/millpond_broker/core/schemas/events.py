@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import SCHEMAS_LEVEL
+from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.metadata.commands import LOSSES_LEVEL, SCHEMAS_LEVEL
 
 
 class SchemaAdded(NamedTuple):
@@ -52,9 +52,18 @@ class SettingsChanged(NamedTuple):
 
 
 class IdReached(NamedTuple):
-    """Only in snapshots: the highest schema id used so far, including by removed schemas."""
+    """The highest schema id used so far, including by removed schemas. It is stored in snapshots, and when
+    ids were skipped.
+    """
 
     id: int
+    recovering_epoch: int = 0
+    """The latest election in doubt for which ids were skipped (rule C3). Needs `LOSSES_LEVEL`."""
+
+
+def _level_of_fields(event: Event) -> int:
+    has_epoch = isinstance(event, IdReached) and event.recovering_epoch > 0
+    return LOSSES_LEVEL if has_epoch else 0
 
 
 CODEC: Final = EventCodec(
@@ -71,5 +80,6 @@ CODEC: Final = EventCodec(
         "versions-deleted": SCHEMAS_LEVEL,
         "settings-changed": SCHEMAS_LEVEL,
     },
+    level_of_fields=_level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from millpond.wire.errors import InvalidRequest, InvalidSchema, MillpondError, SchemaProtected, UnknownSchema
 from millpond.wire.schemas import ID_MAX, KINDS, LEVELS, MODES
 from millpond_broker.core.coordination import Decision, Event
+from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.schemas import events as e
 from millpond_broker.core.schemas.state import Basis, Found, Schema, Schemas, Settings, schema_added_event
 
@@ -27,6 +28,12 @@ TOTAL_BYTES_MAX: Final = 256 << 20
 """The maximum size of all schemas together. Three brokers keep them in memory."""
 VERSIONS_MAX: Final = 10_000
 """The maximum number of versions of one subject."""
+IDS_SKIPPED: Final = 100_000
+"""How many ids are skipped for each leader epoch up to an election in doubt: more than a log can be expected
+to lose, and few enough for 10,000 epochs.
+"""
+SKIPPED_ID_MAX: Final = ID_MAX // 2
+"""No skip leads past this id, so that skips never use up the ids."""
 
 
 class Register(NamedTuple):
@@ -74,8 +81,9 @@ class SchemaMachine:
 
     codec = e.CODEC
 
-    def __init__(self) -> None:
+    def __init__(self, leadership: Callable[[], Leadership] = Leadership) -> None:
         self.state = Schemas()
+        self._leadership = leadership
 
     def apply(self, event: Event) -> None:
         self.state.apply(event)
@@ -154,16 +162,32 @@ class SchemaMachine:
         if schema_id is None or not state.has(schema_id):
             if state.size_bytes + len(schema.text) + len(schema.descriptor) > TOTAL_BYTES_MAX:
                 raise InvalidSchema(reason=f"all schemas together may have at most {TOTAL_BYTES_MAX} bytes")
-            schema_id = schema_id or state.last_id + 1
+            if schema_id is None:
+                schema_id = state.last_id + 1
+                if (skip := self._skip_of_lost_ids()) is not None:
+                    events.append(skip)
+                    schema_id = skip.id + 1
             if schema_id > ID_MAX:
                 raise InvalidSchema(reason=f"there is no id left: the last one is {ID_MAX}")
             events.append(schema_added_event(schema_id, schema))
-            if (size := len(self.codec.encode(events[0]))) > EVENT_BYTES_MAX:
+            if (size := len(self.codec.encode(events[-1]))) > EVENT_BYTES_MAX:
                 raise InvalidSchema(reason=f"it takes {size} bytes, more than {EVENT_BYTES_MAX}")
         else:
             schema = state.schema(schema_id)  # it may be spelled differently
         events.append(e.VersionAdded(subject, version, schema_id))
         return Decision(events, reply=Found(subject, version, schema_id, deleted=False, schema=schema))
+
+    def _skip_of_lost_ids(self) -> e.IdReached | None:
+        """Return the event that passes over the ids which the log may have lost, if one is due (rule C3).
+
+        The skip grows with the epoch, so it also passes an earlier skip that was itself lost.
+        """
+        recovering_epoch = self._leadership().recovering_epoch
+        epochs = recovering_epoch - self.state.skipped_for_epoch
+        reached = self.state.last_id + epochs * IDS_SKIPPED
+        if epochs <= 0 or reached > SKIPPED_ID_MAX:
+            return None
+        return e.IdReached(reached, recovering_epoch)
 
     # --- deletion ---------------------------------------------------------------------------------------
 

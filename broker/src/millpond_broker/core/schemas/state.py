@@ -96,6 +96,8 @@ class Schemas:
         self.subjects: dict[str, dict[int, Version]] = {}
         self.settings: dict[str, Settings] = {}
         self.last_id = 0
+        self.skipped_for_epoch = 0
+        """The latest election in doubt whose lost ids lie below `last_id` (rule C3), or 0."""
         self.size_bytes = 0
         """The size of all schemas together."""
         self._schemas: dict[int, Schema] = {}
@@ -128,6 +130,7 @@ class Schemas:
                 self.settings[event.subject] = settings
         else:
             assert isinstance(event, e.IdReached), "there are no others"
+            self.skipped_for_epoch = max(self.skipped_for_epoch, event.recovering_epoch)
             self.last_id = max(self.last_id, event.id)
 
     def _add_schema(self, event: e.SchemaAdded) -> None:
@@ -171,7 +174,8 @@ class Schemas:
         """Return events that rebuild this state."""
         settings, schemas = dict(self.settings), dict(self._schemas)
         subjects = {subject: dict(versions) for subject, versions in self.subjects.items()}
-        return _snapshot_events(self.last_id, settings, schemas, subjects)
+        reached = e.IdReached(self.last_id, self.skipped_for_epoch)
+        return _snapshot_events(reached, settings, schemas, subjects)
 
     # --- questions --------------------------------------------------------------------------------------
 
@@ -319,12 +323,12 @@ def schema_added_event(schema_id: int, schema: Schema) -> e.SchemaAdded:
 
 
 def _snapshot_events(
-    last_id: int,
+    reached: e.IdReached,
     settings: dict[str, Settings],
     schemas: dict[int, Schema],
     subjects: dict[str, dict[int, Version]],
 ) -> Iterator[Event]:
-    yield e.IdReached(last_id)
+    yield reached
     for subject, (compatibility, mode) in settings.items():
         yield e.SettingsChanged(subject, compatibility, mode)
     for schema_id, schema in schemas.items():
