@@ -20,9 +20,11 @@ from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
 from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
-from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL
+from millpond_broker.core.leadership import Leadership, leadership_of
+from millpond_broker.core.metadata.commands import LOSSES_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
+from millpond_broker.core.replication.doubt import predates_doubt
 from millpond_broker.core.storage.producer_state import ActiveProducer
 from millpond_broker.core.transactions import messages as m
 from millpond_broker.core.transactions import requests as r
@@ -86,12 +88,13 @@ class TransactionCoordinator:
         feature_level: Callable[[], int],
         has_ended: Callable[[int], asyncio.Task[None]],
         tell_group: NotifyGroup,
+        leadership: Callable[[], Leadership] = Leadership,
     ) -> None:
         """`has_ended`: called with a producer that may have left a transaction open in unknown partitions;
         its task is done when all brokers have checked. `tell_group`: sends an outcome to a consumer group,
         and returns whether the group has it.
         """
-        self._machine = TransactionMachine(partition.options.limits.batch_bytes_max)
+        self._machine = TransactionMachine(partition.options.limits.batch_bytes_max, leadership)
         self.host: Final = MachineHost(
             partition,
             self._machine,
@@ -180,10 +183,30 @@ class TransactionCoordinator:
         """Serve the request, and wait up to POLL_SECONDS_MAX until the aborted transaction no longer blocks
         consumers.
         """
+        holder = self._machine.state.holders.get(request.name)
+        left_open = None if holder is None else holder.transaction
         following: Transaction = await self._ask(request)
-        if (looking := self._checks.get(following.producer_id)) is not None:
+        if left_open is None:
+            return following
+        if (looking := self._checks.get(left_open.producer_id)) is not None:
             await asyncio.wait([looking], timeout=POLL_SECONDS_MAX)
+        if following.producer_id != left_open.producer_id:
+            await self._wait_for_staged_schedules(request.name)
         return following
+
+    async def _wait_for_staged_schedules(self, name: str) -> None:
+        """Wait up to TELL_SECONDS_MAX for the markers of this id's transactions that have scheduled messages.
+        Those of another producer id take effect in the order of the markers (rule S4).
+        """
+        scheduled = SCHEDULED.topic_id.hex()
+        telling = []
+        for decision in self._machine.state.untold.values():
+            if decision.name != name or decision.transaction not in self._announcing:
+                continue
+            if any(part.topic_id == scheduled for part in decision.written):
+                telling.append(self._announcing[decision.transaction])
+        if telling:
+            await asyncio.wait(telling, timeout=TELL_SECONDS_MAX)
 
     async def end(self, request: r.End) -> Transaction | None:
         """Commit or abort a transaction, and return the next one (None if another producer has claimed the
@@ -412,6 +435,7 @@ class Transactions:
         self._tasks: asyncio.TaskGroup | None = None
 
         def start(partition: Partition) -> TransactionCoordinator:
+            leader_epoch = partition.leading()[1].term.leader_epoch
             return TransactionCoordinator(
                 partition,
                 self._markers,
@@ -420,6 +444,7 @@ class Transactions:
                 feature_level=lambda: metadata.image.feature_level,
                 has_ended=self._has_ended,
                 tell_group=self._tell_group,
+                leadership=lambda: leadership_of(metadata.image, *partition.key, leader_epoch),
             )
 
         self._coordinators = Coordinators(TRANSACTIONS, partitions, metadata, start, broker_id)
@@ -488,6 +513,16 @@ class Transactions:
     def has_topics(self, topic_ids: Sequence[bytes]) -> bool:
         """Whether all of these topics exist, as far as this broker knows."""
         return all(topic_id in self._metadata.image.topics for topic_id in topic_ids)
+
+    def may_have_lost(self, topic_id: bytes, number: int, leader_epoch: int) -> bool:
+        """Whether a partition may lack records that it has acknowledged in this leader epoch."""
+        image = self._metadata.image
+        if image.feature_level < LOSSES_LEVEL:  # an older leader may not have told the producer its epoch
+            return False
+        topic = image.topics.get(topic_id)
+        if topic is None or number >= len(topic.partitions):
+            return False
+        return predates_doubt(leader_epoch, topic.partitions[number].recovering_epoch)
 
     def producers(self, topic_id: bytes, number: int) -> Sequence[ActiveProducer]:
         """Return the producers that a partition remembers. Raises NotLeader if another broker leads it."""

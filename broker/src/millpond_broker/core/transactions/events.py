@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import DELEGATION_LEVEL
+from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.metadata.commands import DELEGATION_LEVEL, LOSSES_LEVEL
 
 
 class Taken(NamedTuple):
@@ -23,6 +23,8 @@ class Taken(NamedTuple):
     client_id: str
     address: str
     at_ms: int
+    leader_epoch: int = 0
+    """The epoch of the coordinator that has granted the claim (rule H9). Needs `LOSSES_LEVEL`."""
 
 
 class Delegated(NamedTuple):
@@ -102,6 +104,11 @@ class AskedInVain(NamedTuple):
     epoch: int
 
 
+def _level_of_fields(event: Event) -> int:
+    has_leader_epoch = isinstance(event, Taken) and event.leader_epoch > 0
+    return LOSSES_LEVEL if has_leader_epoch else 0
+
+
 CODEC: Final = EventCodec(
     {
         "taken": Taken,
@@ -114,5 +121,6 @@ CODEC: Final = EventCodec(
         "added": Added,
     },
     {"delegated": DELEGATION_LEVEL, "added": DELEGATION_LEVEL},
+    _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

@@ -7,6 +7,9 @@ its consumer's session has ended. So a producer that dies leaves nothing behind 
 
 A *delegated* producer is a client of gateways, and may use another gateway for each request. So the
 coordinator stores its identity, and what it has added to its open transaction (rule 26).
+
+The log may have lost its end. So a claim never counts on from the epochs of an earlier coordinator, and after
+an election in doubt a producer has to claim its id again before it can commit (rule H9).
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from typing import Any, ClassVar, Final
 
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
 from millpond_broker.core.coordination import Decision, Event
+from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.transactions import events as e
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions import state as s
@@ -39,6 +43,7 @@ IDS_MAX: Final = 10_000
 
 _FORGOTTEN: Final = "its transactional id had not been used for so long that the cluster forgot it"
 _NOT_DELEGATED: Final = "only the gateway at which it began knows its partitions"
+_MAYBE_LOST: Final = "its coordinator may have lost records about it"
 
 
 class TransactionMachine:
@@ -46,9 +51,12 @@ class TransactionMachine:
 
     codec = e.CODEC
 
-    def __init__(self, batch_bytes_max: int = 4 << 20) -> None:
+    def __init__(
+        self, batch_bytes_max: int = 4 << 20, leadership: Callable[[], Leadership] = Leadership
+    ) -> None:
         """`batch_bytes_max`: that of the coordinator's log. The events of a request are one batch."""
         self.state = TransactionsState()
+        self._leadership = leadership
         self._outcome_bytes_max = batch_bytes_max // 2  # the rest is for the request's other events
 
     def apply(self, event: Event) -> None:
@@ -63,6 +71,16 @@ class TransactionMachine:
         except MillpondError as error:
             return Decision(reply=error)
 
+    def _is_inherited(self, holder: Holder) -> bool:
+        """Whether an earlier coordinator gave out the holder's id, and maybe epochs that the log lacks."""
+        return holder.taken_in_epoch < self._leadership().epoch
+
+    def _is_in_doubt(self, holder: Holder) -> bool:
+        """Whether there was an election in doubt since the holder claimed its id. Its transaction may have
+        been aborted then, or may not be the one that the producer means.
+        """
+        return holder.taken_in_epoch < self._leadership().recovering_epoch
+
     # --- producers ------------------------------------------------------------------------------------
 
     def _claim_id(self, request: r.Take, now_ms: int) -> Decision:
@@ -74,7 +92,8 @@ class TransactionMachine:
             _check_owner(name, holder, request.principal)
             if request.is_again and request.instance != holder.instance:
                 raise _fenced_error(name, holder)
-            transaction = _next_transaction(holder.transaction, request.new_producer_id)
+            if not self._is_inherited(holder):
+                transaction = _next_transaction(holder.transaction, request.new_producer_id)
         elif len(self.state.holders) >= IDS_MAX:
             events += self._make_room(request.principal)
         taken = e.Taken(
@@ -86,6 +105,7 @@ class TransactionMachine:
             request.client_id,
             request.address,
             now_ms,
+            self._leadership().epoch,
         )
         effects = [] if holder is None else [holder.transaction]
         return Decision([*events, taken], transaction, effects)
@@ -115,9 +135,16 @@ class TransactionMachine:
         if (repeated := self._answer_if_ended(holder, request)) is not None:
             return repeated
         is_holder = holder.instance == request.instance and holder.delegated is None
-        if not is_holder or holder.transaction != request.transaction:
+        if not is_holder:
+            raise _fenced_error(request.name, holder)
+        if holder.transaction != request.transaction:
+            if self._is_inherited(holder) and not _precedes(request.transaction, holder.transaction):
+                # The log has lost this name. Nobody else has the id, so the producer may claim it again.
+                raise TransactionAborted(transactional_id=request.name, reason=_MAYBE_LOST)
             raise _fenced_error(request.name, holder)
         refusal = request.refusal if request.is_committed else ""
+        if self._is_in_doubt(holder):
+            refusal = _MAYBE_LOST  # also of an abort: after this error the producer claims its id again
         decision = s.Decision(
             request.name,
             request.transaction,
@@ -192,6 +219,8 @@ class TransactionMachine:
     def _add(self, request: r.Add, now_ms: int) -> Decision:
         name = request.name
         holder = self._holder_with(name, request.identity, request.principal)
+        if self._is_in_doubt(holder):
+            raise TransactionAborted(transactional_id=name, reason=_MAYBE_LOST)
         if (delegated := holder.delegated) is None:
             if request.is_check and not request.parts and not _has_unreported_abort(holder):
                 return Decision(
@@ -229,7 +258,12 @@ class TransactionMachine:
             if request.is_committed:
                 raise TransactionAborted(transactional_id=name, reason=_NOT_DELEGATED)
             return self._abort(r.Abort(name, request.new_producer_id), now_ms)
-        if _has_unreported_abort(holder):
+        if self._is_in_doubt(holder):
+            if request.is_committed and holder.contents.is_open:
+                raise TransactionAborted(transactional_id=name, reason=_MAYBE_LOST)
+            if request.is_committed:  # it repeats the last commit, or means a transaction that was lost
+                raise InvalidRequest(reason=f"the outcome for {name!r} is unknown: {_MAYBE_LOST}")
+        elif _has_unreported_abort(holder):
             if request.is_committed:
                 raise _fenced_error(name, holder)
             # Ending an empty transaction stores that the producer has given up the lost one.
@@ -360,6 +394,11 @@ def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transac
     if transaction.epoch >= EPOCH_MAX:
         return Transaction(new_producer_id, 0)
     return Transaction(transaction.producer_id, transaction.epoch + 1)
+
+
+def _precedes(transaction: Transaction, other: Transaction) -> bool:
+    """Whether a transaction has the producer id of the other, and an earlier epoch."""
+    return transaction.producer_id == other.producer_id and transaction.epoch < other.epoch
 
 
 def _fenced_error(name: str, holder: Holder) -> ProducerFenced:

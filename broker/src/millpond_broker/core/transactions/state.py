@@ -80,6 +80,8 @@ class Holder:
     """The producer's identity, if it is a gateway's client (rule 26)."""
     contents: Contents = field(default_factory=Contents)
     """Empty unless `delegated` is set."""
+    taken_in_epoch: int = 0
+    """The leader epoch of the coordinator from which the producer has the id."""
 
 
 class TransactionsState:
@@ -108,6 +110,7 @@ class TransactionsState:
             event.address,
             event.at_ms,
             None if known is None else known.last,
+            taken_in_epoch=event.leader_epoch,
         )
         if known is not None:
             self.names.pop(known.transaction.producer_id, None)
@@ -196,6 +199,7 @@ def _snapshot_events(
             holder.client_id,
             holder.address,
             holder.at_ms,
+            holder.taken_in_epoch,
         )
         decisions = by_name.get(name, [])
         if holder.last is not None and holder.last.transaction not in untold:
