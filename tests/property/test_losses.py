@@ -13,6 +13,7 @@ import pytest
 from millpond._transport.gateways.consumer import GroupOffset, set_offsets
 from millpond.backup import back_up, restore
 from millpond.backup.writing import _BackupRun
+from millpond.errors import TransactionAborted
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.mixed.keepers import Shelf
@@ -290,6 +291,19 @@ async def test_a_table_shows_its_own_write_at_the_offset_of_a_lost_record(world,
                 await table.set(b"lost", b"%d" % number)
         await table.set(b"new", b"value")
         assert dict(table) == {b"new": b"value"}
+
+
+@story
+async def test_a_transaction_that_has_lost_a_record_is_not_committed(world, client):
+    async with client.producer(transactional_id="billing") as producer:
+        with pytest.raises(TransactionAborted):  # noqa: PT012 - it is raised at the end of the block
+            async with producer.transaction():
+                await producer.send("jobs", b"kept")
+                async with losing(world):
+                    await producer.send("jobs", b"lost")
+        async with producer.transaction():
+            await producer.send("jobs", b"new")
+    assert await values_of(client, "jobs") == [b"new"]
 
 
 @story

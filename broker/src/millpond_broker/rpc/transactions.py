@@ -95,9 +95,6 @@ class TransactionService:
             for partition, records in zip(topic.partitions, topic.records, strict=False):
                 if records:
                     await transactions.acknowledged(topic.topic_id, partition, transaction, records)
-        topic_ids = [each.topic_id for each in request.written] + [
-            each.topic_id for each in request.acknowledged
-        ]
         following = await coordinator.end(
             r.End(
                 name,
@@ -114,12 +111,23 @@ class TransactionService:
                 ),
                 tuple(request.groups),
                 request.metadata_version,
-                refusal=""
-                if transactions.has_topics(topic_ids)
-                else "one of its topics was deleted meanwhile",
+                refusal=self._why_not_committable(request),
             )
         )
         return pb.EndTransactionResponse(next=None if following is None else _transaction_name(following))
+
+    def _why_not_committable(self, request: pb.EndTransactionRequest) -> str:
+        """Return why a part of the transaction may be gone (rule 20); empty if nothing suggests that."""
+        topic_ids = [each.topic_id for each in request.written]
+        topic_ids += [each.topic_id for each in request.acknowledged]
+        if not self._transactions.has_topics(topic_ids):
+            return "one of its topics was deleted meanwhile"
+        for topic in request.written:
+            for number, leader_epoch in zip(topic.partitions, topic.leader_epochs, strict=False):
+                is_known = leader_epoch >= 0
+                if is_known and self._transactions.may_have_lost(topic.topic_id, number, leader_epoch):
+                    return "one of its partitions may have lost records meanwhile"
+        return ""
 
     async def _delegate(self, request: pb.DelegateRequest) -> pb.DelegateResponse:
         transactions, name = self._transactions, request.transactional_id

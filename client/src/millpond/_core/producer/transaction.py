@@ -26,6 +26,8 @@ class TransactionWrites:
         """Topic ids and numbers of all partitions that an attempt was sent to."""
         self.records: dict[tuple[bytes, int], int] = {}
         """The number of acknowledged records in each partition."""
+        self.leader_epochs: dict[tuple[bytes, int], int] = {}
+        """For each partition, the earliest leader epoch in which a batch was acknowledged."""
         self.error: MillpondError | None = None
         """The first error of a batch, which prevents the commit."""
         self.reason = ""
@@ -59,6 +61,12 @@ class TransactionWrites:
             self.failed(batch.error)
         else:
             self._add(self.records, batch)
+            self.acknowledged_in(batch.queue.topic_id, batch.queue.partition, batch.acked_epoch)
+
+    def acknowledged_in(self, topic_id: bytes, partition: int, leader_epoch: int) -> None:
+        """Note that a partition has acknowledged a part of the transaction in this leader epoch."""
+        earliest = self.leader_epochs.get((topic_id, partition), leader_epoch)
+        self.leader_epochs[topic_id, partition] = min(earliest, leader_epoch)
 
     def expected_record_counts(self, unsettled: Iterable[PendingBatch]) -> dict[tuple[bytes, int], int]:
         """How many records there will be in the partitions of these batches, once they are acknowledged."""

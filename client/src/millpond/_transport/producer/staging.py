@@ -71,6 +71,8 @@ class Staging:
             raise
         self._check_not_aborted()
         writes.partitions[kept_in.topic_id, partition] = None
+        # The answer has no leader epoch, so the one in the metadata stands in for it.
+        writes.acknowledged_in(kept_in.topic_id, partition, kept_in.partitions[partition].leader_epoch)
         name = message.topic_id, found.id
         found.replaced = self._is_there.get(name, found.replaced)
         self._is_there[name] = not message.cancel

@@ -392,7 +392,11 @@ class Transactional:
             transaction=pb.TransactionName(producer_id=identity.producer_id, producer_epoch=identity.epoch),
             commit=commit,
             written=[
-                pb.WrittenPartitions(topic_id=topic_id, partitions=numbers)
+                pb.WrittenPartitions(
+                    topic_id=topic_id,
+                    partitions=numbers,
+                    leader_epochs=[writes.leader_epochs.get((topic_id, number), -1) for number in numbers],
+                )
                 for topic_id, numbers in writes.by_topic().items()
             ],
             metadata_version=max(0, self._connection.view.version),
