@@ -1,0 +1,218 @@
+"""A coordinator whose log has lost its end gives out no number a second time (rules H9, C3 and S1).
+
+A disk that forgets leaves no trace. An unclean election is marked in the metadata.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from millpond.errors import InvalidRequest, ProducerFenced, TransactionAborted
+from millpond.gateways import delegated_transactions, view_of
+from millpond.wire.partitioner import partition_for
+from millpond.wire.schedules import partition_of
+from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
+from millpond_broker.schemas import registry
+from tests.sim.cluster.schemas import SetChecking
+from tests.sim.cluster.script import play, replica, values_of, within
+
+pytestmark = pytest.mark.simulated
+
+BILLING = ("__transactions", partition_for(b"billing", TRANSACTIONS.partitions))
+"""The log of the coordinator that has the transactional id `billing`."""
+REMINDERS = ("__scheduled", partition_of("jobs", "reminder"))
+TIMEOUT_MS = 600_000
+
+
+def story(*, brokers):
+    """Make a test of a story that gets the world, a client, and the empty topic `jobs` on broker 1."""
+
+    def make_test(told):
+        async def with_topic(world, client):
+            await client.admin.create_topic("jobs", partitions=1, replicas=1)
+            await client.admin.reassign("jobs", {0: [1]}, wait=True)
+            await told(world, client)
+
+        def test():
+            play(with_topic, brokers=brokers, voters=1)
+
+        return test
+
+    return make_test
+
+
+@pytest.fixture(autouse=True)
+def _schemas_are_checked_without_a_process(monkeypatch):
+    monkeypatch.setattr(registry, "ProcessChecker", SetChecking)
+
+
+@asynccontextmanager
+async def forgetting(world, topic, number):
+    """The disk of the only broker forgets what the block writes to a partition."""
+    await asyncio.sleep(2)  # the coordinator stores what it has put off
+    segment = replica(world, 1, topic, number).log._segments.last
+    end = segment.path, segment.size_bytes
+    yield
+    host = world.hosts[1]
+    host.kill()
+    host.disk.cut(*end)
+    host.start()
+    await within(30, world.is_whole)
+
+
+@asynccontextmanager
+async def electing_uncleanly(world, client, topic, number):
+    """Of four brokers, one becomes the leader of a partition without what the block has written to it."""
+    await client.admin.reassign(topic, {number: [2, 3, 4]}, wait=True)
+    await asyncio.sleep(3)
+    world.hosts[4].kill()
+    await asyncio.sleep(15)
+    yield
+    world.hosts[2].kill()
+    world.hosts[3].kill()
+    await asyncio.sleep(10)
+    world.hosts[4].start()
+    await asyncio.sleep(5)
+    await client.admin.elect_leaders(topic, partitions=[number], unclean=True)
+    world.hosts[2].start()
+    world.hosts[3].start()
+    await within(90, world.is_whole)
+
+
+async def commit(producer, value):
+    async with producer.transaction():
+        await producer.send("jobs", value)
+
+
+# --- transactions -----------------------------------------------------------------------------------------
+
+
+@story(brokers=1)
+async def test_a_new_producer_does_not_commit_the_open_transaction_of_its_predecessor(world, client):
+    async with client.producer(transactional_id="billing") as old:
+        await commit(old, b"kept")
+        async with forgetting(world, *BILLING):
+            await commit(old, b"forgotten")
+            left_open = old.transaction()
+            await left_open.__aenter__()
+            await old.send("jobs", b"never committed")
+        async with client.producer(transactional_id="billing") as new:
+            await commit(new, b"new")
+        assert await values_of(client, "jobs") == [b"kept", b"forgotten", b"new"]
+
+
+@story(brokers=1)
+async def test_a_producer_whose_epoch_was_forgotten_loses_one_transaction_and_goes_on(world, client):
+    async with client.producer(transactional_id="billing") as producer:
+        await commit(producer, b"kept")
+        async with forgetting(world, *BILLING):
+            await commit(producer, b"forgotten")
+        with pytest.raises(TransactionAborted):
+            await commit(producer, b"aborted")
+        await commit(producer, b"new")
+    assert await values_of(client, "jobs") == [b"kept", b"forgotten", b"new"]
+
+
+@story(brokers=4)
+async def test_a_transaction_whose_abort_was_lost_is_not_committed(world, client):
+    async with client.producer(transactional_id="billing") as producer:
+        await commit(producer, b"kept")
+        with pytest.raises(TransactionAborted):  # noqa: PT012 - it is raised at the end of the block
+            async with producer.transaction(), electing_uncleanly(world, client, *BILLING):
+                await producer.send("jobs", b"aborted")
+                await client.admin.abort_transaction("billing")
+        await commit(producer, b"new")
+    assert await values_of(client, "jobs") == [b"kept", b"new"]
+
+
+@story(brokers=1)
+async def test_a_forgotten_identity_is_not_given_to_another_client_of_a_gateway(world, client):
+    transactions = delegated_transactions(client)
+    jobs = [(view_of(client).topics["jobs"], 0)]
+    await transactions.take("billing", TIMEOUT_MS)
+    async with forgetting(world, *BILLING):
+        old = await transactions.take("billing", TIMEOUT_MS)
+        old_transaction = await transactions.add("billing", old, jobs)
+    new = await transactions.take("billing", TIMEOUT_MS)
+    assert (await transactions.add("billing", new, jobs)).name != old_transaction.name
+    with pytest.raises(ProducerFenced):
+        await transactions.end("billing", old, commit=True)
+
+
+@story(brokers=4)
+async def test_a_client_of_a_gateway_needs_a_new_identity_after_an_election_in_doubt(world, client):
+    transactions = delegated_transactions(client)
+    jobs = [(view_of(client).topics["jobs"], 0)]
+    identity = await transactions.take("billing", TIMEOUT_MS)
+    await transactions.add("billing", identity, jobs)
+    await transactions.end("billing", identity, commit=True)
+    async with electing_uncleanly(world, client, *BILLING):
+        lost = await transactions.add("billing", identity, jobs)
+    with pytest.raises(InvalidRequest):  # it must not pass for a repetition of the first commit
+        await transactions.end("billing", identity, commit=True)
+    with pytest.raises(TransactionAborted):
+        await transactions.add("billing", identity, jobs)
+    await transactions.end("billing", identity, commit=False)
+    identity = await transactions.take("billing", TIMEOUT_MS, identity)
+    new = await transactions.add("billing", identity, jobs)
+    assert new.name.producer_id != lost.name.producer_id
+    await transactions.end("billing", identity, commit=True)
+
+
+# --- scheduled messages -----------------------------------------------------------------------------------
+
+
+@story(brokers=1)
+async def test_a_producer_goes_on_scheduling_after_its_requests_were_forgotten(world, client):
+    async with client.producer() as producer:
+        await producer.schedule("jobs", b"replaced", delay=20, id="reminder")
+        async with forgetting(world, *REMINDERS):
+            await producer.schedule("jobs", b"forgotten", delay=20, id="reminder")
+        await producer.schedule("jobs", b"new", delay=1, id="reminder")
+    await asyncio.sleep(25)
+    assert await values_of(client, "jobs") == [b"new"]
+
+
+@story(brokers=1)
+async def test_a_new_message_is_not_taken_for_a_retry_of_a_forgotten_one(world, client):
+    async def post(value):
+        async with client.producer() as producer:
+            await producer.schedule("jobs", value, delay=0.1, id="reminder")
+        await asyncio.sleep(3)
+
+    await post(b"kept")
+    async with forgetting(world, *REMINDERS):
+        await post(b"forgotten")
+    await post(b"new")
+    assert await values_of(client, "jobs") == [b"kept", b"forgotten", b"new"]
+
+
+@story(brokers=4)
+async def test_a_transaction_whose_scheduled_message_was_lost_is_not_committed(world, client):
+    async with client.producer() as producer:
+        await producer.schedule("jobs", b"kept", delay=1000, id="reminder")
+    async with client.producer(transactional_id="billing", transaction_timeout=600) as producer:
+        await commit(producer, b"first")
+        await client.admin.reassign(BILLING[0], {BILLING[1]: [1, 2, 3]}, wait=True)
+        with pytest.raises(TransactionAborted, match="one of its partitions"):
+            async with producer.transaction(), electing_uncleanly(world, client, *REMINDERS):
+                await producer.schedule("jobs", b"lost", delay=1, id="reminder")
+
+
+# --- schemas ----------------------------------------------------------------------------------------------
+
+
+@story(brokers=4)
+async def test_a_new_schema_does_not_get_the_id_of_a_lost_one(world, client):
+    async def register(text):
+        return (await client.admin.register_schema(f"subject {text}", text)).id
+
+    assert await register("1") == 1
+    async with electing_uncleanly(world, client, "__schemas", 0):
+        assert await register("2") == 2
+    first = await register("3")
+    assert first > 2
+    assert await register("4") == first + 1
