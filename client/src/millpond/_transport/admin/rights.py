@@ -121,7 +121,21 @@ async def change_quota(
 
 
 async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:
-    """Get quota usage from each running broker. Those that do not answer are left out, unless none does."""
+    """Get quota usage from each running broker. Those that do not answer are left out, unless none does.
+
+    The newest answer is not older than the client's view, so it has the quotas that this client has set.
+    """
+    version = connection.view.version
+    rounds = 0
+    while True:
+        answers = await _ask_all_for_quotas(connection, deadline)
+        if any(answer.version >= version for answer in answers):
+            return answers
+        rounds += 1
+        await connection.pause(rounds, deadline, "DescribeQuotas")
+
+
+async def _ask_all_for_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:
     brokers = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(
