@@ -252,6 +252,7 @@ class Group:
                 jitter=random.random,
                 has_letters=number != LETTERS,
             )
+            table.letters.has_unsized_batches = True
             offsets = [each.offset for each in at_work if each.partition == number]
             if offsets:  # the last process died while handling these
                 holds = [(table.changes.new_ticket(), Range(offset, offset + 1)) for offset in offsets]

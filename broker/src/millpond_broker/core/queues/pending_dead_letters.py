@@ -49,6 +49,10 @@ class Letters:
         self._waiting: dict[int, int] = {}
         """Offsets by ticket, in order."""
         self._loaded_producer_id = None if self.posting is None else self.posting.producer_id
+        self.has_unsized_batches = False
+        """Whether the first letter may have been posted with others although no size is stored. The embedded
+        queue does that, and finds them again by their producer id.
+        """
         for offset, entry in sorted(changes.progress.again.items(), key=lambda item: item[1].ticket):
             if entry.is_dead:
                 self._waiting[entry.ticket] = offset
@@ -92,7 +96,8 @@ class Letters:
         ]
         first = self.next()
         if dropped and first and first[0][1].ticket == dropped[0] and self.posting is not None:
-            self._changes.pending.posting = self._renewed()
+            skipped = self.posting._replace(sequence=self.posting.sequence + 1)
+            self._changes.pending.posting = skipped if self.has_unsized_batches else self._renewed()
         for ticket in dropped:
             del self._waiting[ticket]
 
