@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from millpond_broker.core.metadata.commands import LOSSES_LEVEL
+from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 
 
@@ -22,7 +22,7 @@ def leadership_of(image: MetadataImage, topic_id: bytes, number: int, leader_epo
 
     Both epochs are 0 while older brokers may lead next, which could not load events that have them.
     """
-    if image.feature_level < LOSSES_LEVEL:
+    if image.feature_level < LEADERSHIP_LEVEL:
         return Leadership()
     recovering_epoch = image.topics[topic_id].partitions[number].recovering_epoch or 0
     # The metadata may already describe a successor.

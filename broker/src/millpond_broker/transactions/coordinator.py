@@ -21,7 +21,7 @@ from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
 from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.leadership import Leadership, leadership_of
-from millpond_broker.core.metadata.commands import LOSSES_LEVEL, TRANSACTIONS_LEVEL
+from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.replication.doubt import predates_doubt
@@ -517,7 +517,7 @@ class Transactions:
     def may_have_lost(self, topic_id: bytes, number: int, leader_epoch: int) -> bool:
         """Whether a partition may lack records that it has acknowledged in this leader epoch."""
         image = self._metadata.image
-        if image.feature_level < LOSSES_LEVEL:  # an older leader may not have told the producer its epoch
+        if image.feature_level < LEADERSHIP_LEVEL:  # an older leader may not have told the producer its epoch
             return False
         topic = image.topics.get(topic_id)
         if topic is None or number >= len(topic.partitions):

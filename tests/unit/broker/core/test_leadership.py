@@ -2,7 +2,7 @@
 
 from millpond.wire.errors import TransactionAborted
 from millpond_broker.core.leadership import Leadership
-from millpond_broker.core.metadata.commands import LOSSES_LEVEL
+from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL
 from millpond_broker.core.schemas.events import IdReached
 from millpond_broker.core.schemas.machine import SKIPPED_ID_MAX, Register, SchemaMachine
 from millpond_broker.core.schemas.state import Schema
@@ -50,7 +50,7 @@ def test_only_events_with_an_epoch_need_the_new_feature_level():
     without = TransactionMachine().decide(take, 0).events
     with_epoch = TransactionMachine(leadership=lambda: Leadership(epoch=1)).decide(take, 0).events
     assert TransactionMachine.codec.level_of(without) == 0
-    assert TransactionMachine.codec.level_of(with_epoch) == LOSSES_LEVEL
+    assert TransactionMachine.codec.level_of(with_epoch) == LEADERSHIP_LEVEL
 
 
 def test_schema_ids_skip_once_for_an_election_in_doubt():

@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 12
+FEATURE_LEVEL: Final = 13
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -45,6 +45,7 @@ next one. What each level adds:
   idempotency keys.
 - 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
   log has lost records.
+- 13: transactional ids and skipped schema ids are stored with their coordinator's leader epoch.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -147,6 +148,8 @@ VIEW_LEVEL: Final = 11
 """The feature level from which rules can allow `view`."""
 LOSSES_LEVEL: Final = 12
 """From this level on, leaders and the coordinators of queues tell each other about lost records."""
+LEADERSHIP_LEVEL: Final = 13
+"""From this level on, coordinators store their leader epoch beside the numbers that they give out."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import LOSSES_LEVEL, SCHEMAS_LEVEL
+from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, SCHEMAS_LEVEL
 
 
 class SchemaAdded(NamedTuple):
@@ -58,12 +58,12 @@ class IdReached(NamedTuple):
 
     id: int
     recovering_epoch: int = 0
-    """The latest election in doubt for which ids were skipped (rule C3). Needs `LOSSES_LEVEL`."""
+    """The latest election in doubt for which ids were skipped (rule C3). Needs `LEADERSHIP_LEVEL`."""
 
 
 def _level_of_fields(event: Event) -> int:
     has_epoch = isinstance(event, IdReached) and event.recovering_epoch > 0
-    return LOSSES_LEVEL if has_epoch else 0
+    return LEADERSHIP_LEVEL if has_epoch else 0
 
 
 CODEC: Final = EventCodec(

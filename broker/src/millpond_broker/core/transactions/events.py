@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import DELEGATION_LEVEL, LOSSES_LEVEL
+from millpond_broker.core.metadata.commands import DELEGATION_LEVEL, LEADERSHIP_LEVEL
 
 
 class Taken(NamedTuple):
@@ -24,7 +24,7 @@ class Taken(NamedTuple):
     address: str
     at_ms: int
     leader_epoch: int = 0
-    """The epoch of the coordinator that has granted the claim (rule H9). Needs `LOSSES_LEVEL`."""
+    """The epoch of the coordinator that has granted the claim (rule H9). Needs `LEADERSHIP_LEVEL`."""
 
 
 class Delegated(NamedTuple):
@@ -106,7 +106,7 @@ class AskedInVain(NamedTuple):
 
 def _level_of_fields(event: Event) -> int:
     has_leader_epoch = isinstance(event, Taken) and event.leader_epoch > 0
-    return LOSSES_LEVEL if has_leader_epoch else 0
+    return LEADERSHIP_LEVEL if has_leader_epoch else 0
 
 
 CODEC: Final = EventCodec(
