@@ -68,6 +68,40 @@ def test_a_replaced_replica_sets_aside_exactly_what_the_others_lack(forgotten):
     play(story)
 
 
+def test_a_compacted_replica_that_starts_over_sets_aside_what_a_second_round_would_have_found():
+    async def story(world, client):
+        config = {"cleanup_policy": "compact", "unclean_election": True}
+        await client.admin.create_topic("orders", partitions=1, replicas=2, min_insync=1, config=config)
+        await client.admin.reassign("orders", {0: [4, 5]}, wait=True)
+        acknowledged = set()
+
+        async def write(name, count):
+            async with client.producer(delivery_timeout=60) as producer:
+                for number in range(count):
+                    value = f"{name} {number}".encode()
+                    await producer.send("orders", value, key=value)
+                    acknowledged.add(value)
+            await asyncio.sleep(20)  # until a checkpoint has the high watermark
+
+        await write("both", 2)
+        world.hosts[5].kill()
+        await asyncio.sleep(10)
+        world.hosts[4].stop()  # so that the next records begin an epoch
+        await asyncio.sleep(20)
+        world.hosts[4].start()
+        await write("first", 3)
+        for name, count, leaving, coming in [("second", 4, 4, 5), ("third", 3, 5, 4), ("fourth", 1, 4, 5)]:
+            world.hosts[leaving].kill()
+            await asyncio.sleep(10)
+            world.hosts[coming].start()
+            await write(name, count)
+        world.hosts[4].start()
+        await within(60, world.is_whole)
+        assert {*await values_of(client, "orders"), *values_set_aside(world)} == acknowledged
+
+    play(story, brokers=5, voters=3)
+
+
 def test_an_election_in_doubt_is_reported_for_a_while_and_another_is_not(monkeypatch):
     async def story(world, client):
         await fill(client)

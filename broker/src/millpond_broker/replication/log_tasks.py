@@ -288,6 +288,12 @@ class LogWork:
         if isinstance(work, Mend):
             await self._mend(partition, log, work.mending)
             return
+        cuts_committed = isinstance(work, Truncate) and work.offset < log.high_watermark
+        if cuts_committed and log.options.compaction is not None:
+            # After an unclean election. The records to truncate may have replaced older ones that this log
+            # has compacted away, and that the leader still has. The logs may also diverge before this offset,
+            # which only a further round would show, so all that is removed is set aside (rule 5).
+            work = Clear(log.log_start, sets_aside=True)
         try:
             if isinstance(work, Truncate | Clear) and work.sets_aside:
                 first_removed = work.offset if isinstance(work, Truncate) else log.log_start
@@ -296,10 +302,6 @@ class LogWork:
                 case Reopen():
                     await self._disk.run(log.reopen)
                     event(_log, logging.WARNING, "log_reopened", log=str(partition.name), log_end=log.log_end)
-                case Truncate(offset) if log.options.compaction is not None and offset < log.high_watermark:
-                    # After an unclean election. The records to truncate may have replaced older ones that
-                    # this log has compacted away, and that the leader still has.
-                    await self._disk.run(lambda: log.restart_at(log.log_start))
                 case Truncate(offset):
                     await self._disk.run(lambda: log.truncate(offset))
                 case Clear(offset):
