@@ -166,6 +166,21 @@ async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client)
     assert await work(client) == first + new
 
 
+def test_a_wait_for_messages_that_ends_during_a_fail_over_is_no_error(caplog):
+    async def told(world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        assert await client.receipts.receive("jobs", "g") == []
+        waiting = asyncio.create_task(client.receipts.receive("jobs", "g", wait=1))
+        await asyncio.sleep(0.5)
+        world.hosts[1].kill()
+        await asyncio.sleep(2)
+        world.hosts[1].start()
+        assert await waiting == []
+
+    play(told, brokers=1, voters=1)
+    assert "look at" not in caplog.text
+
+
 # --- producers --------------------------------------------------------------------------------------------
 
 

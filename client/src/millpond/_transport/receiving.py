@@ -14,12 +14,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import decode_batch, parse_batch
-from millpond.wire.errors import (
-    CorruptBatch,
-    MillpondError,
-    OperationTimeout,
-    UnsupportedFormat,
-)
+from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
 from millpond.wire.header import parse_header
 from millpond.wire.record import NO_HEADERS, Record, TopicPartition
 
@@ -128,9 +123,17 @@ def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, R
 
 
 async def look(connection: Connection, places: Sequence[QueuePartition], deadline: Deadline) -> None:
-    """Wait until one of these partitions has messages, or until the deadline. Takes none."""
+    """Wait until one of these partitions has messages, or until the deadline. Takes none.
+
+    An error only ends the wait. The caller asks for messages next, and that call retries or raises: it has
+    the client's timeout, while this deadline may be shorter than a fail-over.
+    """
 
     async def look_at(place: QueuePartition) -> None:
+        with suppress(MillpondError):
+            await poll(place)
+
+    async def poll(place: QueuePartition) -> None:
         while (left_s := connection.left_s(deadline)) > 0:
             wait_ms = round(1000 * min(left_s, POLL_SECONDS))
             request = pb.ReceiveRequest(**place.fields(), wait_ms=wait_ms, redriven_only=place.redriven_only)
@@ -142,10 +145,7 @@ async def look(connection: Connection, places: Sequence[QueuePartition], deadlin
 
     looking = [connection.start(look_at(place), f"look at {place.partition}") for place in places]
     try:
-        with suppress(OperationTimeout):
-            for done in asyncio.as_completed(looking):
-                await done
-                return
+        await asyncio.wait(looking, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for task in looking:
             task.cancel()
