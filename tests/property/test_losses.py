@@ -110,20 +110,82 @@ async def test_a_queue_without_workers_counts_the_new_jobs_and_retention_keeps_t
     assert await work(client) == new
 
 
-@story
-async def test_offsets_that_a_log_has_skipped_do_not_fill_a_queue(world, client):
+async def skip_offsets(world, client):
+    """Make the log skip millions of offsets between its jobs, in a queue with room for 100. Return them."""
     await client.admin.alter_queue("jobs", "g", depth=100)
-    kept, end = await send(client, "kept", 1), end_of_file(world)
+    kept = await send(client, "kept", 1, keys=[b"k"])
+    end = end_of_file(world)
     await client.admin.alter_topic("jobs", config={"flush_interval_ms": 100})
     await send(client, "lost", 5)
     await asyncio.sleep(15)  # a checkpoint counts them now, so the next start knows that they are missing
     await lose_since(world, end)
-    new = await send(client, "first", 2)
-    await asyncio.sleep(3)
-    new += await send(client, "second", 2)
+    new = await send(client, "first", 2, keys=[b"k"] * 2)
     assert replica(world, 1, "jobs").log.log_end > 1_000_000
-    assert (await client.admin.describe_queue("jobs", "g")).ready == 5
-    assert await work(client) == kept + new
+    return kept + new
+
+
+async def check_room_and_counts(client, waiting):
+    for _ in range(2):  # the first send only makes the leader read the queue's state
+        await asyncio.sleep(3)
+        waiting = waiting + await send(client, "more", 2, keys=[b"k"] * 2)
+    assert (await client.admin.describe_queue("jobs", "g")).ready == len(waiting)
+    assert await client.admin.purge("jobs", "g", state="ready", dry_run=True) == len(waiting)
+    return waiting
+
+
+@story
+async def test_offsets_that_a_log_has_skipped_do_not_fill_a_queue(world, client):
+    waiting = await check_room_and_counts(client, await skip_offsets(world, client))
+    assert await work(client) == waiting
+
+
+@story
+async def test_skipped_offsets_are_no_messages_after_a_trim_and_a_restart(world, client):
+    _, *new = await skip_offsets(world, client)
+    await asyncio.sleep(1)
+    await client.admin.trim_topic("jobs", before=replica(world, 1, "jobs").lost_records[-1].next_offset)
+    world.hosts[1].stop()
+    await asyncio.sleep(20)
+    world.hosts[1].start()
+    await within(30, world.is_whole)
+    waiting = await check_room_and_counts(client, new)
+    assert await client.admin.purge("jobs", "g") == len(waiting)
+
+
+@story
+async def test_skipped_offsets_do_not_fill_a_paused_queue_that_has_a_worker(world, client):
+    waiting = await skip_offsets(world, client)
+    await client.admin.pause_queue("jobs", "g")
+    working = asyncio.create_task(work(client, 10))
+    await check_room_and_counts(client, waiting)
+    assert await working == []
+
+
+@story
+async def test_skipped_offsets_do_not_fill_a_queue_with_a_filter(world, client):
+    await client.admin.alter_queue("jobs", "g", filter="key = k")
+    await skip_offsets(world, client)
+    assert (await client.admin.describe_queue("jobs", "g")).ready == 3
+    await send(client, "more", 2, keys=[b"k"] * 2)
+
+
+@story
+async def test_skipped_offsets_do_not_fill_a_restored_queue(world, client):
+    waiting = await skip_offsets(world, client)
+    await back_up(client, shelf := Shelf())
+    await restored(client, shelf)
+    await check_room_and_counts(client, waiting)
+
+
+def test_skipped_offsets_do_not_fill_a_queue_on_a_replica_that_has_copied_the_log():
+    async def told(world, client):
+        await client.admin.create_topic("jobs", partitions=1, replicas=1, config=NEVER_SYNCED)
+        await client.admin.reassign("jobs", {0: [1]}, wait=True)
+        waiting = await skip_offsets(world, client)
+        await client.admin.reassign("jobs", {0: [2]}, wait=True)
+        await check_room_and_counts(client, waiting)
+
+    play(told, brokers=2, voters=1)
 
 
 @story

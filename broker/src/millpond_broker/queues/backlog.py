@@ -259,7 +259,10 @@ class Backlogs:
         if (sieve := state.sieve) is not None:  # what is not judged yet must not stop the sends of others
             end = sieve.end
             settled += sum(starmap(sieve.count, progress.passed.missing(sieve.start, end)))
-        return max(0, end - max(progress.head, bounds.log_start) - settled)
+        start = max(progress.head, bounds.log_start)
+        for gap in state.gaps().within(start, end):
+            settled += sum(part.end - part.start for part in progress.passed.missing(*gap))
+        return max(0, end - start - settled)
 
 
 def _is_same_queue(read: QueueSettings, image: MetadataImage, place: Place) -> bool:

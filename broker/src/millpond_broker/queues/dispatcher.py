@@ -59,7 +59,7 @@ from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.unpacked import UnpackedBatches
-from millpond_broker.replication.gaps import known_gaps
+from millpond_broker.replication.gaps import gaps_of
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -372,6 +372,7 @@ class Dispatcher:
             cuts=loaded.cuts,
         )
         table.key_of = MessageKeys(self.partition).find
+        table.gaps = lambda: gaps_of(self.partition)
         table.follow(self._settings())
         if self._level() >= SHELF_LEVEL:
             table.allow_shelving()
@@ -709,8 +710,6 @@ class Dispatchers:
         if loaded is None:
             return await self._wait_for_table(self.of(group, topic_id, number))
         assert isinstance(loaded, Loaded), "it was a request to read"
-        if self._has_letters(topic_id):  # a worker would pass these offsets, so they are no backlog
-            loaded.progress.apply(Change(await known_gaps(found.partition)))
         table, bounds = found.build_table(loaded), found.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         if len(table.letters):

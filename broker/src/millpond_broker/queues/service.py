@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
-from millpond.wire.ranges import Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import (
@@ -62,7 +62,6 @@ from millpond_broker.queues.single_messages import Cancelled, Found, SingleMessa
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import Leased, WorkSession
-from millpond_broker.replication.gaps import past_gap
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
@@ -200,23 +199,14 @@ class WorkQueues:
         `reason`. Raises BrokerNotReady if the page would be short only because the filter is behind.
         """
         self._check_feature_level()
-        while True:
-            found = await self._list_offsets(queue, state, start, limit, reason)
-            if not found or state not in (State.READY, State.DEAD):
-                return found
-            # A log that has lost files goes on millions of offsets later, and those look like messages.
-            start = await past_gap(self._partitions.find(queue.topic_id, queue.number), found[0].offset)
-            if start == found[0].offset:
-                return found
-
-    async def _list_offsets(
-        self, queue: Queue, state: State, start: int, limit: int, reason: str
-    ) -> list[Listed]:
         log_end = self._partitions.find(queue.topic_id, queue.number).stable_end
         table = await self._dispatchers.view(*queue)
         is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end
         found, limit = list[Listed](), min(limit, LISTED_MAX)
-        for first, end in pairwise([start, *listing_ends(table, state, start)]):
+        # These states need no entry for a message, so each offset of a gap would pass for one.
+        gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
+        parts = pairwise([start, *listing_ends(table, state, start)])
+        for first, end in [between for part in parts for between in gaps.missing(*part)]:
             now_ms = self._clock.now_ms()
             found += list_records(table, state, now_ms, first, limit - len(found), reason=reason, end=end)
             if len(found) >= limit:

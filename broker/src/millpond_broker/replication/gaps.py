@@ -1,16 +1,14 @@
 """Shows readers the gaps that missing files have left in a log, as records that were given up (rule 52).
 
-Nothing is stored for such a gap. In a log that is not compacted, every gap is one, so any replica can tell.
+No batch is stored for such a gap. In a log that is not compacted, every gap is one, so any replica can tell.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 
 from millpond.wire.compacted import marked_as_lost
-from millpond.wire.errors import MillpondError
-from millpond.wire.ranges import Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.scan import StoredBatch
@@ -30,22 +28,15 @@ def with_gaps_marked(partition: Partition, offset: int, stored: list[StoredBatch
     return marked
 
 
-async def past_gap(partition: Partition, offset: int) -> int:
-    """Return the end of the gap in which an offset lies; the offset itself if there is none, or if the log
-    cannot be read. The gaps of a compacted log do not count.
+def gaps_of(partition: Partition) -> OffsetSet:
+    """Return the offsets whose records are lost or never existed, without a read. Do not change the result.
+
+    The gaps of a compacted log do not count: they look like those that compaction leaves.
     """
-    with suppress(MillpondError):
-        await partition.warmth.wait(offset)
-        if partition.leading()[0].options.compaction is None:
-            stored = partition.read(offset, 1)
-            return max(offset, stored[0].batch.header.base_offset if stored else partition.high_watermark)
-    return offset
-
-
-async def known_gaps(partition: Partition) -> list[Range]:
-    """Return the gaps that this replica has left for its missing files, with the offsets that it skipped."""
-    gaps = [Range(first, await past_gap(partition, first)) for first, _ in partition.lost_records]
-    return [gap for gap in gaps if gap.start < gap.end]
+    log = partition.log
+    if log is None or log.options.compaction is not None:
+        return OffsetSet()
+    return log.producers.gaps
 
 
 def _marks(gap: Range, following: StoredBatch) -> Iterator[StoredBatch]:

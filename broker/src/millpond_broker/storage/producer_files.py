@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from functools import partial
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from crc32c import crc32c
 
 from millpond.wire.batch import TIMESTAMP_MAX_MS
 from millpond.wire.header import KEYED_ID_MIN
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyBlock, KeyedBatch
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
@@ -72,6 +73,8 @@ class ProducerFiles:
             content["transactions"] = producers.transactions.snapshot()
         if sequences := producers.sequences_snapshot():
             content["sequences"] = sequences
+        if producers.gaps:
+            content["gaps"] = [list(gap) for gap in producers.gaps]
         if producers.lacks_below:
             content["lacks_below"] = producers.lacks_below
         stored[log_end] = list(map(self._write_block if with_blocks else _name_of, producers.keys.blocks))
@@ -126,6 +129,7 @@ class ProducerFiles:
                     keys,
                 )
                 producers.lacks_below = content.get("lacks_below", 0)
+                producers.gaps = OffsetSet(content.get("gaps", ()))
                 if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep
                     producers.keys.note_lost(producers.keys.blocks[0].times[0])
                 offset = candidate
@@ -138,6 +142,9 @@ class ProducerFiles:
             producers.lacks_below = segments[0].base_offset
             if producers.keys.count:
                 producers.keys.note_lost(TIMESTAMP_MAX_MS)
+        for before, after in pairwise(segments):
+            if before.next_offset < after.base_offset:  # files are missing, which the snapshot may not know
+                producers.note_gap(before.next_offset, after.base_offset)
         producers.transactions.close_before(log_start)
         return producers
 

@@ -75,6 +75,8 @@ class LeaseTable(Supply):
         self.outcomes: Final = Outcomes(self.places, jitter, has_letters=has_letters)
         self.workers: Final[dict[str, Worker]] = {}
         self.log_start = 0
+        self.gaps: Callable[[], OffsetSet] = OffsetSet
+        """Returns the offsets at which the log has lost its records, or has skipped ahead (rule 52)."""
         self.key_of: Callable[[int], object] = lambda _offset: None
         """Returns the key of a record. It is called only after a failure (rule Q7)."""
         self.members = 0
@@ -207,7 +209,20 @@ class LeaseTable(Supply):
             self._advance_next_offset(self._progress.head)
 
     def hidden_counter(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
-        """Extend a count of the offsets without a record in a range by those that the filter rejects."""
+        """Extend a count of the offsets without a record in a range by the log's gaps, and by the offsets
+        that the filter rejects.
+        """
+        count_outside_gaps = self._add_rejected(count_hidden)
+        if not (gaps := self.gaps()):
+            return count_outside_gaps
+
+        def count(start: int, end: int) -> int:
+            in_gaps = sum(gap.end - gap.start for gap in gaps.within(start, end))
+            return in_gaps + sum(count_outside_gaps(*part) for part in gaps.missing(start, end))
+
+        return count
+
+    def _add_rejected(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
         if (sieve := self.sieve) is None:
             return count_hidden
 

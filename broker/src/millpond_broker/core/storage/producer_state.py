@@ -12,8 +12,10 @@ from copy import copy
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
+from millpond.wire.compacted import is_lost
 from millpond.wire.errors import OutOfOrderSequence, ProducerFenced
 from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyedBatch
 from millpond_broker.core.transactions.log import LogTransactions, Transaction
 
@@ -22,6 +24,8 @@ BATCHES_REMEMBERED: Final = 5
 them."""
 EXPIRY_MS: Final = 24 * 3600 * 1000
 """How long a producer must be silent before its state may be dropped (rule 19)."""
+GAPS_MAX: Final = 100
+"""How many gaps are remembered. Beyond this the shortest is forgotten, which miscounts the fewest offsets."""
 PRODUCERS_KEPT: Final = 1000
 """The number of producers whose state is kept even if they are silent. State is dropped only to save memory,
 because a batch that is being retried could then be written twice.
@@ -109,6 +113,11 @@ class Producers:
         self._displaced_ms = 0
         self.transactions = LogTransactions()
         """What the log says about transactions."""
+        self.gaps = OffsetSet()
+        """The offsets that no batch covers, or that a batch marks as lost (rule 52). Unless the log is
+        compacted, their records are lost or never existed. It is replaced and never changed, since a snapshot
+        may be reading it.
+        """
 
     def __len__(self) -> int:
         return len(self._states) + self.keys.count
@@ -186,6 +195,7 @@ class Producers:
             self.keys.lacks_below = header.base_offset
         elif header.base_offset > self._end:
             self._gap_end = header.base_offset
+            self.note_gap(self._end, header.base_offset)
         self._end = header.next_offset
         if self.keys.lacks_below and self.keys.begins_ms is None and not self.keys.is_owed:
             self.keys.begins_ms = header.max_timestamp
@@ -193,7 +203,7 @@ class Producers:
             self._latest = header.max_timestamp
         if header.producer_id == NO_PRODUCER_ID:
             if not header.record_count:
-                self.transactions.observe_empty(header)
+                self._observe_empty(header)
             return
         if header.attributes & Attributes.TRANSACTIONAL:
             if header.attributes & Attributes.CONTROL:
@@ -219,6 +229,19 @@ class Producers:
         self._states[header.producer_id] = state
         if len(self._states) > PRODUCERS_MAX:
             self._evict_longest_silent()
+
+    def _observe_empty(self, header: BatchHeader) -> None:
+        self.transactions.observe_empty(header)
+        if is_lost(header):
+            self.note_gap(header.base_offset, header.next_offset)
+
+    def note_gap(self, start: int, end: int) -> None:
+        """Record that the log has no records from `start` up to `end`."""
+        gaps = self.gaps.copy()
+        gaps.add(start, end)
+        if len([*gaps]) > GAPS_MAX:
+            gaps.discard(*min(gaps, key=lambda gap: gap.end - gap.start))
+        self.gaps = gaps
 
     def _end_epoch(self, marker: BatchHeader) -> None:
         """Bump the producer's epoch at a transaction's marker (rules 18 and 20).
