@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from millpond._transport.admin.work import ask_leaders
 from millpond._transport.gateways.consumer import GroupOffset, set_offsets
 from millpond.backup import back_up, restore
 from millpond.backup.writing import _BackupRun
@@ -226,6 +227,54 @@ async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client)
     # The topic had synced them, so it has skipped millions of offsets, which no listing may go through.
     assert await client.admin.redrive("jobs", "g", timeout=1) == 3
     assert await work(client) == first + new
+
+
+def test_a_purge_of_lost_messages_spares_the_new_ones_at_their_offsets():
+    async def scan(client):
+        return (await client.admin.scan_queue("jobs", "g", state="ready")).items
+
+    async def find(client):
+        return [await client.admin.find_message("jobs", "g", key=key) for key in (b"kept", b"lost")]
+
+    for search in (scan, find):
+
+        async def told(world, client, search=search):
+            await client.admin.alter_queue("jobs", "g")
+            await send(client, "kept", 1, keys=[b"kept"])
+            async with losing(world):
+                await send(client, "lost", 1, keys=[b"lost"])
+                records = [message.record for message in await search(client)]
+            new = await send(client, "new", 3)
+            assert await client.admin.change_messages("g", records, "purge") == 1, search.__name__
+            assert await work(client, 8) == new
+
+        story(told)()
+
+
+@pytest.mark.parametrize("method", ["Change", "Cancel"])
+def test_a_loss_between_the_search_and_the_change_of_one_call_spares_the_new_message(method, monkeypatch):
+    async def told(world, client):
+        await client.admin.alter_queue("jobs", "g")
+        kept = await send(client, "kept", 1)
+        end = end_of_file(world)
+        await send(client, "lost", 1, keys=[b"lost"])
+        new = []
+
+        async def after_a_loss(connection, called, *arguments):
+            if called == method and not new:
+                await lose_since(world, end)
+                new.extend(await send(client, "new", 1))
+            return await ask_leaders(connection, called, *arguments)
+
+        monkeypatch.setattr("millpond._transport.admin.work.ask_leaders", after_a_loss)
+        monkeypatch.setattr("millpond._transport.admin.single_messages.ask_leaders", after_a_loss)
+        if method == "Change":
+            await client.admin.purge("jobs", "g", id="jobs-0-1")
+        else:
+            await client.admin.cancel_message("jobs", "g", key=b"lost")
+        assert await work(client) == kept + new
+
+    story(told)()
 
 
 def test_a_wait_for_messages_that_ends_during_a_fail_over_is_no_error(caplog):

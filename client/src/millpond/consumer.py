@@ -449,6 +449,11 @@ class Consumer(Openable, Generic[K, V]):
         reached = self._hand.position(cursor)
         return reached if self._own_end is None else self._own_end.position(cursor.key, reached)
 
+    def _position_epoch(self, key: TopicPartition) -> int | None:
+        """Return the leader epoch that belongs beside a position, or None if it is unknown (rule 3)."""
+        cursor = self._fetcher.cursors.get(key)
+        return None if cursor is None else cursor.read_epoch
+
     async def seek(
         self,
         topic: str,

@@ -204,8 +204,7 @@ def position_epoch(consumer: Consumer[Any, Any], key: TopicPartition) -> int | N
     """Return the leader epoch that belongs beside a consumer's position, or None if it is unknown. Right
     after a batch was returned, it is the epoch of that batch.
     """
-    cursor = consumer._fetcher.cursors.get(key)  # noqa: SLF001 - applications need no epochs
-    return None if cursor is None else cursor.read_epoch
+    return consumer._position_epoch(key)  # noqa: SLF001 - applications need no epochs
 
 
 async def seek_with_epoch(

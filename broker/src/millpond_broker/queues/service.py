@@ -63,6 +63,7 @@ from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import Leased, WorkSession
 from millpond_broker.replication.lag import hidden_offset_counter
+from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
 from millpond_broker.transactions.markers import Marker
@@ -192,6 +193,11 @@ class WorkQueues:
         partition = self._partitions.find(queue.topic_id, queue.number)
         return describe(table, self._clock.now_ms(), end, count_hidden=hidden_offset_counter(partition))
 
+    def leader_epoch(self, queue: Queue) -> int:
+        """Return the epoch that belongs beside the offsets which are listed or found from now on (rule 3)."""
+        _, leader = self._partitions.find(queue.topic_id, queue.number).leading()
+        return leader.term.leader_epoch
+
     async def list_records(
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str
     ) -> list[Listed]:
@@ -221,11 +227,11 @@ class WorkQueues:
         self._check_single_messages_level()
         return await self._single.find(queue.group, self._partitions.find(queue.topic_id, queue.number), key)
 
-    async def cancel(self, queue: Queue, offset: int, wait_s: float) -> Cancelled:
+    async def cancel(self, queue: Queue, offset: int, wait_s: float, leader_epoch: int | None) -> Cancelled:
         """Cancel a message, and wait up to `wait_s` for its holder to stop. Durable when this returns."""
         self._check_single_messages_level()
         partition = self._partitions.find(queue.topic_id, queue.number)
-        return await self._single.cancel(queue.group, partition, offset, wait_s)
+        return await self._single.cancel(queue.group, partition, offset, wait_s, leader_epoch)
 
     async def cancel_unheld(
         self, queue: Queue, offsets: Sequence[int], keys: Sequence[bytes]
@@ -249,9 +255,18 @@ class WorkQueues:
             raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
 
     async def change(
-        self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range], *, spares_redriven: bool = False
+        self,
+        queue: Queue,
+        settle: Sequence[Range],
+        reopen: Sequence[Range],
+        *,
+        spares_redriven: bool = False,
+        leader_epoch: int | None = None,
     ) -> Changed:
-        """Settle messages, and reopen settled ones. The change is durable when this returns."""
+        """Settle messages, and reopen settled ones. The change is durable when this returns.
+
+        `leader_epoch`: in which the caller has seen the messages. Those that were lost since are skipped.
+        """
         self._check_feature_level()
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
@@ -261,6 +276,8 @@ class WorkQueues:
             if reopen and is_dead_letter_topic(self._metadata.image, queue.topic_id):
                 await self._register_on_dead_letter_topic(queue.group, queue.topic_id)
             table = await call.wait_for_table()
+            settle = _without_lost(found.partition, settle, leader_epoch)
+            reopen = _without_lost(found.partition, reopen, leader_epoch)
             settle = without_redriven(table, settle) if spares_redriven else settle
             change(table, call.caller, settle, reopen, self._clock.monotonic())
             found.interrupt()
@@ -446,3 +463,9 @@ class WorkQueues:
     def answer(self, question: Coordinate) -> Awaitable[Reply]:
         """Serve another broker's request to a queue coordinator, or a queue's leader, on this broker."""
         return (self.growth if question.group == FOR_LEADER else self._coordinators).answer(question)
+
+
+def _without_lost(partition: Partition, ranges: Sequence[Range], leader_epoch: int | None) -> list[Range]:
+    """Return the offsets that still have the records which they had in a leader epoch (rule 3)."""
+    kept_end = partition.resumed_at(max((part.end for part in ranges), default=0), leader_epoch)
+    return [Range(part.start, min(part.end, kept_end)) for part in ranges if part.start < kept_end]

@@ -107,11 +107,19 @@ class SingleMessages:
             located = located._replace(state=State.SETTLED)
         return Found(message, located)
 
-    async def cancel(self, group: str, partition: Partition, offset: int, wait_s: float) -> Cancelled:
-        """Cancel a message, and wait up to `wait_s` until nobody holds it. The answer is durable."""
+    async def cancel(
+        self, group: str, partition: Partition, offset: int, wait_s: float, leader_epoch: int | None
+    ) -> Cancelled:
+        """Cancel a message, and wait up to `wait_s` until nobody holds it. The answer is durable.
+
+        `leader_epoch`: in which the caller has found the message (rule 3).
+        """
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
             table, bounds = await call.wait_for_table(), partition.stable_bounds()
+            is_lost = partition.resumed_at(offset + 1, leader_epoch) <= offset
+            if is_lost:
+                return Cancelled(State.SETTLED, is_cancelled=False, never_ran=False)
             if offset >= partition.bounds().log_end:
                 raise InvalidRequest(reason=f"{partition.name} has no offset {offset}")
             if offset >= bounds.high_watermark:

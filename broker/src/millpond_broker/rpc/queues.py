@@ -163,15 +163,16 @@ class QueueService:
         if state is None:
             raise InvalidRequest(reason=f"state {request.state} is not supported")
         start = request.after + 1 if request.HasField("after") else 0
-        found = await self._broker.queues().list_records(
-            _queue_of(request), state, start, request.limit, reason=request.reason
-        )
-        return pb.ListWorkResponse(messages=map(_encode_listed, found))
+        queues, queue = self._broker.queues(), _queue_of(request)
+        leader_epoch = queues.leader_epoch(queue)
+        found = await queues.list_records(queue, state, start, request.limit, reason=request.reason)
+        return pb.ListWorkResponse(messages=[_encode_listed(each, leader_epoch) for each in found])
 
     async def _find(self, request: pb.FindWorkRequest) -> pb.FindWorkResponse:
         if seconds := read_wait_seconds():
             await asyncio.sleep(seconds)
         queues = self._broker.queues()
+        leader_epoch = queues.leader_epoch(_queue_of(request))
         found = await queues.find(_queue_of(request), request.key)
         if found is None:
             return pb.FindWorkResponse()
@@ -181,7 +182,7 @@ class QueueService:
         )
         response = pb.FindWorkResponse(
             state=_STATE_NUMBERS[located.state],
-            message=_encode_listed(located.listed),
+            message=_encode_listed(located.listed, leader_epoch),
             batches=bytes(batch.data),
             begun=located.has_begun,
             parked=located.is_parked,
@@ -198,7 +199,9 @@ class QueueService:
             )
             return pb.CancelWorkResponse(settled=settled)
         wait_s = min(request.wait_ms / 1000, GATED_WAIT_SECONDS_MAX)
-        found = await self._broker.queues().cancel(_queue_of(request), request.offset, wait_s)
+        found = await self._broker.queues().cancel(
+            _queue_of(request), request.offset, wait_s, _epoch_of(request)
+        )
         return pb.CancelWorkResponse(
             state=_STATE_NUMBERS[found.state], cancelled=found.is_cancelled, never_ran=found.never_ran
         )
@@ -206,7 +209,11 @@ class QueueService:
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
         settle, reopen = map(_decode_ranges, (request.settle, request.reopen))
         found = await self._broker.queues().change(
-            _queue_of(request), settle, reopen, spares_redriven=request.spares_redriven
+            _queue_of(request),
+            settle,
+            reopen,
+            spares_redriven=request.spares_redriven,
+            leader_epoch=_epoch_of(request),
         )
         return pb.ChangeWorkResponse(settled=found.settled, reopened=found.reopened)
 
@@ -261,8 +268,13 @@ def _queue_of(request: _OfQueue) -> Queue:
     return Queue(request.group, request.topic_id, request.partition)
 
 
-def _encode_listed(listed: Listed) -> pb.ListedWork:
+def _epoch_of(request: pb.ChangeWorkRequest | pb.CancelWorkRequest) -> int | None:
+    return request.leader_epoch if request.HasField("leader_epoch") else None
+
+
+def _encode_listed(listed: Listed, leader_epoch: int) -> pb.ListedWork:
     return pb.ListedWork(
+        leader_epoch=leader_epoch,
         offset=listed.offset,
         failures=listed.failures,
         reason=listed.reason,

@@ -1453,7 +1453,9 @@ type DescribeWorkResponse struct {
 	// has not settled. Absent: the broker is too old to say.
 	DeadHere *uint64 `protobuf:"varint,12,opt,name=dead_here,json=deadHere,proto3,oneof" json:"dead_here,omitempty"`
 	// Whether records were deleted from the beginning of this partition.
-	Trimmed       bool `protobuf:"varint,13,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	Trimmed bool `protobuf:"varint,13,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	// How many of `ready` and `waiting` the queue's filter may still reject. With 0, both are final.
+	Unjudged      uint64 `protobuf:"varint,14,opt,name=unjudged,proto3" json:"unjudged,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1577,6 +1579,13 @@ func (x *DescribeWorkResponse) GetTrimmed() bool {
 		return x.Trimmed
 	}
 	return false
+}
+
+func (x *DescribeWorkResponse) GetUnjudged() uint64 {
+	if x != nil {
+		return x.Unjudged
+	}
+	return 0
 }
 
 type ConnectedWorker struct {
@@ -1844,8 +1853,10 @@ type ListedWork struct {
 	// The reason for the latest failure.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// When the message may be leased again, in ms since 1970. 0: it is not waiting.
-	DueMs         uint64 `protobuf:"varint,4,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
-	WorkerId      string `protobuf:"bytes,5,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
+	DueMs    uint64 `protobuf:"varint,4,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
+	WorkerId string `protobuf:"bytes,5,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
+	// The leader epoch to send with `offset` in a change or a cancellation. Older brokers do not tell it.
+	LeaderEpoch   *uint32 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1913,6 +1924,13 @@ func (x *ListedWork) GetWorkerId() string {
 		return x.WorkerId
 	}
 	return ""
+}
+
+func (x *ListedWork) GetLeaderEpoch() uint32 {
+	if x != nil && x.LeaderEpoch != nil {
+		return *x.LeaderEpoch
+	}
+	return 0
 }
 
 // In `<topic>.dlq`, only the dead letters of the group count.
@@ -2095,7 +2113,10 @@ type CancelWorkRequest struct {
 	// Older brokers know only `offset`, so set that beyond any log, which they refuse.
 	Offsets []uint64 `protobuf:"varint,6,rep,packed,name=offsets,proto3" json:"offsets,omitempty"`
 	// One for each of `offsets`. A message with another key is skipped.
-	Keys          [][]byte `protobuf:"bytes,7,rep,name=keys,proto3" json:"keys,omitempty"`
+	Keys [][]byte `protobuf:"bytes,7,rep,name=keys,proto3" json:"keys,omitempty"`
+	// The leader epoch in which the message at `offset` was found. If the log has lost it since, it counts as
+	// settled. Older brokers ignore this.
+	LeaderEpoch   *uint32 `protobuf:"varint,8,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2177,6 +2198,13 @@ func (x *CancelWorkRequest) GetKeys() [][]byte {
 		return x.Keys
 	}
 	return nil
+}
+
+func (x *CancelWorkRequest) GetLeaderEpoch() uint32 {
+	if x != nil && x.LeaderEpoch != nil {
+		return *x.LeaderEpoch
+	}
+	return 0
 }
 
 // Sent once it is durable.
@@ -2266,8 +2294,11 @@ type ChangeWorkRequest struct {
 	Reopen []*OffsetRange `protobuf:"bytes,5,rep,name=reopen,proto3" json:"reopen,omitempty"`
 	// In `<topic>.dlq`: `settle` skips the dead letters that are redriven. Older brokers ignore this.
 	SparesRedriven bool `protobuf:"varint,6,opt,name=spares_redriven,json=sparesRedriven,proto3" json:"spares_redriven,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The leader epoch in which these messages were listed or read. Offsets whose records the log has lost since
+	// are skipped, because other messages may have them now. Older brokers ignore this.
+	LeaderEpoch   *uint32 `protobuf:"varint,7,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangeWorkRequest) Reset() {
@@ -2340,6 +2371,13 @@ func (x *ChangeWorkRequest) GetSparesRedriven() bool {
 		return x.SparesRedriven
 	}
 	return false
+}
+
+func (x *ChangeWorkRequest) GetLeaderEpoch() uint32 {
+	if x != nil && x.LeaderEpoch != nil {
+		return *x.LeaderEpoch
+	}
+	return 0
 }
 
 // Sent once the change is durable.
@@ -3038,7 +3076,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x15\n" +
 	"\x03end\x18\x04 \x01(\x04H\x00R\x03end\x88\x01\x01B\x06\n" +
-	"\x04_end\"\xa3\x04\n" +
+	"\x04_end\"\xbf\x04\n" +
 	"\x14DescribeWorkResponse\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x18\n" +
@@ -3053,7 +3091,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	" \x01(\bR\x04full\x12\x19\n" +
 	"\x05begun\x18\v \x01(\bH\x01R\x05begun\x88\x01\x01\x12 \n" +
 	"\tdead_here\x18\f \x01(\x04H\x02R\bdeadHere\x88\x01\x01\x12\x18\n" +
-	"\atrimmed\x18\r \x01(\bR\atrimmed\x1a:\n" +
+	"\atrimmed\x18\r \x01(\bR\atrimmed\x12\x1a\n" +
+	"\bunjudged\x18\x0e \x01(\x04R\bunjudged\x1a:\n" +
 	"\fReasonsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x10\n" +
@@ -3085,14 +3124,16 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reasonB\b\n" +
 	"\x06_after\"G\n" +
 	"\x10ListWorkResponse\x123\n" +
-	"\bmessages\x18\x01 \x03(\v2\x17.millpond.v1.ListedWorkR\bmessages\"\x8c\x01\n" +
+	"\bmessages\x18\x01 \x03(\v2\x17.millpond.v1.ListedWorkR\bmessages\"\xc5\x01\n" +
 	"\n" +
 	"ListedWork\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12\x1a\n" +
 	"\bfailures\x18\x02 \x01(\rR\bfailures\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x15\n" +
 	"\x06due_ms\x18\x04 \x01(\x04R\x05dueMs\x12\x1b\n" +
-	"\tworker_id\x18\x05 \x01(\tR\bworkerId\"r\n" +
+	"\tworker_id\x18\x05 \x01(\tR\bworkerId\x12&\n" +
+	"\fleader_epoch\x18\x06 \x01(\rH\x00R\vleaderEpoch\x88\x01\x01B\x0f\n" +
+	"\r_leader_epoch\"r\n" +
 	"\x0fFindWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3106,7 +3147,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\vhas_letters\x18\x05 \x01(\bR\n" +
 	"hasLetters\x12\x1c\n" +
 	"\tcancelled\x18\x06 \x01(\bR\tcancelled\x12\x16\n" +
-	"\x06parked\x18\a \x01(\bR\x06parked\"\xc1\x01\n" +
+	"\x06parked\x18\a \x01(\bR\x06parked\"\xfa\x01\n" +
 	"\x11CancelWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3114,7 +3155,9 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x17\n" +
 	"\await_ms\x18\x05 \x01(\x04R\x06waitMs\x12\x18\n" +
 	"\aoffsets\x18\x06 \x03(\x04R\aoffsets\x12\x12\n" +
-	"\x04keys\x18\a \x03(\fR\x04keys\"\x81\x02\n" +
+	"\x04keys\x18\a \x03(\fR\x04keys\x12&\n" +
+	"\fleader_epoch\x18\b \x01(\rH\x00R\vleaderEpoch\x88\x01\x01B\x0f\n" +
+	"\r_leader_epoch\"\x81\x02\n" +
 	"\x12CancelWorkResponse\x12,\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x16.millpond.v1.WorkStateR\x05state\x12\x1c\n" +
 	"\tcancelled\x18\x02 \x01(\bR\tcancelled\x12\x1b\n" +
@@ -3122,14 +3165,16 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\asettled\x18\x04 \x03(\v2,.millpond.v1.CancelWorkResponse.SettledEntryR\asettled\x1a:\n" +
 	"\fSettledEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xef\x01\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xa8\x02\n" +
 	"\x11ChangeWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x120\n" +
 	"\x06settle\x18\x04 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06settle\x120\n" +
 	"\x06reopen\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06reopen\x12'\n" +
-	"\x0fspares_redriven\x18\x06 \x01(\bR\x0esparesRedriven\"J\n" +
+	"\x0fspares_redriven\x18\x06 \x01(\bR\x0esparesRedriven\x12&\n" +
+	"\fleader_epoch\x18\a \x01(\rH\x00R\vleaderEpoch\x88\x01\x01B\x0f\n" +
+	"\r_leader_epoch\"J\n" +
 	"\x12ChangeWorkResponse\x12\x18\n" +
 	"\asettled\x18\x01 \x01(\x04R\asettled\x12\x1a\n" +
 	"\breopened\x18\x02 \x01(\x04R\breopened\"\xdb\x01\n" +
@@ -3337,6 +3382,9 @@ func file_millpond_v1_queues_proto_init() {
 	file_millpond_v1_queues_proto_msgTypes[14].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[15].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[16].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[18].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[21].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
+from millpond._core.found_records import with_epoch
 from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
 from millpond._core.queue_topics import dead_letter, dead_letters, dead_letters_of, place_of, tiers
 from millpond._core.retry import Deadline
@@ -28,7 +29,7 @@ from millpond.consumer import Consumer, Isolation
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
 from millpond.wire.names import check_group_name
-from millpond.wire.ranges import OFFSET_MAX, ranges_of
+from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.record import Record, TopicPartition
 
 State = Literal["ready", "leased", "waiting", "dead"]
@@ -354,15 +355,12 @@ class QueueContents(QueueAdmin):
     async def _settle_or_redrive(
         self, found: Sequence[_FoundMessage], wanted: _MessageFilter, *, reopen: bool, dry_run: bool
     ) -> int:
-        offsets: dict[TopicPartition, set[int]] = {}
-        for each in found:
-            offsets.setdefault(each.key, set()).add(each.listed.offset)
+        seen = [calls.Seen(each.key, each.listed.offset, each.listed.leader_epoch) for each in found]
         if dry_run:
-            return sum(map(len, offsets.values()))
-        ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
+            return len({(each.key, each.offset) for each in seen})
         are_dead = all(each.state == "dead" for each in found)
-        return await calls.change(
-            self._connection, wanted.group, ranges, wanted.deadline, reopen=reopen, spares_redriven=are_dead
+        return await calls.change_seen(
+            self._connection, wanted.group, seen, wanted.deadline, reopen=reopen, spares_redriven=are_dead
         )
 
     async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:
@@ -503,7 +501,7 @@ class QueueContents(QueueAdmin):
                 continue
             listed = by_offset[record.offset]
             if state == "dead":
-                listed = Listed(record.offset, letter.attempts, letter.reason, 0, "")
+                listed = Listed(record.offset, letter.attempts, letter.reason, 0, "", listed.leader_epoch)
             if wanted.matches(letter.id, listed.reason):
                 found.append(_FoundMessage(key, state, listed, letter.id))
         return found
@@ -599,7 +597,7 @@ def _to_queue_message(found: _FoundMessage, record: Stored) -> QueueMessage:
         reason=found.listed.reason,
         due=found.listed.due or None,
         worker=found.listed.worker,
-        record=record,
+        record=with_epoch(record, found.listed.leader_epoch),
     )
 
 

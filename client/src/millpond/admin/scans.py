@@ -12,6 +12,7 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.failure_kinds import FailureKind as FailureKind  # noqa: PLC0414 - public here
 from millpond._core.failure_kinds import first_line as first_line  # noqa: PLC0414 - public here
 from millpond._core.failure_kinds import kind_of_reason as kind_of_reason  # noqa: PLC0414 - public here
+from millpond._core.found_records import with_epoch
 from millpond._core.matching import has_field as has_field  # noqa: PLC0414 - its public place
 from millpond._core.matching import has_text as has_text  # noqa: PLC0414 - its public place
 from millpond._core.queue_topics import dead_letter, dead_letters, place_of, tiers
@@ -26,7 +27,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond.admin.queue_contents import PAGE, STATES, QueueContents, QueueMessage, State, Stored
 from millpond.consumer import Consumer
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.ranges import OFFSET_MAX, ranges_of
+from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
@@ -123,18 +124,15 @@ class ScanAdmin(QueueContents):
     ) -> int:
         """Redrive or purge the messages whose `record` a scan has found. Returns how many were changed.
         With `spare_redriven`, a purge skips the dead letters that somebody has redriven since.
+        Messages that their log has lost since the scan are skipped, also if new ones have their offsets.
         """
         if action not in ("redrive", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is neither 'redrive' nor 'purge'")
-        offsets: dict[TopicPartition, set[int]] = {}
-        for record in records:
-            offsets.setdefault(TopicPartition(record.topic, record.partition), set()).add(record.offset)
-        ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
         deadline = self._connection.deadline(timeout)
-        return await calls.change(
+        return await calls.change_seen(
             self._connection,
             group,
-            ranges,
+            map(calls.Seen.of, records),
             deadline,
             reopen=action == "redrive",
             spares_redriven=spare_redriven,
@@ -190,7 +188,7 @@ class ScanAdmin(QueueContents):
         )
         messages, prefix = [], self._connection.view.full_name("")
         for record in records:
-            _, attempts, reason, due, worker = listed[record.offset]
+            _, attempts, reason, due, worker, _ = listed[record.offset]
             if not reading.has_letters:
                 name = f"{key.topic}-{key.partition}-{record.offset}"
             elif (letter := dead_letter(record, prefix)) is None or letter.group != reading.group:
@@ -237,7 +235,7 @@ class ScanAdmin(QueueContents):
         ) as consumer:
             async for record in consumer:
                 if record.offset < end and (only is None or record.offset in only):
-                    found.append(record)
+                    found.append(with_epoch(record, consumer._position_epoch(key)))  # noqa: SLF001 - applications need no epochs
                     room -= len(record.value or b"") + len(record.key or b"")
                     room -= sum(len(value) for _, value in record.headers.multi_items())
                 elif record.offset < end and time.monotonic() > until:  # a long gap

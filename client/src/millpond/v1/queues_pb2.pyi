@@ -362,18 +362,20 @@ class ListWorkResponse(_message.Message):
     def __init__(self, messages: _Optional[_Iterable[_Union[ListedWork, _Mapping]]] = ...) -> None: ...
 
 class ListedWork(_message.Message):
-    __slots__ = ("offset", "failures", "reason", "due_ms", "worker_id")
+    __slots__ = ("offset", "failures", "reason", "due_ms", "worker_id", "leader_epoch")
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     DUE_MS_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     offset: int
     failures: int
     reason: str
     due_ms: int
     worker_id: str
-    def __init__(self, offset: _Optional[int] = ..., failures: _Optional[int] = ..., reason: _Optional[str] = ..., due_ms: _Optional[int] = ..., worker_id: _Optional[str] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, offset: _Optional[int] = ..., failures: _Optional[int] = ..., reason: _Optional[str] = ..., due_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class FindWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "key")
@@ -406,7 +408,7 @@ class FindWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ..., parked: bool = ...) -> None: ...
 
 class CancelWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets", "keys")
+    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets", "keys", "leader_epoch")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +416,7 @@ class CancelWorkRequest(_message.Message):
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
@@ -421,7 +424,8 @@ class CancelWorkRequest(_message.Message):
     wait_ms: int
     offsets: _containers.RepeatedScalarFieldContainer[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class CancelWorkResponse(_message.Message):
     __slots__ = ("state", "cancelled", "never_ran", "settled")
@@ -443,20 +447,22 @@ class CancelWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ..., settled: _Optional[_Mapping[int, bool]] = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven")
+    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     SETTLE_FIELD_NUMBER: _ClassVar[int]
     REOPEN_FIELD_NUMBER: _ClassVar[int]
     SPARES_REDRIVEN_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     settle: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     reopen: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     spares_redriven: bool
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ChangeWorkResponse(_message.Message):
     __slots__ = ("settled", "reopened")

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from millpond._core.found_records import epoch_of, with_epoch
 from millpond._core.queue_messages import (
     Cancellation,
     MessageState,
@@ -18,7 +19,14 @@ from millpond._core.queue_topics import dead_letter, dead_letters, tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.admin.work import ask_leaders, change, describe, queue_request_fields
+from millpond._transport.admin.work import (
+    Seen,
+    ask_leaders,
+    change_seen,
+    describe,
+    listed_epoch,
+    queue_request_fields,
+)
 from millpond._transport.connection import Connection
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import decode_batch, parse_batch
@@ -94,8 +102,7 @@ async def redrive(
         if dry_run:
             return 1
         if letter.topic not in tiers(topic, connection.view.topics):
-            ranges = {TopicPartition(letter.topic, letter.partition): [(letter.offset, letter.offset + 1)]}
-            return await change(connection, group, ranges, deadline, reopen=True)
+            return await change_seen(connection, group, [Seen.of(letter)], deadline, reopen=True)
         if connection.left_s(deadline) <= POSTING_SECONDS:
             raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=deadline.timeout)
         await asyncio.sleep(POSTING_SECONDS)
@@ -114,6 +121,7 @@ async def cancel(
         request = pb.CancelWorkRequest(
             **queue_request_fields(connection, group, place),
             offset=found.record.offset,
+            leader_epoch=epoch_of(found.record),
             wait_ms=round(1000 * max(0.0, min(left_s, WAIT_SECONDS_MAX))),
         )
         answer = (await ask_leaders(connection, "Cancel", {place: request}, deadline))[place]
@@ -180,7 +188,7 @@ def _status_of(connection: Connection, place: TopicPartition, answer: pb.FindWor
         reason=reason,
         due=listed.due_ms or None,
         worker=listed.worker_id,
-        record=record,
+        record=with_epoch(record, listed_epoch(listed)),
         has_begun=answer.begun,
         is_parked=answer.parked,
         is_cancelled=answer.cancelled,

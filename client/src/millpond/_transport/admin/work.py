@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.found_records import Stored, epoch_of
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.retry import Answers, Retry
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import MillpondError
-from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.record import TopicPartition
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
@@ -38,6 +39,25 @@ class Listed(NamedTuple):
     reason: str
     due: int
     worker: str
+    leader_epoch: int | None = None
+
+
+class Seen(NamedTuple):
+    """Where a message was seen, and in which leader epoch if that is known (rule 3)."""
+
+    key: TopicPartition
+    offset: int
+    leader_epoch: int | None
+
+    @classmethod
+    def of(cls, record: Stored) -> Seen:
+        """Return where a record was seen."""
+        return cls(TopicPartition(record.topic, record.partition), record.offset, epoch_of(record))
+
+
+def listed_epoch(listed: pb.ListedWork) -> int | None:
+    """Return the leader epoch in which a message was listed, or None if the broker is too old to tell."""
+    return listed.leader_epoch if listed.HasField("leader_epoch") else None
 
 
 async def describe(
@@ -75,7 +95,7 @@ async def list_page(
     )
     answers = await ask_leaders(connection, "List", {key: request}, deadline)
     return [
-        Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id)
+        Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id, listed_epoch(each))
         for each in answers[key].messages
     ]
 
@@ -92,6 +112,34 @@ async def wait_for_filter(
     await ask_leaders(connection, "List", requests, deadline)
 
 
+async def change_seen(
+    connection: Connection,
+    group: str,
+    messages: Iterable[Seen],
+    deadline: Deadline,
+    *,
+    reopen: bool,
+    spares_redriven: bool = False,
+) -> int:
+    """As `change`, for messages that were seen earlier. Those that the log has lost since are skipped."""
+    by_epoch: dict[int | None, dict[TopicPartition, set[int]]] = {}
+    for key, offset, leader_epoch in messages:
+        by_epoch.setdefault(leader_epoch, {}).setdefault(key, set()).add(offset)
+    changed = 0
+    for leader_epoch, offsets in by_epoch.items():
+        ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
+        changed += await change(
+            connection,
+            group,
+            ranges,
+            deadline,
+            reopen=reopen,
+            spares_redriven=spares_redriven,
+            leader_epoch=leader_epoch,
+        )
+    return changed
+
+
 async def change(
     connection: Connection,
     group: str,
@@ -100,6 +148,7 @@ async def change(
     *,
     reopen: bool,
     spares_redriven: bool = False,
+    leader_epoch: int | None = None,
 ) -> int:
     """Settle the messages in these offset ranges, or with `reopen` redrive them. Returns their number."""
     changed = 0
@@ -111,6 +160,7 @@ async def change(
             named: dict[str, Any] = {
                 "reopen" if reopen else "settle": some,
                 "spares_redriven": spares_redriven,
+                "leader_epoch": leader_epoch,
             }
             requests[key] = pb.ChangeWorkRequest(**queue_request_fields(connection, group, key), **named)
         answers = await ask_leaders(connection, "Change", requests, deadline)
