@@ -96,7 +96,7 @@ def test_a_result_in_a_topic_that_a_worker_has_made_again_arrives(connection, ad
 
 @pytest.mark.parametrize("then", ["sends", "waits again"])
 def test_each_result_arrives_once_after_the_reader_has_failed(connection, replies, monkeypatch, then):
-    def refuse(_):
+    def refuse(_, position):
         raise Forbidden(principal="ann", operation="read", resource="topic:results")
 
     messages = []

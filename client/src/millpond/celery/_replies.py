@@ -10,15 +10,17 @@ from __future__ import annotations
 import math
 import threading
 import time
+import zlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from millpond.celery import exchanges
+from millpond.celery._positions import Position, reached, resumed
 from millpond.celery.feeds import POLL_SECONDS, Feed, Inbox, Window, fail
 from millpond.celery.queues import Arrival, Verdict
 from millpond.celery.session import Session, log
@@ -35,10 +37,21 @@ BYTES_MAX: Final = 16 * 2**20
 """Beyond this, a process keeps only the offset of a result, and reads it again when it is asked for."""
 
 
+class _Place(NamedTuple):
+    """Identifies a result. After a loss, or in a topic that was made again, another may have its offset."""
+
+    offset: int
+    checksum: int
+
+    @classmethod
+    def of(cls, record: Record[Any, Any]) -> _Place:
+        return cls(record.offset, zlib.crc32(record.value or b"", zlib.crc32(record.key or b"")))
+
+
 @dataclass
 class _Queue:
     expires_at: float = math.inf
-    offsets: deque[int] = field(default_factory=deque)
+    places: deque[_Place] = field(default_factory=deque)
     feeds: WeakSet[ReplyFeed] = field(default_factory=WeakSet)
     """Weak, so that the connection of a dead thread is collected."""
 
@@ -50,12 +63,12 @@ class Replies:
         self._lock = threading.RLock()
         self._queues: OrderedDict[str, _Queue] = OrderedDict()
         """The one that was declared last is the last."""
-        self._results: OrderedDict[int, tuple[_Queue, bytes]] = OrderedDict()
-        """By offset: exactly those in the queues. The value is empty if there was no room for it."""
+        self._results: OrderedDict[_Place, tuple[_Queue, bytes]] = OrderedDict()
+        """Exactly those in the queues. The value is empty if there was no room for it."""
         self._bytes = 0
         self._has_warned = False
         self._reader: _Reader | None = None
-        self._next: int | None = None
+        self._next: Position | None = None
         """Where a reader goes on after one has failed."""
 
     def __contains__(self, name: str) -> bool:
@@ -84,12 +97,12 @@ class Replies:
         """Take one result if there is one. Otherwise replace a reader that has failed."""
         while True:
             with self._lock:
-                if (queue := self._queues.get(name)) is None or not queue.offsets:
+                if (queue := self._queues.get(name)) is None or not queue.places:
                     break
-                value = self._remove(offset := queue.offsets[0])
-            settle = partial(self._settle, name, offset, value)
+                value = self._remove(place := queue.places[0])
+            settle = partial(self._settle, name, place, value)
             try:
-                if value := value or _read_again(session, offset):
+                if value := value or _read_again(session, place):
                     return Arrival(name, value, False, settle)
             except BaseException:  # the next call is to find it, whatever has ended this one
                 settle("release", "")
@@ -111,12 +124,12 @@ class Replies:
                 self._next = start if self._next is None else self._next
                 self._reader = _Reader(self, session, self._next)
 
-    def sort(self, records: Iterable[Record[Any, Any]]) -> None:
-        """Keep the records that are results for these queues."""
+    def sort(self, records: Iterable[Record[Any, Any]], position: Position) -> None:
+        """Keep the records that are results for these queues. `position` is the one behind them."""
         with self._lock:
             for record in records:
-                self._add((record.key or b"").decode(errors="replace"), record.offset, record.value)
-                self._next = record.offset + 1
+                self._add((record.key or b"").decode(errors="replace"), _Place.of(record), record.value)
+            self._next = position
             self._forget_unused()
 
     def fail(self, error: Exception) -> None:
@@ -125,35 +138,35 @@ class Replies:
         with self._lock:
             self._reader = None
             if isinstance(error, UnknownTopic | OffsetOutOfRange):
-                self._next = 0  # a worker may make the topic again, and write to it, before we look
+                self._next = Position(0)  # a worker may make the topic again, and write to it, before we look
             for feed in [feed for queue in self._queues.values() for feed in queue.feeds]:
                 feed.fail(error)
 
-    def _settle(self, name: str, offset: int, value: bytes, verdict: Verdict, reason: str) -> None:
+    def _settle(self, name: str, place: _Place, value: bytes, verdict: Verdict, reason: str) -> None:
         if verdict in ("nack", "release"):  # Celery puts back a state that it has only looked at
             with self._lock:
-                self._add(name, offset, value, is_first=True)
+                self._add(name, place, value, is_first=True)
 
     # --- with the lock ----------------------------------------------------------------------------------
 
-    def _add(self, name: str, offset: int, value: bytes | None, *, is_first: bool = False) -> None:
+    def _add(self, name: str, place: _Place, value: bytes | None, *, is_first: bool = False) -> None:
         if value is None or (queue := self._queues.get(name)) is None:
             return
-        if offset in self._results:  # it is of a topic that was deleted since
-            self._remove(offset)
+        if place in self._results:  # it was read twice
+            self._remove(place)
         if len(self._results) >= RESULTS_MAX:
             self._remove(next(iter(self._results)))
             self._warn(f"{RESULTS_MAX} results that nobody has asked for")
         kept = value if self._bytes + len(value) <= BYTES_MAX else b""
         self._bytes += len(kept)
-        self._results[offset] = queue, kept
-        queue.offsets.insert(0 if is_first else len(queue.offsets), offset)
+        self._results[place] = queue, kept
+        queue.places.insert(0 if is_first else len(queue.places), place)
         for feed in queue.feeds:
             feed.wake()
 
-    def _remove(self, offset: int) -> bytes:
-        queue, value = self._results.pop(offset)
-        queue.offsets.remove(offset)
+    def _remove(self, place: _Place) -> bytes:
+        queue, value = self._results.pop(place)
+        queue.places.remove(place)
         self._bytes -= len(value)
         return value
 
@@ -165,11 +178,11 @@ class Replies:
             if queue.feeds or queue is spared:
                 self._queues.move_to_end(name)
                 continue
-            if queue.offsets and len(self._queues) > QUEUES_MAX:
+            if queue.places and len(self._queues) > QUEUES_MAX:
                 self._warn(f"the results of {QUEUES_MAX} threads")
             del self._queues[name]
-            while queue.offsets:
-                self._remove(queue.offsets[0])
+            while queue.places:
+                self._remove(queue.places[0])
 
     def _warn(self, what: str) -> None:
         if not self._has_warned:
@@ -180,18 +193,23 @@ class Replies:
 class _Reader(Feed):
     """The thread that reads results. It gives them to the queues, and none to kombu."""
 
-    def __init__(self, replies: Replies, session: Session, start: int) -> None:
+    def __init__(self, replies: Replies, session: Session, start: Position) -> None:
         self._replies = replies
-        self._start = start
+        self._position = start
         super().__init__(session, Inbox(), Window(), lambda _: False)
 
     def _open(self) -> Callable[[int], list[Arrival]]:
         topic = self._session.address.exchange_topic(exchanges.DEFAULT)
-        consumer = self._session.client.consumer(topic, start=self._start, trouble_timeout=math.inf)
+        self._position = resumed(self._session, topic, self._position)
+        consumer = self._session.client.consumer(
+            topic, start=self._position.next_offset, trouble_timeout=math.inf
+        )
         self._source = consumer
 
         def take(room: int) -> list[Arrival]:
-            self._replies.sort(consumer.poll(room, POLL_SECONDS))
+            if records := consumer.poll(room, POLL_SECONDS):
+                self._position = reached(consumer, topic, self._position)
+            self._replies.sort(records, self._position)
             return []
 
         return take
@@ -200,16 +218,16 @@ class _Reader(Feed):
         self._replies.fail(error)
 
 
-def _read_again(session: Session, offset: int) -> bytes:
+def _read_again(session: Session, place: _Place) -> bytes:
     """Return a result, or nothing if its topic no longer has it."""
     topic = session.address.exchange_topic(exchanges.DEFAULT)
     with (
         suppress(OffsetOutOfRange),
         session.client.consumer(
-            topic, start=offset, stop="end", trouble_timeout=session.address.timeout
+            topic, start=place.offset, stop="end", trouble_timeout=session.address.timeout
         ) as consumer,
     ):
-        if (record := next(iter(consumer), None)) is not None and record.offset == offset:
+        if (record := next(iter(consumer), None)) is not None and _Place.of(record) == place:
             return record.value or b""
     log.warning("a result of rpc:// has expired before it was asked for")
     return b""

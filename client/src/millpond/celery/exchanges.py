@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from millpond import Record
 from millpond.celery import queues
 from millpond.celery._outages import is_in_task
+from millpond.celery._positions import Position, at_end, reached, resumed
 from millpond.celery.session import Session, log
 from millpond.errors import InvalidConfig, UnknownTopic
 
@@ -147,10 +148,9 @@ def _with_topic(session: Session, exchange: str, call: Callable[[str], T]) -> T:
 # --- temporary queues ---------------------------------------------------------------------------------------
 
 
-def end_of(session: Session, exchange: str) -> int:
-    """Return the offset of an exchange's next message for temporary queues."""
-    ends = _with_topic(session, exchange, partial(session.client.admin.list_offsets, at="end"))
-    return ends[min(ends)]
+def end_of(session: Session, exchange: str) -> Position:
+    """Return the position of an exchange's next message for temporary queues."""
+    return _with_topic(session, exchange, partial(at_end, session))
 
 
 @dataclass
@@ -159,13 +159,12 @@ class Tap:
 
     queue: str
     topic: str
-    next_offset: int
+    position: Position
     kind: str = "direct"
     binding_keys: frozenset[str] = frozenset()
 
     def arrival_of(self, record: Record[bytes | None, bytes | None]) -> queues.Arrival | None:
-        """Move past a record, and return its message if that is for this queue and has not expired."""
-        self.next_offset = record.offset + 1
+        """Return a record's message if that is for this queue and has not expired."""
         routing_key = (record.key or b"").decode(errors="replace")
         expires_ms = record.headers.get("millpond-expires", b"")
         if expires_ms.isdigit() and int(expires_ms) <= time.time() * 1000:
@@ -201,8 +200,10 @@ class TemporaryQueue:
     def receive(self, session: Session) -> queues.Arrival | None:
         """Take one message if there is one."""
         for tap in self.taps.values():
-            with session.client.consumer(tap.topic, start=tap.next_offset, stop="end") as consumer:
+            tap.position = resumed(session, tap.topic, tap.position)
+            with session.client.consumer(tap.topic, start=tap.position.next_offset, stop="end") as consumer:
                 for record in consumer:
+                    tap.position = reached(consumer, tap.topic, tap.position)
                     if (arrival := tap.arrival_of(record)) is not None:
                         return arrival
         return None

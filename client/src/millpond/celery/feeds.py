@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
+from millpond.celery._positions import reached, resumed
 from millpond.celery.exchanges import Tap
 from millpond.celery.queues import Arrival, Settle, Verdict
 from millpond.celery.session import TEMPORARY_ERRORS, Session, log
@@ -286,7 +287,14 @@ class TapFeed(Feed):
 
     def _open(self) -> Callable[[int], list[Arrival]]:
         tap = self._tap
+        tap.position = resumed(self._session, tap.topic, tap.position)
         self._source = consumer = self._session.client.consumer(
-            tap.topic, start=tap.next_offset, trouble_timeout=math.inf
+            tap.topic, start=tap.position.next_offset, trouble_timeout=math.inf
         )
-        return lambda room: list(filter(None, map(tap.arrival_of, consumer.poll(room, POLL_SECONDS))))
+
+        def take(room: int) -> list[Arrival]:
+            if records := consumer.poll(room, POLL_SECONDS):
+                tap.position = reached(consumer, tap.topic, tap.position)
+            return list(filter(None, map(tap.arrival_of, records)))
+
+        return take
