@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from millpond._core.consumer.share import Position as Position  # noqa: PLC0414 - for this package
+from millpond._core.consumer.member import Position as Position  # noqa: PLC0414 - for this package
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
 from millpond.wire.record import TopicPartition
 

@@ -20,6 +20,7 @@ from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, Stor
 from millpond_broker.core.queues.progress import Change, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS
 from millpond_broker.core.storage.leader_epochs import History
+from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
 from millpond_broker.queues.dispatcher import Dispatchers
@@ -27,6 +28,7 @@ from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.worker_stream import NOTHING, Start, WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
+from millpond_broker.storage.options import LogOptions
 from millpond_broker.system import SystemClock
 from tests.support.sessions import taken
 from tests.support.waiting import until
@@ -46,7 +48,7 @@ class Partition:
     def __init__(self) -> None:
         self.topic_id, self.name, self.leader = TOPIC, TopicPartition("jobs", 0), Leader()
         self.reads = 0
-        self.log = SimpleNamespace(log_start=0, log_end=10)
+        self.log = SimpleNamespace(log_start=0, log_end=10, options=LogOptions(), producers=Producers())
 
     def leading(self):
         return self.log, self.leader

@@ -383,3 +383,18 @@ def test_the_owner_of_a_log_does_not_wait_for_the_disk_after_a_sync(
     monkeypatch.setattr(disk.files, "_enter", lambda **_: pytest.fail("asked the disk"))
     synced.settle()
     assert log.durable_end == log.log_end
+
+
+def test_a_log_knows_the_gap_of_a_missing_segment_also_after_a_restart() -> None:
+    disk = Disk()
+    disk.filled()
+    _, first, end, *_ = sorted(segment_bases(disk.files, HERE))
+    disk.files.unlink(segment_path(HERE, first))
+    log, missing = disk.open()
+    with pytest.raises(CorruptBatch):  # a start after a clean close verifies nothing
+        log.read(first, 1, log.log_end)
+    log = go_on(disk.files, disk.inventory, log, missing)
+    assert [*log.producers.gaps] == [(first, end)]
+    disk.close(log)
+    log, _ = disk.open()
+    assert [*log.producers.gaps] == [(first, end)]
