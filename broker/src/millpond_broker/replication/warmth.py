@@ -24,6 +24,8 @@ COMING_MAX: Final = 8
 """For how many places of a partition `is_warm` has threads read. Further readers wait for one of those."""
 TURN_PROBES: Final = 500
 """How many batches `wait_for_each` asks for before it lets other tasks run."""
+BROUGHT_SECONDS: Final = 5.0
+"""How long pages that a thread has read are taken to be in memory. Their reader may never have come back."""
 WAIT_SECONDS_MAX: Final = 30.0
 """After this, a reader is refused. If it read all the same, a disk that hangs would stop the event loop."""
 
@@ -51,8 +53,9 @@ class Warmth:
         # The first offset and the time of the last two periods with appends.
         self._older = self._newer = 0, float("-inf")
         self._coming: dict[int, dict[Wake, None]] = {}
-        # Sizes by offset. Each lets one read pass without a probe, which may stay cold if memory is short.
-        self._brought: dict[int, int] = {}
+        # Sizes and times by offset. Each lets one read pass without a probe, which may stay cold if memory is
+        # short.
+        self._brought: dict[int, tuple[int, float]] = {}
         self._for_retention: asyncio.Event | None = None
         # Who waits for look-ups by time, and whether the next of those may pass without a probe.
         self._wake_for_times: Wake | None = None
@@ -70,7 +73,7 @@ class Warmth:
 
     def is_warm(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
         """Whether to read now. If not, `wake` is called when it is time to ask again; equal ones once."""
-        if self.is_fresh(offset) or (wake is not None and self._brought.pop(offset, 0) >= bytes_max):
+        if self.is_fresh(offset) or (wake is not None and self._was_just_brought(offset, bytes_max)):
             return True
         cold, question = None, partial(self._lacks, offset, bytes_max)
         if offset not in self._coming and (cold := self._ask(question)) is None:
@@ -81,6 +84,13 @@ class Warmth:
                 self._add(partial(self._bring, cold, question, partial(self._wake, offset, bytes_max)))
             self._coming[offset if offset in self._coming else next(iter(self._coming))][wake] = None
         return False
+
+    def _was_just_brought(self, offset: int, bytes_max: int) -> bool:
+        """Whether a thread has just read this. Each of its reads answers once."""
+        if offset not in self._brought:
+            return False
+        size_bytes, at = self._brought.pop(offset)
+        return size_bytes >= bytes_max and self._now() - at < BROUGHT_SECONDS
 
     async def wait(self, offset: int, bytes_max: int = 1) -> bool:
         """Return when it is time to read, and whether other tasks have run. Raises BrokerNotReady."""
@@ -179,7 +189,7 @@ class Warmth:
         return True
 
     def _wake(self, offset: int, bytes_max: int) -> None:
-        self._brought[offset] = bytes_max
+        self._brought[offset] = bytes_max, self._now()
         if len(self._brought) > COMING_MAX:
             del self._brought[next(iter(self._brought))]
         for wake in self._coming.pop(offset):
