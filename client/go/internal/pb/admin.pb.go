@@ -34,7 +34,7 @@ type CreateTopicRequest struct {
 	Config    map[string]string `protobuf:"bytes,5,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The parent topic: for example, `emails` for `emails.low`. A companion is deleted with its parent and
 	// inherits its partition count, replica count and settings. The fields above are for brokers that do not
-	// know this field, except that `partitions` can give a `.dlq` companion a different partition count.
+	// know this field, except that `partitions` and the setting `flush` also apply to a `.dlq` companion.
 	CompanionOf   string `protobuf:"bytes,6,opt,name=companion_of,json=companionOf,proto3" json:"companion_of,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

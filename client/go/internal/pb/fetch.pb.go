@@ -280,7 +280,10 @@ type Fetched struct {
 	// With `as_stored`: both ends, whichever the subscription reads to.
 	Ends *PartitionEnds `protobuf:"bytes,9,opt,name=ends,proto3" json:"ends,omitempty"`
 	// With `as_stored`, unless `uncommitted`: the base offsets of the aborted ones among `batches`.
-	Aborted       []int64 `protobuf:"varint,10,rep,packed,name=aborted,proto3" json:"aborted,omitempty"`
+	Aborted []int64 `protobuf:"varint,10,rep,packed,name=aborted,proto3" json:"aborted,omitempty"`
+	// In a leader's first answer to a subscription: the leader epoch to store beside the requested offset, for a
+	// client that has none yet. Absent if that offset is not committed.
+	LeaderEpoch   *int32 `protobuf:"varint,11,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -385,6 +388,13 @@ func (x *Fetched) GetAborted() []int64 {
 	return nil
 }
 
+func (x *Fetched) GetLeaderEpoch() int32 {
+	if x != nil && x.LeaderEpoch != nil {
+		return *x.LeaderEpoch
+	}
+	return 0
+}
+
 type PartitionEnds struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	LastStableOffset int64                  `protobuf:"varint,1,opt,name=last_stable_offset,json=lastStableOffset,proto3" json:"last_stable_offset,omitempty"`
@@ -462,7 +472,7 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\b_follows\"S\n" +
 	"\rFetchResponse\x12.\n" +
 	"\afetched\x18\x01 \x03(\v2\x14.millpond.v1.FetchedR\afetched\x12\x12\n" +
-	"\x04pong\x18\x02 \x01(\x04R\x04pong\"\xf9\x02\n" +
+	"\x04pong\x18\x02 \x01(\x04R\x04pong\"\xb2\x03\n" +
 	"\aFetched\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\rR\x06handle\x12\x18\n" +
 	"\abatches\x18\x02 \x01(\fR\abatches\x12%\n" +
@@ -475,8 +485,10 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\x0ehidden_offsets\x18\b \x01(\x03R\rhiddenOffsets\x12.\n" +
 	"\x04ends\x18\t \x01(\v2\x1a.millpond.v1.PartitionEndsR\x04ends\x12\x18\n" +
 	"\aaborted\x18\n" +
-	" \x03(\x03R\aabortedB\x0e\n" +
-	"\f_diverged_at\"d\n" +
+	" \x03(\x03R\aaborted\x12&\n" +
+	"\fleader_epoch\x18\v \x01(\x05H\x01R\vleaderEpoch\x88\x01\x01B\x0e\n" +
+	"\f_diverged_atB\x0f\n" +
+	"\r_leader_epoch\"d\n" +
 	"\rPartitionEnds\x12,\n" +
 	"\x12last_stable_offset\x18\x01 \x01(\x03R\x10lastStableOffset\x12%\n" +
 	"\x0ehigh_watermark\x18\x02 \x01(\x03R\rhighWatermark2R\n" +

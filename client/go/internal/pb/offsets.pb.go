@@ -86,7 +86,10 @@ type OffsetQuery struct {
 	// before it if negative. Markers and aborted records are not counted. Older brokers return no offset.
 	Shift *int64 `protobuf:"varint,8,opt,name=shift,proto3,oneof" json:"shift,omitempty"`
 	// Also return the size of the log.
-	WithSize      bool `protobuf:"varint,9,opt,name=with_size,json=withSize,proto3" json:"with_size,omitempty"`
+	WithSize bool `protobuf:"varint,9,opt,name=with_size,json=withSize,proto3" json:"with_size,omitempty"`
+	// The leader epoch that is stored beside next_offset. If the log has lost records before next_offset since,
+	// the answer has `diverged_at`, and counts from there. Older brokers ignore it.
+	LeaderEpoch   *int32 `protobuf:"varint,10,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -184,6 +187,13 @@ func (x *OffsetQuery) GetWithSize() bool {
 	return false
 }
 
+func (x *OffsetQuery) GetLeaderEpoch() int32 {
+	if x != nil && x.LeaderEpoch != nil {
+		return *x.LeaderEpoch
+	}
+	return 0
+}
+
 type ListOffsetsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per query, in request order.
@@ -259,7 +269,9 @@ type PartitionOffsets struct {
 	SizeBytes *int64 `protobuf:"varint,13,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
 	// The leader epoch at log_start, high_watermark and offset, by offset. Empty: the broker runs an older
 	// version.
-	Epochs        map[int64]int32 `protobuf:"bytes,14,rep,name=epochs,proto3" json:"epochs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	Epochs map[int64]int32 `protobuf:"bytes,14,rep,name=epochs,proto3" json:"epochs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// From this offset on, the log lacks records that lay before next_offset in the query's leader_epoch.
+	DivergedAt    *int64 `protobuf:"varint,15,opt,name=diverged_at,json=divergedAt,proto3,oneof" json:"diverged_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -392,6 +404,13 @@ func (x *PartitionOffsets) GetEpochs() map[int64]int32 {
 	return nil
 }
 
+func (x *PartitionOffsets) GetDivergedAt() int64 {
+	if x != nil && x.DivergedAt != nil {
+		return *x.DivergedAt
+	}
+	return 0
+}
+
 // Leaders keep these timings for the most recent batches that they accepted from producers.
 type WrittenTimes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -462,7 +481,7 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\n" +
 	"\x19millpond/v1/offsets.proto\x12\vmillpond.v1\x1a\x18millpond/v1/errors.proto\"H\n" +
 	"\x12ListOffsetsRequest\x122\n" +
-	"\aqueries\x18\x01 \x03(\v2\x18.millpond.v1.OffsetQueryR\aqueries\"\xd0\x02\n" +
+	"\aqueries\x18\x01 \x03(\v2\x18.millpond.v1.OffsetQueryR\aqueries\"\x89\x03\n" +
 	"\vOffsetQuery\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12!\n" +
@@ -473,13 +492,16 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\vuncommitted\x18\x06 \x01(\bR\vuncommitted\x12#\n" +
 	"\rwith_replicas\x18\a \x01(\bR\fwithReplicas\x12\x19\n" +
 	"\x05shift\x18\b \x01(\x03H\x02R\x05shift\x88\x01\x01\x12\x1b\n" +
-	"\twith_size\x18\t \x01(\bR\bwithSizeB\f\n" +
+	"\twith_size\x18\t \x01(\bR\bwithSize\x12&\n" +
+	"\fleader_epoch\x18\n" +
+	" \x01(\x05H\x03R\vleaderEpoch\x88\x01\x01B\f\n" +
 	"\n" +
 	"_timestampB\x0e\n" +
 	"\f_next_offsetB\b\n" +
-	"\x06_shift\"N\n" +
+	"\x06_shiftB\x0f\n" +
+	"\r_leader_epoch\"N\n" +
 	"\x13ListOffsetsResponse\x127\n" +
-	"\aoffsets\x18\x01 \x03(\v2\x1d.millpond.v1.PartitionOffsetsR\aoffsets\"\xc4\x06\n" +
+	"\aoffsets\x18\x01 \x03(\v2\x1d.millpond.v1.PartitionOffsetsR\aoffsets\"\xfa\x06\n" +
 	"\x10PartitionOffsets\x12\x1b\n" +
 	"\tlog_start\x18\x01 \x01(\x03R\blogStart\x12%\n" +
 	"\x0ehigh_watermark\x18\x02 \x01(\x03R\rhighWatermark\x12\x17\n" +
@@ -499,7 +521,9 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"nextRecord\x88\x01\x01\x12\"\n" +
 	"\n" +
 	"size_bytes\x18\r \x01(\x03H\x05R\tsizeBytes\x88\x01\x01\x12A\n" +
-	"\x06epochs\x18\x0e \x03(\v2).millpond.v1.PartitionOffsets.EpochsEntryR\x06epochs\x1a>\n" +
+	"\x06epochs\x18\x0e \x03(\v2).millpond.v1.PartitionOffsets.EpochsEntryR\x06epochs\x12$\n" +
+	"\vdiverged_at\x18\x0f \x01(\x03H\x06R\n" +
+	"divergedAt\x88\x01\x01\x1a>\n" +
 	"\x10ReplicaEndsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
@@ -511,7 +535,8 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\x10_waiting_recordsB\x0e\n" +
 	"\f_last_stableB\x0e\n" +
 	"\f_next_recordB\r\n" +
-	"\v_size_bytes\"y\n" +
+	"\v_size_bytesB\x0e\n" +
+	"\f_diverged_at\"y\n" +
 	"\fWrittenTimes\x12\x1f\n" +
 	"\vreceived_ms\x18\x01 \x01(\x03R\n" +
 	"receivedMs\x12\x1f\n" +

@@ -287,7 +287,9 @@ type ProduceResult struct {
 	AppendTime *int64 `protobuf:"varint,4,opt,name=append_time,json=appendTime,proto3,oneof" json:"append_time,omitempty"`
 	// The partition's first offset when the batch was appended. Absent: there is an error, or the broker runs
 	// an older version.
-	LogStart      *int64 `protobuf:"varint,5,opt,name=log_start,json=logStart,proto3,oneof" json:"log_start,omitempty"`
+	LogStart *int64 `protobuf:"varint,5,opt,name=log_start,json=logStart,proto3,oneof" json:"log_start,omitempty"`
+	// The epoch of the leader that acknowledges the batch. 0 also with an error, or from an older version.
+	LeaderEpoch   int32 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -353,6 +355,13 @@ func (x *ProduceResult) GetAppendTime() int64 {
 func (x *ProduceResult) GetLogStart() int64 {
 	if x != nil && x.LogStart != nil {
 		return *x.LogStart
+	}
+	return 0
+}
+
+func (x *ProduceResult) GetLeaderEpoch() int32 {
+	if x != nil {
+		return x.LeaderEpoch
 	}
 	return 0
 }
@@ -467,7 +476,7 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\b_follows\"j\n" +
 	"\x0fProduceResponse\x12!\n" +
 	"\fthrottled_ms\x18\x02 \x01(\x04R\vthrottledMs\x124\n" +
-	"\aresults\x18\x01 \x03(\v2\x1a.millpond.v1.ProduceResultR\aresults\"\xd6\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x1a.millpond.v1.ProduceResultR\aresults\"\xf9\x01\n" +
 	"\rProduceResult\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x03R\n" +
@@ -475,7 +484,8 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\x05error\x18\x03 \x01(\v2\x18.millpond.v1.ErrorDetailR\x05error\x12$\n" +
 	"\vappend_time\x18\x04 \x01(\x03H\x00R\n" +
 	"appendTime\x88\x01\x01\x12 \n" +
-	"\tlog_start\x18\x05 \x01(\x03H\x01R\blogStart\x88\x01\x01B\x0e\n" +
+	"\tlog_start\x18\x05 \x01(\x03H\x01R\blogStart\x88\x01\x01\x12!\n" +
+	"\fleader_epoch\x18\x06 \x01(\x05R\vleaderEpochB\x0e\n" +
 	"\f_append_timeB\f\n" +
 	"\n" +
 	"_log_start\"\x15\n" +
