@@ -17,7 +17,7 @@ from millpond.wire.schedules import partition_of
 from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
 from millpond_broker.schemas import registry
 from tests.sim.cluster.schemas import SetChecking
-from tests.sim.cluster.script import play, replica, values_of, within
+from tests.sim.cluster.script import play, replica, state_of, values_of, within
 
 pytestmark = pytest.mark.simulated
 
@@ -200,6 +200,35 @@ async def test_a_transaction_whose_scheduled_message_was_lost_is_not_committed(w
         with pytest.raises(TransactionAborted, match="one of its partitions"):
             async with producer.transaction(), electing_uncleanly(world, client, *REMINDERS):
                 await producer.schedule("jobs", b"lost", delay=1, id="reminder")
+
+
+@story(brokers=6)
+async def test_a_message_is_not_replaced_by_one_that_an_earlier_producer_id_has_scheduled(world, client):
+    async def remind(producer, value, before_commit=lambda: None):
+        async with producer.transaction():
+            await producer.schedule("jobs", value, delay=60, id="reminder")
+            before_commit()
+
+    def kill_the_replicas_of_reminders():
+        for broker_id in (2, 3, 4):
+            world.hosts[broker_id].kill()
+
+    options = {"transactional_id": "billing", "transaction_timeout": 300}
+    async with client.producer(**options) as old:
+        await remind(old, b"oldest")
+        await client.admin.reassign(BILLING[0], {BILLING[1]: [5, 6, 1]}, wait=True)
+        await client.admin.reassign(REMINDERS[0], {REMINDERS[1]: [2, 3, 4]}, wait=True)
+        await remind(old, b"older", kill_the_replicas_of_reminders)
+    await client.admin.drain(state_of(world, *BILLING).leader)
+    async with client.producer(**options) as new:
+        await commit(new, b"other work goes on")
+        await asyncio.sleep(10)  # the coordinator now repeats the older marker only once a second
+        for broker_id in (2, 3, 4):
+            world.hosts[broker_id].start()
+        await within(60, lambda: len(state_of(world, *REMINDERS).isr) > 1)
+        await remind(new, b"newer")
+    await asyncio.sleep(65)
+    assert await values_of(client, "jobs") == [b"other work goes on", b"newer"]
 
 
 # --- schemas ----------------------------------------------------------------------------------------------

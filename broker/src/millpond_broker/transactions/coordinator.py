@@ -30,7 +30,7 @@ from millpond_broker.core.transactions import messages as m
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.machine import TransactionMachine
-from millpond_broker.core.transactions.state import Decision
+from millpond_broker.core.transactions.state import Decision, Part
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.peers.control_messages import Coordinated, Reply, Transact
@@ -190,23 +190,7 @@ class TransactionCoordinator:
             return following
         if (looking := self._checks.get(left_open.producer_id)) is not None:
             await asyncio.wait([looking], timeout=POLL_SECONDS_MAX)
-        if following.producer_id != left_open.producer_id:
-            await self._wait_for_staged_schedules(request.name)
         return following
-
-    async def _wait_for_staged_schedules(self, name: str) -> None:
-        """Wait up to TELL_SECONDS_MAX for the markers of this id's transactions that have scheduled messages.
-        Those of another producer id take effect in the order of the markers (rule S4).
-        """
-        scheduled = SCHEDULED.topic_id.hex()
-        telling = []
-        for decision in self._machine.state.untold.values():
-            if decision.name != name or decision.transaction not in self._announcing:
-                continue
-            if any(part.topic_id == scheduled for part in decision.written):
-                telling.append(self._announcing[decision.transaction])
-        if telling:
-            await asyncio.wait(telling, timeout=TELL_SECONDS_MAX)
 
     async def end(self, request: r.End) -> Transaction | None:
         """Commit or abort a transaction, and return the next one (None if another producer has claimed the
@@ -214,10 +198,31 @@ class TransactionCoordinator:
         """
         self._used[request.name] = None
         if request.is_committed:
+            if _has_scheduled(request.written):
+                await self._wait_for_earlier_schedules(request)
             await self._gate.enter(request.name)
         following: Transaction | None = await self._ask(request._replace(told=self._next_announced()))
         await self._wait_for_markers(request.transaction)
         return following
+
+    async def _wait_for_earlier_schedules(self, request: r.End) -> None:
+        """Wait until `__scheduled` has the markers of what this transactional id has committed under other
+        producer ids. It keeps their order only within one producer id (rule S4). Raises BrokerNotReady.
+        """
+        self.host.check_serving()
+        earlier = [
+            decision.transaction
+            for decision in self._machine.state.untold.values()
+            if decision.name == request.name and decision.is_committed
+            if decision.transaction.producer_id != request.transaction.producer_id
+            if _has_scheduled(decision.written)
+        ]
+        try:
+            async with asyncio.timeout(TELL_SECONDS_MAX):
+                while not all(self._is_announced(each, {SCHEDULED.topic_id}) for each in earlier):  # noqa: ASYNC110 - commits pay for no event
+                    await asyncio.sleep(RETRY_SECONDS[0])
+        except TimeoutError:
+            raise BrokerNotReady(reason="an earlier commit has not reached its scheduled messages") from None
 
     async def _wait_for_markers(self, transaction: Transaction) -> None:
         if (telling := self._announcing.get(transaction)) is not None:
@@ -635,3 +640,7 @@ class Transactions:
     async def _tell(self, broker_id: int, request: Transact) -> None:
         with suppress(MillpondError, TimeoutError):
             await self._others.ask(broker_id, request)
+
+
+def _has_scheduled(written: Sequence[Part]) -> bool:
+    return any(part.topic_id == SCHEDULED.topic_id.hex() for part in written)
