@@ -110,6 +110,7 @@ class Producers:
         # Where the latest batch ends, if that is known, and where the latest gap between batches ends.
         self._end = first_offset or None
         self._gap_end = 0
+        self._forgotten_gap_length = 0  # of the last gap that made room in `gaps`
         self._displaced_ms = 0
         self.transactions = LogTransactions()
         """What the log says about transactions."""
@@ -237,10 +238,14 @@ class Producers:
 
     def note_gap(self, start: int, end: int) -> None:
         """Record that the log has no records from `start` up to `end`."""
+        if end - start <= self._forgotten_gap_length:  # a compacted log can have one before each batch
+            return
         gaps = self.gaps.copy()
         gaps.add(start, end)
         if len([*gaps]) > GAPS_MAX:
-            gaps.discard(*min(gaps, key=lambda gap: gap.end - gap.start))
+            shortest = min(gaps, key=lambda gap: gap.end - gap.start)
+            gaps.discard(*shortest)
+            self._forgotten_gap_length = shortest.end - shortest.start
         self.gaps = gaps
 
     def _end_epoch(self, marker: BatchHeader) -> None:

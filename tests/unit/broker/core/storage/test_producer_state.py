@@ -367,3 +367,14 @@ def test_the_keys_that_an_older_broker_lends_are_not_taken_for_producers():
         older.observe(header(offset, Producer(KEYED_ID_MIN + offset, 0, 0)))
     with pytest.raises(ValueError, match="does not lend producers"):
         Producers(7).borrow(older.keys.lend(7))
+
+
+def test_of_many_gaps_the_longest_are_remembered_and_the_others_cost_no_copy():
+    producers, offset, copies = Producers(), 0, 0
+    for length in [0, *[1] * 1000, 500, *[1] * 1000]:
+        before = producers.gaps
+        producers.observe(header(offset + length, ANONYMOUS))
+        offset += length + 1
+        copies += producers.gaps is not before
+    assert max(gap.end - gap.start for gap in producers.gaps) == 500
+    assert copies == core_producers.GAPS_MAX + 2
