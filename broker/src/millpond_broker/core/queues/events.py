@@ -146,7 +146,7 @@ class ProgressDeleted(NamedTuple):
 
 
 class LoadReached(NamedTuple):
-    """The highest load number used so far. Snapshots keep it, since its group may have been deleted."""
+    """No deleted queue had a later load. Snapshots keep it, since a queue may be made again."""
 
     load: int
 

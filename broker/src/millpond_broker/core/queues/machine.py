@@ -133,7 +133,7 @@ class QueueMachine:
         """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots."""
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
-        self._load = 0
+        self._deleted_load = 0  # no queue that was deleted had a later one
         self._least_load: int | None = None  # of those that this machine decides
         self._of_groups: dict[str, dict[Key, Progress]] = {}
         self._line = Line()
@@ -185,7 +185,7 @@ class QueueMachine:
         now_seconds = self._now_ms // 1000 - LOADS_SINCE_SECONDS
         if self._least_load is None:
             self._least_load = now_seconds + LOAD_MARGIN_SECONDS
-        last = self._stored[key].load if key in self._stored else self._load  # it may have been deleted
+        last = self._stored[key].load if key in self._stored else self._deleted_load
         by_clock = min(max(now_seconds, self._least_load), LOAD_BY_CLOCK_MAX)
         return max(last + 1, by_clock)
 
@@ -286,7 +286,6 @@ class QueueMachine:
         if event.cut_from >= 0:
             stored.progress.cut_from(event.cut_from)
             stored.cuts = with_cut(stored.cuts, Cut(event.cut_from, event.load), stored.progress.head)
-        self._load = max(self._load, event.load)
 
     def _apply_changed(self, event: e.ProgressChanged) -> None:
         stored = self._stored[event[:3]]
@@ -315,12 +314,13 @@ class QueueMachine:
 
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
+            self._deleted_load = max(self._deleted_load, self._stored[key].load)
             del self._stored[key], self._of_groups[event.group][key]
         if not self._of_groups.get(event.group):
             self._of_groups.pop(event.group, None)
 
     def _apply_load_reached(self, event: e.LoadReached) -> None:
-        self._load = max(self._load, event.load)
+        self._deleted_load = max(self._deleted_load, event.load)
 
     _appliers: ClassVar[Mapping[type, Callable[[QueueMachine, Any], None]]] = {
         e.ProgressLoaded: _apply_loaded,
@@ -339,7 +339,7 @@ class QueueMachine:
         copies = [
             (key, replace(stored, progress=stored.progress.copy())) for key, stored in self._stored.items()
         ]
-        return _snapshot_events(copies, self._load)
+        return _snapshot_events(copies, self._deleted_load)
 
 
 def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
