@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, Final
 
 from millpond import gateways
+from millpond._transport.admin.groups import list_groups
 from millpond.client import Client
 from millpond.v1 import produce_pb2
 from millpond.wire.errors import MillpondError, TransactionAborted
@@ -104,7 +105,11 @@ class Tourist(Program):
         await gateways.set_offsets(client, name, {place: gateways.GroupOffset(0)})
         offsets = (await client.admin.describe_group(name)).offsets
         _check("the offsets of a new group", [each.committed for each in offsets], [0])
-        _check("whether it is listed", name in {it.group for it in await client.admin.list_groups()}, True)
+        listed = {it.group for it in await client.admin.list_groups()}
+        if name not in listed and not self.stage.is_faultless:  # it may have no coordinator now: wait for one
+            connection = client.admin._connection
+            listed = {it.group for it in await list_groups(connection, connection.deadline(None), whole=True)}
+        _check("whether it is listed", name in listed, True)
         await client.admin.delete_group(name)
         _check(
             "whether it is still listed", name in {it.group for it in await client.admin.list_groups()}, False

@@ -106,7 +106,7 @@ class GroupAdmin:
     _connection: Connection
 
     async def list_groups(self, *, timeout: Duration | None = None) -> list[GroupListing]:
-        """List all consumer groups by name."""
+        """List the consumer groups by name. During a fail-over, those without a coordinator are left out."""
         found = await calls.list_groups(self._connection, self._connection.deadline(timeout))
         return [
             GroupListing(group=each.group, state=each.state, members=each.members)
