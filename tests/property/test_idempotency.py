@@ -11,6 +11,7 @@ from millpond_broker.core.metadata import topic_config
 from millpond_broker.core.storage import idempotency_keys, producer_state
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication import idempotency
+from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.producer_loans import ProducerLoans
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.cluster import process
@@ -287,6 +288,21 @@ def test_the_last_batches_of_producers_move_with_the_only_replica(told_by_leader
     monkeypatch.setattr(producer_state, "LOAN_BATCHES_MAX", 2)
     if not told_by_leader:
         monkeypatch.setattr(ProducerLoans, "served", lambda *_told: None)
+    play(story)
+
+
+def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_borrows(monkeypatch):
+    def stated(partition, statement, usual=Partition.stated):
+        return usual(partition, replace(statement, lacks_producers=False))
+
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, replicas=1)
+        async with client.producer() as producer:
+            await producer.send_many("orders", [b"v"])
+        await client.admin.trim_topic("orders", before="end")
+        await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=True, timeout=5)
+
+    monkeypatch.setattr(Partition, "stated", stated)
     play(story)
 
 

@@ -351,7 +351,11 @@ class Following:
             cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
             stated = replace(turn.state, write_error=self._write_error, cleaned_to=cleaned_to)
             if log is not None and log.producers.lacks_any_below:
-                stated = replace(stated, lacks_keys_below=log.producers.lacks_any_below)
+                stated = replace(
+                    stated,
+                    lacks_keys_below=log.producers.lacks_any_below,
+                    lacks_producers=log.producers.lacks_below > 0,
+                )
             send(Stated(topic_id, number, self._with_stored_start(stated)))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))

@@ -52,7 +52,7 @@ class ReplicaSession(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., session: _Optional[int] = ...) -> None: ...
 
 class ReplicaStatement(_message.Message):
-    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error", "cleaned_to", "lacks_keys_below")
+    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error", "cleaned_to", "lacks_keys_below", "lacks_producers")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class ReplicaStatement(_message.Message):
     WRITE_ERROR_FIELD_NUMBER: _ClassVar[int]
     CLEANED_TO_FIELD_NUMBER: _ClassVar[int]
     LACKS_KEYS_BELOW_FIELD_NUMBER: _ClassVar[int]
+    LACKS_PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     follower: int
     broker_epoch: int
@@ -75,7 +76,8 @@ class ReplicaStatement(_message.Message):
     write_error: str
     cleaned_to: int
     lacks_keys_below: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ..., cleaned_to: _Optional[int] = ..., lacks_keys_below: _Optional[int] = ...) -> None: ...
+    lacks_producers: bool
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ..., cleaned_to: _Optional[int] = ..., lacks_keys_below: _Optional[int] = ..., lacks_producers: bool = ...) -> None: ...
 
 class ReplicaAcknowledgement(_message.Message):
     __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves", "roll_call")

@@ -73,6 +73,7 @@ def _encode_stated(m: Stated) -> pb.ReplicaStatement:
         write_error=s.write_error,
         cleaned_to=s.cleaned_to,
         lacks_keys_below=s.lacks_keys_below,
+        lacks_producers=s.lacks_producers,
         log_start=s.log_start,
     )
 
@@ -90,6 +91,7 @@ def _decode_stated(m: pb.ReplicaStatement) -> Stated:
         write_error=m.write_error,
         cleaned_to=m.cleaned_to,
         lacks_keys_below=m.lacks_keys_below,
+        lacks_producers=m.lacks_producers,
         log_start=m.log_start,
     )
     return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, statement)

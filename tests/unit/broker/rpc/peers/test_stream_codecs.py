@@ -39,7 +39,17 @@ answers = st.one_of(
     st.builds(core.UnknownLeaderEpoch, u32, u64, u32),
 )
 statements = st.builds(
-    core.Statement, u32, u64, u32, u64, u64, st.none() | u32, u64, u32, lacks_keys_below=u64
+    core.Statement,
+    u32,
+    u64,
+    u32,
+    u64,
+    u64,
+    st.none() | u32,
+    u64,
+    u32,
+    lacks_keys_below=u64,
+    lacks_producers=st.booleans(),
 )
 replications = st.one_of(
     st.builds(replication.Hello, u32, u64, u64),
