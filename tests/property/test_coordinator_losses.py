@@ -138,8 +138,9 @@ async def test_a_forgotten_identity_is_not_given_to_another_client_of_a_gateway(
         old_transaction = await transactions.add("billing", old, jobs)
     new = await transactions.take("billing", TIMEOUT_MS)
     assert (await transactions.add("billing", new, jobs)).name != old_transaction.name
-    with pytest.raises(ProducerFenced):
+    with pytest.raises(ProducerFenced) as fenced:
         await transactions.end("billing", old, commit=True)
+    assert fenced.value.producer_id == old.producer_id, "or a gateway says that the producer is unknown"
 
 
 @story(brokers=4)

@@ -74,9 +74,7 @@ def test_the_identity_alone_ends_a_transaction_and_may_repeat_that(writer, conne
     assert resumed.end(commit=commit) is resumed.end(commit=commit) is OK
     assert resumed.end(commit=not commit) is ErrorCode.invalid_txn_state
     assert committed(sync_client, writer.topic) == [b"a"] * commit
-    resumed.identity = (5, 0)  # after a fail-over, a producer's successor has another producer id
-    assert resumed.end(commit=commit) is ErrorCode.producer_fenced
-    resumed.topic += "-never-taken"
+    resumed.identity = (writer.identity[0] + 1, 0)
     assert resumed.end(commit=commit) is ErrorCode.invalid_producer_id_mapping
 
 

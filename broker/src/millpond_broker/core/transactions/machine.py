@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
+from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.transactions import events as e
@@ -212,9 +213,14 @@ class TransactionMachine:
         if holder is None:
             raise ProducerFenced(producer_id=-1, epoch=-1, transactional_id=name)
         _check_owner(name, holder, principal)
-        if holder.instance != _instance_of(identity):
-            raise _fenced_error(name, holder)
-        return holder
+        if holder.instance == _instance_of(identity):
+            return holder
+        error = _fenced_error(name, holder)
+        if _have_same_coordinator(identity.producer_id, error.producer_id):
+            # The id may have had this producer id before a fail-over (rule H9). If the error named another
+            # one, gateways would tell the client that it is unknown, and not that it is fenced.
+            raise ProducerFenced(producer_id=identity.producer_id, epoch=error.epoch, transactional_id=name)
+        raise error
 
     def _add(self, request: r.Add, now_ms: int) -> Decision:
         name = request.name
@@ -394,6 +400,11 @@ def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transac
     if transaction.epoch >= EPOCH_MAX:
         return Transaction(new_producer_id, 0)
     return Transaction(transaction.producer_id, transaction.epoch + 1)
+
+
+def _have_same_coordinator(producer_id: int, other_id: int) -> bool:
+    """Whether one transactional id can have had both producer ids, each of which names its coordinator."""
+    return producer_id % TRANSACTIONS.partitions == other_id % TRANSACTIONS.partitions
 
 
 def _precedes(transaction: Transaction, other: Transaction) -> bool:

@@ -134,4 +134,4 @@ class RequestTransactions:
             checks = self._call.caller.part(TransactionChecks)
             return await checks.check(self._client, (request.transactional_id, identity), partitions)
         except MillpondError as error:
-            return Refusal(produce_code(error), str(error))
+            return Refusal(produce_code(error, identity), str(error))

@@ -13,19 +13,20 @@ from millpond.errors import (
     TransactionAborted,
     UnsupportedFormat,
 )
+from millpond.gateways import TransactionName
 from millpond_gateway.kafka.protocol.errors import code_of, explained
 
 
-def coordinator_code(error: MillpondError, *, knows_fenced: bool) -> ErrorCode:
-    """Return the code for a failed request about a transaction. `knows_fenced`: the request's
+def coordinator_code(error: MillpondError, identity: TransactionName, *, knows_fenced: bool) -> ErrorCode:
+    """Return the code for a failed request of the client with this identity. `knows_fenced`: the request's
     version has PRODUCER_FENCED. Earlier ones blame the epoch.
     """
-    return explained(_code_of(error, knows_fenced=knows_fenced), error)
+    return explained(_code_of(error, identity, knows_fenced=knows_fenced), error)
 
 
-def _code_of(error: MillpondError, *, knows_fenced: bool) -> ErrorCode:
+def _code_of(error: MillpondError, identity: TransactionName, *, knows_fenced: bool) -> ErrorCode:
     match error:
-        case ProducerFenced(producer_id=-1):  # nobody has the transactional id
+        case ProducerFenced() if error.producer_id != identity.producer_id:
             return ErrorCode.invalid_producer_id_mapping
         case ProducerFenced():
             return ErrorCode.producer_fenced if knows_fenced else ErrorCode.invalid_producer_epoch
@@ -40,9 +41,9 @@ def _code_of(error: MillpondError, *, knows_fenced: bool) -> ErrorCode:
     return ErrorCode.coordinator_not_available if is_transient else code_of(error)
 
 
-def produce_code(error: MillpondError) -> ErrorCode:
+def produce_code(error: MillpondError, identity: TransactionName) -> ErrorCode:
     """Return the code for batches whose transaction the coordinator has not confirmed."""
-    code = coordinator_code(error, knows_fenced=False)
+    code = coordinator_code(error, identity, knows_fenced=False)
     if code is ErrorCode.coordinator_not_available:
         return ErrorCode.not_enough_replicas  # as Kafka does, since all clients retry after it
     # After UNKNOWN_PRODUCER_ID, clients would repeat the batch for minutes.

@@ -85,7 +85,7 @@ async def _take_transactional_id(call: Call, before: TransactionName) -> tuple[E
         is_known = call.version >= INIT_FENCED_VERSION
         return ErrorCode.producer_fenced if is_known else ErrorCode.invalid_producer_epoch, NO_IDENTITY
     except MillpondError as error:
-        return coordinator_code(error, knows_fenced=True), NO_IDENTITY
+        return coordinator_code(error, before, knows_fenced=True), NO_IDENTITY
 
 
 def _plain_producer_identity(before: TransactionName) -> TransactionName:
@@ -120,7 +120,7 @@ async def add_partitions(call: Call) -> Any:
                 request.v3_and_below_transactional_id, identity, partitions
             )
         except MillpondError as error:
-            code = coordinator_code(error, knows_fenced=call.version >= FENCED_VERSION)
+            code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
 
     def code_for(key: TopicPartition) -> ErrorCode:
         return ErrorCode.unknown_topic_or_partition if key in unknown else code
@@ -156,7 +156,7 @@ async def add_offsets(call: Call) -> Any:
             found = await transactions.add(request.transactional_id, identity, groups=[request.group_id])
             await announce_transaction(call, identity, found.name)
     except MillpondError as error:
-        code = coordinator_code(error, knows_fenced=call.version >= FENCED_VERSION)
+        code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
     return call.types.AddOffsetsToTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 
@@ -171,7 +171,7 @@ async def _handle_end(call: Call) -> Any:
         transactions = delegated_transactions(await call.caller.cluster.client())
         await transactions.end(request.transactional_id, identity, commit=request.committed)
     except MillpondError as error:
-        code = coordinator_code(error, knows_fenced=call.version >= FENCED_VERSION)
+        code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
         if code is ErrorCode.unknown_producer_id and is_misrouted(call):
             code = ErrorCode.not_coordinator  # the older gateway that has the transaction may commit it
     return call.types.EndTxnResponse(throttle_time=NO_TIME, error_code=code)
@@ -213,7 +213,7 @@ async def _commit_in_transaction(call: Call, commits: Commits) -> Codes:
     except TransactionAborted:
         raise
     except MillpondError as error:
-        return commits.codes_with(coordinator_code(error, knows_fenced=False))
+        return commits.codes_with(coordinator_code(error, identity, knows_fenced=False))
     member = getattr(request, "member_id", ""), getattr(request, "group_instance_id", None)
     generation = getattr(request, "generation_id", -1)
     group = groups.find(request.group_id)
