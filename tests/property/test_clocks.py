@@ -7,7 +7,7 @@ import pytest
 
 from millpond_broker.core.cluster import clocks
 from tests.sim.cluster.nemesis import DAY_MS
-from tests.sim.cluster.script import leaders, play
+from tests.sim.cluster.script import leaders, play, values_of
 from tests.support.waiting import until
 
 
@@ -224,5 +224,21 @@ def test_files_that_were_written_by_a_clock_that_is_behind_get_the_right_time():
         await asyncio.sleep(30)
         assert 1 in leaders(world, "orders")
         assert await count(client) == 3
+
+    play(story)
+
+
+def test_compacting_by_hand_keeps_tombstones_while_the_time_is_in_doubt():
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, config={"cleanup_policy": "compact"})
+        async with client.producer() as producer:
+            await producer.send("orders", b"paid", key=b"order")
+            await producer.send("orders", None, key=b"order")
+        await client.admin.compact_topic("orders")  # the tombstone's day begins
+        for host in world.hosts.values():
+            host.clock.wrong_ms = 8 * DAY_MS
+        await asyncio.sleep(10)
+        await client.admin.compact_topic("orders")
+        assert await values_of(client, "orders") == [None]
 
     play(story)

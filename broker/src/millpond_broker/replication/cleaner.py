@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -173,7 +174,7 @@ class Cleaner:
     def _plan(self, partition: Partition, log: Log, *, is_forced: bool, is_dry: bool) -> CleaningJob | None:
         self._passes += 1
         try:
-            return log.plan_cleaning(
+            job = log.plan_cleaning(
                 below=partition.stable_end,
                 settled_below=partition.settled_end,
                 now_ms=self._clock.now_ms(),
@@ -183,6 +184,10 @@ class Cleaner:
             )
         finally:
             self._report_log_failure(partition, log)
+        if job is not None and self._clock.is_in_doubt():
+            # An administrator has asked for this pass. It neither dates nor removes tombstones (rule 45).
+            return replace(job, rules=replace(job.rules, delete_retention_ms=None))
+        return job
 
     async def _run_pass(self, partition: Partition, log: Log, job: CleaningJob) -> PassResult | MillpondError:
         """Carry out a pass. Errors are returned, since an exception would end the group of this task."""
