@@ -581,10 +581,9 @@ class Partition:
         if self.leader is None or self.log is None:
             refusal = FencedLeaderEpoch if statement.leader_epoch < self.last_epoch else UnknownLeaderEpoch
             return refusal(statement.leader_epoch, statement.session, max(0, self.last_epoch))
-        has_keys = self.log.producers.keys.matter_below(statement.lacks_keys_below)
-        has_producers = statement.lacks_producers and self.log.producers.matter_below(
-            statement.lacks_keys_below
-        )
+        producers = self.log.producers
+        has_keys = producers.keys.matter_below(statement.lacks_keys_below)
+        has_producers = statement.lacks_producers and producers.matter_below(statement.lacks_keys_below)
         must_borrow = (has_keys or has_producers) and self.log.options.postpones_files
         if statement.lacks_keys_below and not must_borrow:
             statement = replace(statement, lacks_keys_below=0)  # there is nothing to wait for

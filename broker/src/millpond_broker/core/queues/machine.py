@@ -41,7 +41,7 @@ LOADS_SINCE_SECONDS: Final = 1_700_000_000
 LOAD_MARGIN_SECONDS: Final = 60
 """A new coordinator begins so far ahead of its clock, since that of the last one may have been ahead."""
 LOAD_BY_CLOCK_MAX: Final = 7 << 28
-"""It is reached in 2083. Whatever a clock says, loads can count on from there within 31 bits."""
+"""The highest load that a clock can give, reached in 2083. Loads can count on from there within 31 bits."""
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
 """How many fields of a redelivery are stored without a `ProgressMarked`."""
@@ -133,8 +133,8 @@ class QueueMachine:
         """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots."""
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
-        self._deleted_load = 0  # no queue that was deleted had a later one
-        self._least_load: int | None = None  # of those that this machine decides
+        self._deleted_load = 0  # at least the last load of any deleted queue
+        self._least_load: int | None = None  # set at this coordinator's first load; not stored
         self._of_groups: dict[str, dict[Key, Progress]] = {}
         self._line = Line()
         self._rates = KeyRates()
