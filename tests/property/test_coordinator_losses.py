@@ -1,12 +1,13 @@
 """A coordinator whose log has lost its end gives out no number a second time (rules H9, C3 and S1).
 
-A disk that forgets leaves no trace. An unclean election is marked in the metadata.
+A disk that forgets leaves no trace, so the metadata mark the power loss. They mark an unclean election too.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -57,7 +58,7 @@ async def forgetting(world, topic, number):
     end = segment.path, segment.size_bytes
     yield
     host = world.hosts[1]
-    host.kill()
+    host.kill(power=True)
     host.disk.cut(*end)
     host.start()
     await within(30, world.is_whole)
@@ -116,6 +117,44 @@ async def test_a_producer_whose_epoch_was_forgotten_loses_one_transaction_and_go
     assert await values_of(client, "jobs") == [b"kept", b"forgotten", b"new"]
 
 
+@story(brokers=1)
+async def test_a_transaction_whose_records_were_forgotten_is_not_committed(world, client):
+    async with client.producer(transactional_id="billing") as producer:
+        await commit(producer, b"kept")
+        with pytest.raises(TransactionAborted):
+            async with producer.transaction(), forgetting(world, "jobs", 0):
+                await producer.send("jobs", b"forgotten")
+        await commit(producer, b"new")
+    assert await values_of(client, "jobs") == [b"kept", b"new"]
+
+
+@story(brokers=1)
+async def test_a_transaction_outlasts_the_crash_of_a_process(world, client):
+    async with client.producer(transactional_id="billing") as producer, producer.transaction():
+        await producer.send("jobs", b"kept")
+        world.hosts[1].kill()
+        world.hosts[1].start()
+        await within(30, world.is_whole)
+    assert await values_of(client, "jobs") == [b"kept"]
+
+
+@story(brokers=1)
+async def test_a_producer_whose_replacement_was_forgotten_repeats_no_name_of_its_successor(world, client):
+    options = {"transactional_id": "billing", "transaction_timeout": 600}
+    async with client.producer(**options) as old, AsyncExitStack() as stack:
+        await commit(old, b"kept")
+        async with forgetting(world, *BILLING):
+            new = await stack.enter_async_context(client.producer(**options))
+            await client.admin.create_topic("other", partitions=1)
+            await new.transaction().__aenter__()
+            await new.send("jobs", b"never committed")
+        with pytest.raises(TransactionAborted):
+            async with old.transaction():
+                await old.send("other", b"aborted")
+        await commit(old, b"new")
+    assert await values_of(client, "jobs") == [b"kept", b"new"]
+
+
 @story(brokers=4)
 async def test_a_transaction_whose_abort_was_lost_is_not_committed(world, client):
     async with client.producer(transactional_id="billing") as producer:
@@ -143,14 +182,21 @@ async def test_a_forgotten_identity_is_not_given_to_another_client_of_a_gateway(
     assert fenced.value.producer_id == old.producer_id, "or a gateway says that the producer is unknown"
 
 
-@story(brokers=4)
-async def test_a_client_of_a_gateway_needs_a_new_identity_after_an_election_in_doubt(world, client):
+@pytest.mark.parametrize("loss", ["unclean election", "forgetting"])
+def test_a_client_of_a_gateway_needs_a_new_identity_after_a_loss(loss):
+    if loss == "forgetting":
+        story(brokers=1)(partial(renews_identity, lambda world, _client: forgetting(world, *BILLING)))()
+    else:
+        story(brokers=4)(partial(renews_identity, lambda *run: electing_uncleanly(*run, *BILLING)))()
+
+
+async def renews_identity(losing, world, client):
     transactions = delegated_transactions(client)
     jobs = [(view_of(client).topics["jobs"], 0)]
     identity = await transactions.take("billing", TIMEOUT_MS)
     await transactions.add("billing", identity, jobs)
     await transactions.end("billing", identity, commit=True)
-    async with electing_uncleanly(world, client, *BILLING):
+    async with losing(world, client):
         lost = await transactions.add("billing", identity, jobs)
     with pytest.raises(InvalidRequest):  # it must not pass for a repetition of the first commit
         await transactions.end("billing", identity, commit=True)
@@ -246,3 +292,11 @@ async def test_a_new_schema_does_not_get_the_id_of_a_lost_one(world, client):
     first = await register("3")
     assert first > 2
     assert await register("4") == first + 1
+
+
+@story(brokers=1)
+async def test_a_new_schema_does_not_get_the_id_of_a_forgotten_one(world, client):
+    await client.admin.register_schema("kept", "1")
+    async with forgetting(world, "__schemas", 0):
+        forgotten = await client.admin.register_schema("forgotten", "2")
+    assert (await client.admin.register_schema("new", "3")).id > forgotten.id

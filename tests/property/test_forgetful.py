@@ -43,7 +43,7 @@ def end_of_file(world, broker_id, topic, number=0):
 async def forget_since(world, ends_by_broker):
     for broker_id, ends in ends_by_broker.items():
         host = world.hosts[broker_id]
-        host.kill()
+        host.kill(power=True)
         for end in ends:
             host.disk.cut(*end)
         host.start()

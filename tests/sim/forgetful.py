@@ -18,7 +18,7 @@ from random import Random
 from typing import Any, Final
 
 from millpond import Client
-from millpond.errors import MillpondError
+from millpond.errors import MillpondError, ProducerFenced
 from millpond.receipts import Outcome
 from tests.sim.cluster.script import play, values_of, within
 from tests.sim.cluster.world import Anomaly, World
@@ -90,7 +90,7 @@ class Run:
     async def _forget(self, ends: dict[str, tuple[Path, int]]) -> None:
         host = self._world.hosts[1]
         latest = self._ends_of_logs()
-        host.kill()
+        host.kill(power=True)
         for name, (path, size_bytes) in sorted(ends.items()):
             has_grown = latest[name][0] == path and latest[name][1] > size_bytes
             if has_grown and self._random.random() < FORGETS_SHARE:
@@ -163,8 +163,12 @@ class Run:
     async def _commit(self) -> None:
         value = self._new_value("order")
         producer = await self._producer("shop")
-        async with producer.transaction():
-            await producer.send("orders", value)
+        try:
+            async with producer.transaction():
+                await producer.send("orders", value)
+        except ProducerFenced:  # the coordinator has forgotten that this producer took the id (rule H9)
+            del self._producers["shop"]
+            raise
         self._acknowledged(value, "orders")
 
     async def _leave_open(self) -> None:

@@ -41,7 +41,7 @@ from millpond_broker.observe.logs import configure, event
 from millpond_broker.observe.loop_lag import measure_loop_lag
 from millpond_broker.observe.metrics import BrokerMetrics, render
 from millpond_broker.options import BrokerOptions
-from millpond_broker.platforms import can_signal_end, raise_descriptor_limit
+from millpond_broker.platforms import boot_id, can_signal_end, raise_descriptor_limit
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.replication.group_sync import SYNC_THREADS
 from millpond_broker.replication.scrubber import ScrubOptions
@@ -176,6 +176,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         voter_role=setup,
         cleaning=ProcessCleaning(),
         sync_threads=(sync_threads := SideBySide()),
+        boot_id=boot_id(),
     )
     encryption = Encryption() if tls is None else tls.clients
     options = RpcOptions(

@@ -34,6 +34,7 @@ from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
+from millpond_broker.core.metadata.incarnations import new_incarnation
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.groups.member_stream import MemberStream
@@ -132,6 +133,7 @@ class Broker:
         logs: Blocking | None = None,
         cleaning: Cleaning | None = None,
         sync_threads: SideBySide | None = None,
+        boot_id: str = "",
     ) -> None:
         """`logs` runs up to LOGS_AT_ONCE calls concurrently; without it, logs use `disk`.
 
@@ -139,6 +141,7 @@ class Broker:
         is the only voter. `answer_bootstrap` answers other brokers that ask how the cluster was created,
         `voter_role` lets this broker become a voter or resign.
         `cleaning` does the work of compaction; without it, `logs` does.
+        `boot_id` changes when the machine restarts.
         """
         self._clock = clock = ClusterClock(clock, is_alone=streams is None)
         self.options = options
@@ -164,6 +167,7 @@ class Broker:
         self._disk, self._logs = disk, logs
         self._cleaning = cleaning
         self._new_id = new_id
+        self._boot_id = boot_id
         self._peers = streams
         self._open_metadata = open_metadata or self._open_single_voter_log
         self._answer_bootstrap = answer_bootstrap
@@ -207,7 +211,7 @@ class Broker:
         self, directory: DataDirectory, address: str, ready: Callable[[], None], stopping: asyncio.Event
     ) -> None:
         options, streams = self.options, self._peers
-        incarnation = self._new_id()
+        incarnation = new_incarnation(self._boot_id, self._new_id())
         me = Peer(options.broker_id, directory.directory_id, incarnation, b"")
         peer_requests = PeerRequests(me, self._answer_bootstrap, self._voter_role, self.tunnel_ends)
         self.peer_address = options.peer_address

@@ -40,6 +40,16 @@ def booted_ms() -> int:
     return int((time.time() - time.clock_gettime(COUNTS_SUSPEND)) * 1000)
 
 
+def boot_id() -> str:
+    """Return a text that changes when the machine restarts. Outside Linux it is the minute of the boot, which
+    may also change when the clock is set.
+    """
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return str(booted_ms() // 60_000)
+
+
 _write_with_gil: Final = ctypes.PyDLL(None).write
 _write_with_gil.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
 

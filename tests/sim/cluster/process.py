@@ -96,6 +96,7 @@ class BrokerHost:
             world.loop, rate=self.random.uniform(0.9999, 1.0001), skew_ms=self.random.randrange(-500, 500)
         )
         self.lives = 0
+        self._power_losses = 0
         self.is_kept_off = False
         """Whether the machine stays off, whoever wants it started."""
         self.owner: Owner | None = None
@@ -181,6 +182,7 @@ class BrokerHost:
             new_id=lambda: random.randbytes(16),
             streams=streams,
             open_metadata=open_metadata,
+            boot_id=f"machine {self.broker_id}, boot {self._power_losses}",
         )
 
         def ready() -> None:
@@ -264,6 +266,7 @@ class BrokerHost:
         owner = self.owner
         self._gone(owner, "power lost" if power else "killed")
         if power:
+            self._power_losses += 1
             self.disk.crash()
         else:
             self.disk.kill()

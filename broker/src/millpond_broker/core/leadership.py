@@ -1,4 +1,4 @@
-"""What a coordinator knows about its own election, so that it repeats no number of a lost log (rule H9)."""
+"""What a coordinator knows about elections, so that it relies on no log that may have lost its end (H9)."""
 
 from __future__ import annotations
 
@@ -9,21 +9,33 @@ from millpond_broker.core.metadata.image import MetadataImage
 
 
 class Leadership(NamedTuple):
-    """Two leader epochs of a coordinator's partition. They come from the metadata, which never repeat one."""
+    """Two leader epochs of a partition. They come from the metadata, which never repeat one."""
 
     epoch: int = 0
-    """The epoch in which this coordinator leads."""
-    recovering_epoch: int = 0
-    """The latest epoch whose leader may have lacked committed events, or 0. At most `epoch`."""
+    """The epoch in which its leader leads."""
+    loss_epoch: int = 0
+    """The latest epoch whose leader may have lacked committed records, or 0."""
 
 
 def leadership_of(image: MetadataImage, topic_id: bytes, number: int, leader_epoch: int) -> Leadership:
-    """Describe the leadership of a partition in this epoch.
+    """Describe the leadership of a coordinator's partition in this epoch.
 
     Both epochs are 0 while older brokers may lead next, which could not load events that have them.
     """
     if image.feature_level < LEADERSHIP_LEVEL:
         return Leadership()
-    recovering_epoch = image.topics[topic_id].partitions[number].recovering_epoch or 0
+    loss_epoch = image.topics[topic_id].partitions[number].loss_epoch
     # The metadata may already describe a successor.
-    return Leadership(leader_epoch, min(recovering_epoch, leader_epoch))
+    return Leadership(leader_epoch, min(loss_epoch, leader_epoch))
+
+
+def latest_leadership(image: MetadataImage, topic_id: bytes, number: int) -> Leadership | None:
+    """Describe the latest leadership of any partition; None if the partition does not exist.
+
+    Without a leader, `loss_epoch` may be the next epoch.
+    """
+    topic = image.topics.get(topic_id)
+    if topic is None or number >= len(topic.partitions):
+        return None
+    partition = topic.partitions[number]
+    return Leadership(partition.leader_epoch, partition.loss_epoch)

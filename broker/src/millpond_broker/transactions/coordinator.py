@@ -20,11 +20,10 @@ from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
 from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
-from millpond_broker.core.leadership import Leadership, leadership_of
+from millpond_broker.core.leadership import Leadership, latest_leadership, leadership_of
 from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
-from millpond_broker.core.replication.doubt import predates_doubt
 from millpond_broker.core.storage.producer_state import ActiveProducer
 from millpond_broker.core.transactions import messages as m
 from millpond_broker.core.transactions import requests as r
@@ -524,10 +523,8 @@ class Transactions:
         image = self._metadata.image
         if image.feature_level < LEADERSHIP_LEVEL:  # an older leader may not have told the producer its epoch
             return False
-        topic = image.topics.get(topic_id)
-        if topic is None or number >= len(topic.partitions):
-            return False
-        return predates_doubt(leader_epoch, topic.partitions[number].recovering_epoch)
+        leadership = latest_leadership(image, topic_id, number)
+        return leadership is not None and leader_epoch < leadership.loss_epoch
 
     def producers(self, topic_id: bytes, number: int) -> Sequence[ActiveProducer]:
         """Return the producers that a partition remembers. Raises NotLeader if another broker leads it."""

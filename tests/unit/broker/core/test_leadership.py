@@ -4,7 +4,7 @@ from millpond.wire.errors import TransactionAborted
 from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL
 from millpond_broker.core.schemas.events import IdReached
-from millpond_broker.core.schemas.machine import SKIPPED_ID_MAX, Register, SchemaMachine
+from millpond_broker.core.schemas.machine import IDS_SKIPPED, SKIPPED_ID_MAX, Register, SchemaMachine
 from millpond_broker.core.schemas.state import Schema
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.machine import TransactionMachine
@@ -30,9 +30,9 @@ def register(machine, text):
 
 
 def test_a_fail_over_changes_the_producer_id_only_for_a_new_claim():
-    first = TransactionMachine(leadership=lambda: Leadership(epoch=3, recovering_epoch=3))
+    first = TransactionMachine(leadership=lambda: Leadership(epoch=3, loss_epoch=3))
     transaction = ask(first, r.Take("billing", "one", 60_000, 16))
-    second = successor(first, Leadership(epoch=4, recovering_epoch=3))
+    second = successor(first, Leadership(epoch=4, loss_epoch=3))
     assert ask(second, r.End("billing", "one", transaction, True, 32)) == (16, 1)
     assert ask(second, r.Take("billing", "two", 60_000, 48)) == (48, 0)
     assert ask(second, r.Take("billing", "three", 60_000, 64)) == (48, 1)
@@ -41,7 +41,7 @@ def test_a_fail_over_changes_the_producer_id_only_for_a_new_claim():
 def test_an_election_in_doubt_still_counts_after_a_later_fail_over():
     first = TransactionMachine()
     transaction = ask(first, r.Take("billing", "one", 60_000, 16))
-    later = successor(first, Leadership(epoch=2, recovering_epoch=1))
+    later = successor(first, Leadership(epoch=2, loss_epoch=1))
     assert isinstance(ask(later, r.End("billing", "one", transaction, True, 32)), TransactionAborted)
 
 
@@ -54,19 +54,24 @@ def test_only_events_with_an_epoch_need_the_new_feature_level():
 
 
 def test_schema_ids_skip_once_for_an_election_in_doubt():
-    first = SchemaMachine(lambda: Leadership(epoch=1, recovering_epoch=1))
+    first = SchemaMachine(lambda: Leadership(epoch=1, loss_epoch=1))
     skipped_to = register(first, "a")
-    assert register(successor(first, Leadership(epoch=2, recovering_epoch=1)), "b") == skipped_to + 1
+    assert register(successor(first, Leadership(epoch=2, loss_epoch=1)), "b") == skipped_to + 1
 
 
 def test_a_skip_of_schema_ids_passes_one_that_was_lost():
     kept = SchemaMachine()
     register(kept, "a")
-    lost = register(successor(kept, Leadership(epoch=1, recovering_epoch=1)), "b")
-    assert register(successor(kept, Leadership(epoch=2, recovering_epoch=2)), "c") > lost
+    lost = register(successor(kept, Leadership(epoch=1, loss_epoch=1)), "b")
+    assert register(successor(kept, Leadership(epoch=2, loss_epoch=2)), "c") > lost
+
+
+def test_schema_ids_still_skip_after_a_great_many_epochs():
+    machine = SchemaMachine(lambda: Leadership(epoch=20_000, loss_epoch=20_000))
+    assert register(machine, "a") == IDS_SKIPPED + 1
 
 
 def test_skips_do_not_use_up_the_schema_ids():
-    machine = SchemaMachine(lambda: Leadership(epoch=1, recovering_epoch=1))
+    machine = SchemaMachine(lambda: Leadership(epoch=1, loss_epoch=1))
     machine.apply(IdReached(SKIPPED_ID_MAX))
     assert register(machine, "a") == SKIPPED_ID_MAX + 1

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from millpond_broker.core.cluster.internal_topics import shown_name
-from millpond_broker.core.metadata.commands import ID_BYTES, Voter
+from millpond_broker.core.metadata.commands import ID_BYTES, POWER_LOSS_LEVEL, Voter
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, frozen
 
 MARK_BYTES: Final = ID_BYTES // 2
@@ -60,8 +60,17 @@ def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int)
     me = voter.broker_id
 
     def alone(old: PartitionImage) -> PartitionImage:
-        epochs = old.leader_epoch + EPOCHS_SKIPPED, old.partition_epoch + EPOCHS_SKIPPED
-        return PartitionImage(None, *epochs, replicas=(me,), isr=(), elr=(me,), last_leader=me)
+        leader_epoch = old.leader_epoch + EPOCHS_SKIPPED
+        return PartitionImage(
+            leader=None,
+            leader_epoch=leader_epoch,
+            partition_epoch=old.partition_epoch + EPOCHS_SKIPPED,
+            replicas=(me,),
+            isr=(),
+            elr=(me,),
+            last_leader=me,
+            unverified_epoch=leader_epoch + 1 if image.feature_level >= POWER_LOSS_LEVEL else None,
+        )
 
     topics = {
         key: replace(topic, replicas=1, min_insync=1, partitions=tuple(map(alone, topic.partitions)))

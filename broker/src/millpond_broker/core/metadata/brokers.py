@@ -15,6 +15,7 @@ from millpond_broker.core.metadata.commands import (
     COMPARISON_LEVEL,
     FEATURE_LEVEL,
     ID_BYTES,
+    POWER_LOSS_LEVEL,
     REPLICATION_LEVEL,
     AddVoter,
     AllocateProducerIds,
@@ -36,7 +37,9 @@ from millpond_broker.core.metadata.image import (
     TopicImage,
     frozen,
 )
+from millpond_broker.core.metadata.incarnations import have_same_boot
 from millpond_broker.core.metadata.partition_transitions import (
+    after_power_loss,
     after_registration,
     after_unclean_stop,
     as_one_change,
@@ -196,12 +199,16 @@ def _with_reported_losses(
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
     can_compare = image.feature_level >= COMPARISON_LEVEL
+    has_lost_power = not was_clean and not have_same_boot(command.incarnation, before.incarnation)
+    records_power_loss = has_lost_power and image.feature_level >= POWER_LOSS_LEVEL
     broker_id = command.broker_id
 
     def change(topic: TopicImage, number: int, old: PartitionImage) -> PartitionImage:
         report = reports.get((topic.topic_id, number))
         is_unclean = report is not None or not was_clean
         new = after_unclean_stop(old, broker_id) if is_unclean and can_compare else old
+        if records_power_loss:
+            new = after_power_loss(new, broker_id)
         lost_seat = topic.config.flush == "interval" and is_unclean and broker_id not in new.unverified
         new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
         return as_one_change(old, new)

@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 13
+FEATURE_LEVEL: Final = 14
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -46,6 +46,8 @@ next one. What each level adds:
 - 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
   log has lost records.
 - 13: transactional ids and skipped schema ids are stored with their coordinator's leader epoch.
+- 14: a partition records a power loss that left it without a replica in sync; delegated transactions store
+  the leader epochs of their partitions.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -150,6 +152,8 @@ LOSSES_LEVEL: Final = 12
 """From this level on, leaders and the coordinators of queues tell each other about lost records."""
 LEADERSHIP_LEVEL: Final = 13
 """From this level on, coordinators store their leader epoch beside the numbers that they give out."""
+POWER_LOSS_LEVEL: Final = 14
+"""From this level on, partitions have an `unverified_epoch`, and delegated transactions check it."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
@@ -202,8 +206,8 @@ class TruncationReport:
 
 @dataclass(frozen=True, slots=True)
 class RegisterBroker:
-    """Registers a broker that has started. `incarnation` is new at each start; `directory_id` identifies the
-    data directory.
+    """Registers a broker that has started. `incarnation` is new at each start (see `incarnations.py`);
+    `directory_id` identifies the data directory.
 
     The following fields are used from level 2 on. `feature_level` is the highest that the broker supports.
     `previous_epoch` is the broker epoch under which its logs were closed, or 0; it proves that topics with

@@ -121,6 +121,11 @@ class PartitionImage:
     """Members of the ELR that have stopped uncleanly since they were in sync. They lead only after their logs
     were compared with others (rule 50).
     """
+    unverified_epoch: int | None = None
+    """The latest leader epoch that began without proof that its leader had all acknowledged records: after a
+    power loss that left no replica in sync (rule 50), or a takeover (rule 47). Unlike `recovering_epoch` it
+    causes no warning, since sound disks lose nothing.
+    """
 
     def __post_init__(self) -> None:
         isr, elr, replicas = self.isr, self.elr, self.replicas
@@ -141,6 +146,11 @@ class PartitionImage:
         for member in self.unverified:
             assert member in elr, "who is unverified is eligible"
         assert not self.is_offline or (not isr and len(elr) == 1), "who is not the only one leaves"
+
+    @property
+    def loss_epoch(self) -> int:
+        """The latest leader epoch that may have begun without some acknowledged records, or 0."""
+        return max(self.recovering_epoch or 0, self.unverified_epoch or 0)
 
     @property
     def target(self) -> Assignment:

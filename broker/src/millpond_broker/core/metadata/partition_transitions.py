@@ -81,6 +81,7 @@ def _with_new_leader(
         elr=elr,
         unverified=_unverified_of(old, elr),
         recovering_epoch=old.recovering_epoch,
+        unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
         floors=old.floors,
@@ -167,6 +168,7 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
         elr=elr,
         unverified=_unverified_of(old, elr),
         recovering_epoch=old.recovering_epoch,
+        unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
         floors=old.floors and tuple(floor for floor in old.floors if floor[0] not in ordered),
@@ -206,6 +208,7 @@ def without_isr_member(
         unverified=_unverified_of(old, elr),
         last_leader=last,
         recovering_epoch=old.recovering_epoch,
+        unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
         floors=_with_floors(old, (broker_id,)) if unseated else old.floors,
@@ -232,6 +235,7 @@ def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
         elr=(broker_id,),
         last_leader=old.last_leader if old.leader is None else old.leader,
         recovering_epoch=old.recovering_epoch,
+        unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
         floors=old.floors,
@@ -285,6 +289,14 @@ def after_unclean_stop(old: PartitionImage, broker_id: int) -> PartitionImage:
     return replace(old, unverified=unverified, partition_epoch=old.partition_epoch + 1)
 
 
+def after_power_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
+    """Record that a member of the ELR has lost its power while no replica stayed in sync (rule 50)."""
+    next_epoch = old.leader_epoch + 1
+    if old.isr or broker_id not in old.elr or old.unverified_epoch == next_epoch:
+        return old
+    return replace(old, unverified_epoch=next_epoch, partition_epoch=old.partition_epoch + 1)
+
+
 def as_one_change(old: PartitionImage, new: PartitionImage) -> PartitionImage:
     """Count several steps from `old` to `new` as one partition epoch."""
     epoch = old.partition_epoch + 1
@@ -327,6 +339,7 @@ def after_registration(
         elr=old.elr,
         last_leader=old.last_leader,
         recovering_epoch=old.recovering_epoch,
+        unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
         floors=old.floors,
@@ -446,6 +459,7 @@ def with_reassignment_finished(old: PartitionImage, alive: Container[int], min_i
         isr=isr,
         last_leader=None if stays is not None else old.last_leader if old.leader is None else old.leader,
         recovering_epoch=old.recovering_epoch,
+        unverified_epoch=old.unverified_epoch,
         floors=tuple(floor for floor in old.floors if floor[0] in target),
     )
     leader = next_leader(changed, alive) if stays is None else None

@@ -174,6 +174,7 @@ def _rarely_set_fields(state: PartitionImage) -> dict[str, Any]:
         "floors": [list(floor) for floor in state.floors] or None,
         "is_offline": True if state.is_offline else None,
         "unverified": list(state.unverified) or None,
+        "unverified_epoch": state.unverified_epoch,
     }
     return {key: value for key, value in values.items() if value is not None}
 
@@ -209,6 +210,7 @@ def _to_partition(values: Sequence[Any]) -> PartitionImage:
         floors=tuple((member, epoch) for member, epoch in rare.get("floors", ())),
         is_offline=rare.get("is_offline", False),
         unverified=tuple(rare.get("unverified", ())),
+        unverified_epoch=rare.get("unverified_epoch"),
     )
 
 

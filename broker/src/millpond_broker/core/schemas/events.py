@@ -57,12 +57,12 @@ class IdReached(NamedTuple):
     """
 
     id: int
-    recovering_epoch: int = 0
-    """The latest election in doubt for which ids were skipped (rule C3). Needs `LEADERSHIP_LEVEL`."""
+    loss_epoch: int = 0
+    """The latest `Leadership.loss_epoch` for which ids were skipped (rule C3). Needs `LEADERSHIP_LEVEL`."""
 
 
 def _level_of_fields(event: Event) -> int:
-    has_epoch = isinstance(event, IdReached) and event.recovering_epoch > 0
+    has_epoch = isinstance(event, IdReached) and event.loss_epoch > 0
     return LEADERSHIP_LEVEL if has_epoch else 0
 
 

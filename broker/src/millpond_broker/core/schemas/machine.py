@@ -29,7 +29,7 @@ TOTAL_BYTES_MAX: Final = 256 << 20
 VERSIONS_MAX: Final = 10_000
 """The maximum number of versions of one subject."""
 IDS_SKIPPED: Final = 100_000
-"""How many ids are skipped for each leader epoch up to an election in doubt: more than a log can be expected
+"""How many ids are skipped for each leader epoch up to a possible loss: more than a log can be expected
 to lose, and few enough for 10,000 epochs.
 """
 SKIPPED_ID_MAX: Final = ID_MAX // 2
@@ -182,12 +182,14 @@ class SchemaMachine:
 
         The skip grows with the epoch, so it also passes an earlier skip that was itself lost.
         """
-        recovering_epoch = self._leadership().recovering_epoch
-        epochs = recovering_epoch - self.state.skipped_for_epoch
-        reached = self.state.last_id + epochs * IDS_SKIPPED
-        if epochs <= 0 or reached > SKIPPED_ID_MAX:
+        loss_epoch = self._leadership().loss_epoch
+        epochs = loss_epoch - self.state.skipped_for_epoch
+        if epochs <= 0:
             return None
-        return e.IdReached(reached, recovering_epoch)
+        reached = self.state.last_id + epochs * IDS_SKIPPED
+        if reached > SKIPPED_ID_MAX:  # as after a takeover, which skips epochs
+            reached = self.state.last_id + IDS_SKIPPED
+        return e.IdReached(reached, loss_epoch) if reached <= SKIPPED_ID_MAX else None
 
     # --- deletion ---------------------------------------------------------------------------------------
 

@@ -97,7 +97,7 @@ class Schemas:
         self.settings: dict[str, Settings] = {}
         self.last_id = 0
         self.skipped_for_epoch = 0
-        """The latest election in doubt whose lost ids lie below `last_id` (rule C3), or 0."""
+        """The latest `Leadership.loss_epoch` whose lost ids lie below `last_id` (rule C3), or 0."""
         self.size_bytes = 0
         """The size of all schemas together."""
         self._schemas: dict[int, Schema] = {}
@@ -130,7 +130,7 @@ class Schemas:
                 self.settings[event.subject] = settings
         else:
             assert isinstance(event, e.IdReached), "there are no others"
-            self.skipped_for_epoch = max(self.skipped_for_epoch, event.recovering_epoch)
+            self.skipped_for_epoch = max(self.skipped_for_epoch, event.loss_epoch)
             self.last_id = max(self.last_id, event.id)
 
     def _add_schema(self, event: e.SchemaAdded) -> None:

@@ -9,7 +9,7 @@ A *delegated* producer is a client of gateways, and may use another gateway for 
 coordinator stores its identity, and what it has added to its open transaction (rule 26).
 
 The log may have lost its end. So a claim never counts on from the epochs of an earlier coordinator, and after
-an election in doubt a producer has to claim its id again before it can commit (rule H9).
+an election in doubt or a power loss, a producer has to claim its id again before it can commit (rule H9).
 """
 
 from __future__ import annotations
@@ -77,10 +77,10 @@ class TransactionMachine:
         return holder.taken_in_epoch < self._leadership().epoch
 
     def _is_in_doubt(self, holder: Holder) -> bool:
-        """Whether there was an election in doubt since the holder claimed its id. Its transaction may have
-        been aborted then, or may not be the one that the producer means.
+        """Whether the log may have lost its end since the holder claimed its id. Its transaction may have
+        been aborted there, or may not be the one that the producer means.
         """
-        return holder.taken_in_epoch < self._leadership().recovering_epoch
+        return holder.taken_in_epoch < self._leadership().loss_epoch
 
     # --- producers ------------------------------------------------------------------------------------
 
