@@ -209,6 +209,22 @@ async def renews_identity(losing, world, client):
     await transactions.end("billing", identity, commit=True)
 
 
+@story(brokers=4)
+async def test_a_client_of_a_gateway_cannot_commit_after_a_partition_has_lost_records(world, client):
+    transactions = delegated_transactions(client)
+    jobs = [(view_of(client).topics["jobs"], 0)]
+    identity = await transactions.take("billing", TIMEOUT_MS)
+    await client.admin.reassign(BILLING[0], {BILLING[1]: [1, 2, 3]}, wait=True)
+    async with electing_uncleanly(world, client, "jobs", 0):
+        await transactions.add("billing", identity, jobs)
+    with pytest.raises(TransactionAborted, match="one of its partitions"):
+        await transactions.end("billing", identity, commit=True)
+    await transactions.end("billing", identity, commit=False)
+    await transactions.add("billing", identity, jobs)
+    await client.admin.drain(state_of(world, "jobs").leader)
+    await transactions.end("billing", identity, commit=True)
+
+
 # --- scheduled messages -----------------------------------------------------------------------------------
 
 

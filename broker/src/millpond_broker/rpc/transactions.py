@@ -15,6 +15,7 @@ from millpond_broker.core.access.principal import ANONYMOUS
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
+from millpond_broker.core.transactions.machine import PARTITION_MAYBE_LOST
 from millpond_broker.core.transactions.state import Part
 from millpond_broker.rpc.calls import Context, Exchange, bidi, unary
 from millpond_broker.rpc.gate import gate, sees_cluster, sees_topic, topics_admitted
@@ -126,7 +127,7 @@ class TransactionService:
             for number, leader_epoch in zip(topic.partitions, topic.leader_epochs, strict=False):
                 is_known = leader_epoch >= 0
                 if is_known and self._transactions.may_have_lost(topic.topic_id, number, leader_epoch):
-                    return "one of its partitions may have lost records meanwhile"
+                    return PARTITION_MAYBE_LOST
         return ""
 
     async def _delegate(self, request: pb.DelegateRequest) -> pb.DelegateResponse:

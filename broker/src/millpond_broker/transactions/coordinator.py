@@ -21,14 +21,14 @@ from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
 from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.leadership import Leadership, latest_leadership, leadership_of
-from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, TRANSACTIONS_LEVEL
+from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, POWER_LOSS_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.storage.producer_state import ActiveProducer
 from millpond_broker.core.transactions import messages as m
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
-from millpond_broker.core.transactions.machine import TransactionMachine
+from millpond_broker.core.transactions.machine import LeadershipOf, TransactionMachine
 from millpond_broker.core.transactions.state import Decision, Part
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Proposing
@@ -88,12 +88,14 @@ class TransactionCoordinator:
         has_ended: Callable[[int], asyncio.Task[None]],
         tell_group: NotifyGroup,
         leadership: Callable[[], Leadership] = Leadership,
+        leadership_of: LeadershipOf = lambda _topic_id, _number: None,
     ) -> None:
         """`has_ended`: called with a producer that may have left a transaction open in unknown partitions;
         its task is done when all brokers have checked. `tell_group`: sends an outcome to a consumer group,
         and returns whether the group has it.
         """
-        self._machine = TransactionMachine(partition.options.limits.batch_bytes_max, leadership)
+        batch_bytes_max = partition.options.limits.batch_bytes_max
+        self._machine = TransactionMachine(batch_bytes_max, leadership, leadership_of)
         self.host: Final = MachineHost(
             partition,
             self._machine,
@@ -449,6 +451,7 @@ class Transactions:
                 has_ended=self._has_ended,
                 tell_group=self._tell_group,
                 leadership=lambda: leadership_of(metadata.image, *partition.key, leader_epoch),
+                leadership_of=self._storable_leadership_of,
             )
 
         self._coordinators = Coordinators(TRANSACTIONS, partitions, metadata, start, broker_id)
@@ -463,6 +466,12 @@ class Transactions:
                 self._tasks.create_task(self._expire_delegated(), name="time-outs of delegated transactions")
         finally:
             await self._others.close()
+
+    def _storable_leadership_of(self, topic_id: bytes, number: int) -> Leadership | None:
+        image = self._metadata.image
+        if image.feature_level < POWER_LOSS_LEVEL:  # an older coordinator could not load the epoch
+            return None
+        return latest_leadership(image, topic_id, number)
 
     async def _expire_delegated(self) -> None:
         """Ask about delegated transactions as a partition does, so that empty ones time out too."""

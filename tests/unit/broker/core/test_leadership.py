@@ -8,6 +8,7 @@ from millpond_broker.core.schemas.machine import IDS_SKIPPED, SKIPPED_ID_MAX, Re
 from millpond_broker.core.schemas.state import Schema
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.machine import TransactionMachine
+from millpond_broker.core.transactions.state import Part
 
 
 def ask(machine, request):
@@ -51,6 +52,16 @@ def test_only_events_with_an_epoch_need_the_new_feature_level():
     with_epoch = TransactionMachine(leadership=lambda: Leadership(epoch=1)).decide(take, 0).events
     assert TransactionMachine.codec.level_of(without) == 0
     assert TransactionMachine.codec.level_of(with_epoch) == LEADERSHIP_LEVEL
+
+
+def test_a_snapshot_keeps_the_epochs_of_partitions_also_beside_some_without():
+    leaderships = {1: Leadership(epoch=5)}
+    first = TransactionMachine(leadership_of=lambda _topic_id, number: leaderships.get(number))
+    identity = ask(first, r.Delegate("billing", 60_000, 16))
+    ask(first, r.Add("billing", identity, "", (Part("aa", (0, 1)),)))
+    contents = successor(first, Leadership()).state.holders["billing"].contents
+    assert sorted(contents.parts[0].partitions) == [0, 1]
+    assert contents.added_in == {("aa", 1): 5}
 
 
 def test_schema_ids_skip_once_for_an_election_in_doubt():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import DELEGATION_LEVEL, LEADERSHIP_LEVEL
+from millpond_broker.core.metadata.commands import DELEGATION_LEVEL, LEADERSHIP_LEVEL, POWER_LOSS_LEVEL
 
 
 class Taken(NamedTuple):
@@ -48,6 +48,8 @@ class Added(NamedTuple):
     groups: tuple[str, ...]
     metadata_version: int
     at_ms: int
+    leader_epochs: tuple[int, ...] = ()
+    """For each partition, its leader epoch at this time. Empty below `POWER_LOSS_LEVEL`."""
 
 
 class Wrote(NamedTuple):
@@ -105,6 +107,8 @@ class AskedInVain(NamedTuple):
 
 
 def _level_of_fields(event: Event) -> int:
+    if isinstance(event, Added) and event.leader_epochs:
+        return POWER_LOSS_LEVEL
     has_leader_epoch = isinstance(event, Taken) and event.leader_epoch > 0
     return LEADERSHIP_LEVEL if has_leader_epoch else 0
 

@@ -45,6 +45,10 @@ IDS_MAX: Final = 10_000
 _FORGOTTEN: Final = "its transactional id had not been used for so long that the cluster forgot it"
 _NOT_DELEGATED: Final = "only the gateway at which it began knows its partitions"
 _MAYBE_LOST: Final = "its coordinator may have lost records about it"
+PARTITION_MAYBE_LOST: Final = "one of its partitions may have lost records meanwhile"
+
+LeadershipOf = Callable[[bytes, int], Leadership | None]
+"""Describes a partition, by topic id and number. None if it is gone, or if its epoch cannot be stored yet."""
 
 
 class TransactionMachine:
@@ -53,11 +57,17 @@ class TransactionMachine:
     codec = e.CODEC
 
     def __init__(
-        self, batch_bytes_max: int = 4 << 20, leadership: Callable[[], Leadership] = Leadership
+        self,
+        batch_bytes_max: int = 4 << 20,
+        leadership: Callable[[], Leadership] = Leadership,
+        leadership_of: LeadershipOf = lambda _topic_id, _number: None,
     ) -> None:
-        """`batch_bytes_max`: that of the coordinator's log. The events of a request are one batch."""
+        """`batch_bytes_max` and `leadership`: those of the coordinator's log. The events of a request are one
+        batch. `leadership_of` is asked about the partitions of delegated transactions.
+        """
         self.state = TransactionsState()
         self._leadership = leadership
+        self._leadership_of = leadership_of
         self._outcome_bytes_max = batch_bytes_max // 2  # the rest is for the request's other events
 
     def apply(self, event: Event) -> None:
@@ -114,8 +124,6 @@ class TransactionMachine:
     def _make_room(self, principal: str) -> Iterator[Event]:
         """Yield the event that evicts the principal's least recently used id, if it has half of `IDS_MAX`.
         Otherwise raise InvalidRequest if the coordinator has twice `IDS_MAX`.
-
-        Otherwise raises InvalidRequest if the coordinator has twice `IDS_MAX`.
         """
         busy = {decision.name for decision in self.state.untold.values()}
         own = [
@@ -251,10 +259,28 @@ class TransactionMachine:
                 limit = self._outcome_bytes_max
                 raise InvalidRequest(reason=f"a transaction's groups and topics may take up to {limit} bytes")
         has_first_id = holder.transaction.producer_id == delegated.producer_id
+        added = s.Contents(parts, groups, request.metadata_version, now_ms, self._leader_epochs_of(parts))
         return Decision(
-            [*s.added_events(name, s.Contents(parts, groups, request.metadata_version, now_ms))],
+            [*s.added_events(name, added)],
             r.Current(holder.transaction, delegated.first_epoch if has_first_id else 0),
         )
+
+    def _leader_epochs_of(self, parts: Sequence[s.Part]) -> dict[tuple[str, int], int]:
+        epochs = {}
+        for part in parts:
+            for number in part.partitions:
+                leadership = self._leadership_of(bytes.fromhex(part.topic_id), number)
+                if leadership is not None:
+                    epochs[part.topic_id, number] = leadership.epoch
+        return epochs
+
+    def _may_have_lost_records(self, contents: s.Contents) -> bool:
+        """Whether a partition may have lost records since it was added to the transaction (rule 26)."""
+        for (topic_id, number), added_in in contents.added_in.items():
+            leadership = self._leadership_of(bytes.fromhex(topic_id), number)
+            if leadership is not None and added_in < leadership.loss_epoch:
+                return True
+        return False
 
     def _finish(self, request: r.Finish, now_ms: int) -> Decision:
         name = request.name
@@ -278,6 +304,8 @@ class TransactionMachine:
             if not has_ended_one or last is None or last.is_committed != request.is_committed:
                 raise InvalidRequest(reason=f"{name!r} has no open transaction")
             return Decision(reply=last.transaction)  # the first answer was lost
+        if request.is_committed and self._may_have_lost_records(holder.contents):
+            raise TransactionAborted(transactional_id=name, reason=PARTITION_MAYBE_LOST)
         decision = _decision_of(name, holder, is_committed=request.is_committed)
         following = _next_transaction(holder.transaction, request.new_producer_id)
         events = [*_told_events(request.told), *s.decision_events(decision, following, now_ms)]
@@ -467,7 +495,7 @@ def _is_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
 
 def _decision_of(name: str, holder: Holder, *, is_committed: bool, reason: str = "") -> s.Decision:
     """Decide the holder's transaction, with the participants that the coordinator knows."""
-    parts, groups, metadata_version, _ = holder.contents
+    parts, groups, metadata_version, *_ = holder.contents
     return s.Decision(name, holder.transaction, is_committed, parts, groups, metadata_version, reason)
 
 

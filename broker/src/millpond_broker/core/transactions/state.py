@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
 
 from millpond_broker.core.coordination import Event
@@ -53,6 +54,8 @@ class Contents(NamedTuple):
     groups: tuple[str, ...] = ()
     metadata_version: int = 0
     began_ms: int = 0
+    added_in: Mapping[tuple[str, int], int] = MappingProxyType({})
+    """By topic id and number, the leader epoch in which a partition was added, if that is stored."""
 
     @property
     def is_open(self) -> bool:
@@ -123,11 +126,13 @@ class TransactionsState:
         holder = self.holders[event.name]
         before = holder.contents
         parts = [Part(event.topic_id, event.partitions)] if event.partitions else []
+        added = [(event.topic_id, number) for number in event.partitions]
         holder.contents = Contents(
             merge_parts([*before.parts, *parts]),
             before.groups + event.groups,
             max(before.metadata_version, event.metadata_version),
             before.began_ms if before.is_open else event.at_ms,
+            {**before.added_in, **dict(zip(added, event.leader_epochs, strict=False))},
         )
         holder.at_ms = holder.contents.began_ms
 
@@ -216,9 +221,15 @@ def _snapshot_events(
 
 def added_events(name: str, contents: Contents) -> Iterator[Event]:
     """Yield the events that add these partitions and groups to a transaction."""
-    parts, groups, version, at_ms = contents
-    for part in parts:
-        yield e.Added(name, part.topic_id, part.partitions, (), version, at_ms)
+    parts, groups, version, at_ms, added_in = contents
+    for topic_id, numbers, _ in parts:
+        with_epoch = tuple(number for number in numbers if (topic_id, number) in added_in)
+        without_epoch = tuple(number for number in numbers if (topic_id, number) not in added_in)
+        if with_epoch:
+            epochs = tuple(added_in[topic_id, number] for number in with_epoch)
+            yield e.Added(name, topic_id, with_epoch, (), version, at_ms, epochs)
+        if without_epoch:
+            yield e.Added(name, topic_id, without_epoch, (), version, at_ms)
     if groups:
         yield e.Added(name, "", (), groups, version, at_ms)
 
