@@ -29,7 +29,7 @@ def test_they_find_a_dead_letter_with_the_sequence_of_a_forgotten_one(monkeypatc
     def counted_on(posting, _ticket):
         return posting._replace(sequence=posting.sequence + 1)
 
-    monkeypatch.setattr(machine, "_has_same_first_letters", lambda _loaded, _stored: True)
+    monkeypatch.setattr(machine, "posting_after_load", lambda stored, _loaded, _ticket: stored.posting)
     monkeypatch.setattr(pending_dead_letters, "renewed", counted_on)
     with pytest.raises(Anomaly, match=r"never reached jobs\.dlq"):
         forgetful.run(5)

@@ -16,6 +16,7 @@ from millpond.backup import back_up, restore
 from millpond.backup.writing import _BackupRun
 from millpond.errors import TransactionAborted
 from millpond.wire.record import TopicPartition
+from millpond_broker.queues.dead_letters import DeadLetters
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.mixed.keepers import Shelf
 
@@ -227,6 +228,32 @@ async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client)
     # The topic had synced them, so it has skipped millions of offsets, which no listing may go through.
     assert await client.admin.redrive("jobs", "g", timeout=1) == 3
     assert await work(client) == first + new
+
+
+@pytest.mark.parametrize("was_written", [True, False])
+def test_a_batch_of_dead_letters_that_has_lost_some_messages_has_the_others_once(was_written, monkeypatch):
+    is_stuck = asyncio.Event()
+
+    async def post(self, source, group, letters, posting, usual=DeadLetters.post):
+        hangs = len(letters) > 1 and not is_stuck.is_set()
+        if was_written or not hangs:
+            await usual(self, source, group, letters, posting)
+        if hangs:
+            is_stuck.set()
+            await asyncio.Event().wait()
+
+    async def told(world, client):
+        kept = await send(client, "kept", 4)
+        async with losing(world):
+            lost = await send(client, "lost", 3)
+            await reject_all(client)
+            assert is_stuck.is_set()
+        new = await send(client, "new", 2)
+        await reject_all(client)
+        assert await values_of(client, "jobs.dlq") == kept + (lost if was_written else []) + new
+
+    monkeypatch.setattr(DeadLetters, "post", post)
+    story(told)()
 
 
 def test_a_purge_of_lost_messages_spares_the_new_ones_at_their_offsets():

@@ -9,7 +9,13 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, MillpondError, UnknownPartition, UnknownTopic
+from millpond.wire.errors import (
+    BrokerNotReady,
+    MillpondError,
+    OutOfOrderSequence,
+    UnknownPartition,
+    UnknownTopic,
+)
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.proposer import Proposing
@@ -62,12 +68,24 @@ class Poster:
 
     async def _append(self, topic_id: bytes, partition: int, batch: bytes) -> None:
         done: asyncio.Future[MillpondError | None] = asyncio.get_running_loop().create_future()
-        if self._partitions.find(topic_id, partition).produce(batch, Acks.ALL, _AckWaiter(done)).settled:
-            return
-        async with asyncio.timeout(POST_SECONDS_MAX):
-            error = await done
-        if error is not None:
-            raise error
+        replica = self._partitions.find(topic_id, partition)
+        try:
+            is_committed = replica.produce(batch, Acks.ALL, _AckWaiter(done)).settled
+        except OutOfOrderSequence:
+            # The error tells how far the log has got, and the caller may rely on that (rule Q9).
+            log, leader = replica.leading()
+            if not leader.wait(log.log_end, Acks.ALL, _AckWaiter(done)):
+                await _wait_for_commit(done)
+            raise
+        if not is_committed:
+            await _wait_for_commit(done)
+
+
+async def _wait_for_commit(done: asyncio.Future[MillpondError | None]) -> None:
+    async with asyncio.timeout(POST_SECONDS_MAX):
+        error = await done
+    if error is not None:
+        raise error
 
 
 class _AckWaiter:

@@ -60,7 +60,7 @@ class DeadLetters:
 
     async def post(self, source: Partition, group: str, letters: Sequence[Letter], posting: Posting) -> None:
         """Post dead letters. With the same `posting` they are stored once, however often this is called.
-        Raises retriable errors, and OutOfOrderSequence if the topic does not know the producer id any more.
+        Raises retriable errors, and OutOfOrderSequence if the topic expects another sequence.
         """
         await source.warmth.wait_for_each(offset for offset, _ in letters)
         messages = _MessageReader(source)
@@ -199,16 +199,20 @@ class DeadLetterWriter:
 
     async def _post(self, table: LeaseTable, found: Sequence[Letter]) -> None:
         letters, posting = table.letters, table.letters.posting
-        if posting is not None:
-            try:
-                await self._letters.post(self._partition, self._group, found, posting)
-            except OutOfOrderSequence:  # the topic was recreated, or has forgotten the producer id
-                pass
-            else:
-                together = 0
-                if self._may_join():
-                    behind = letters.after(found, TOGETHER_MAX)
-                    together = self._letters.count_fitting_in_batch(self._partition, behind)
-                letters.posted(found, together)
-                return
-        letters.set_producer_id(await self._letters.new_producer_id())
+        if posting is None or not await self._is_accepted(found, posting):
+            letters.set_producer_id(await self._letters.new_producer_id())
+            return
+        together = 0
+        if self._may_join():
+            behind = letters.after(found, TOGETHER_MAX)
+            together = self._letters.count_fitting_in_batch(self._partition, behind)
+        letters.posted(found, together)
+
+    async def _is_accepted(self, found: Sequence[Letter], posting: Posting) -> bool:
+        """Post letters. Return False if the topic lacks earlier batches, so that they need a new producer."""
+        try:
+            await self._letters.post(self._partition, self._group, found, posting)
+        except OutOfOrderSequence as error:
+            # The topic is past this sequence if it has the batch as it was before a loss took a part of it.
+            return error.expected >= posting.sequence + len(found)
+        return True

@@ -21,7 +21,7 @@ from millpond_broker.core.queues.cuts import Cut, with_cut
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD
-from millpond_broker.core.queues.pending_dead_letters import first_batch, renewed
+from millpond_broker.core.queues.pending_dead_letters import posting_after_load
 from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
 from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
@@ -171,8 +171,8 @@ class QueueMachine:
         events: list[Event] = [
             e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
         ]
-        if progress.posting is not None and not _has_same_first_letters(progress, stored.progress):
-            progress.posting = renewed(progress.posting, load * TICKETS_OF_LOAD)
+        progress.posting = posting_after_load(stored.progress, progress, load * TICKETS_OF_LOAD)
+        if progress.posting != stored.progress.posting:
             events += changed(request.key, 0, Change(posting=progress.posting))
         holders = tuple(sorted(stored.holders))
         return Decision(events, reply=Loaded(load, progress, holders, cuts if request.wants_cuts else ()))
@@ -359,12 +359,6 @@ def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
     if asked_in == stored_in:  # a leader loses nothing within its epoch (rule 12)
         return None
     return divergence_offset(stored.epochs, log.epochs, log.log_end)
-
-
-def _has_same_first_letters(loaded: Progress, stored: Progress) -> bool:
-    """Whether the stored posting is for dead letters that still wait after the load (rule Q9)."""
-    letters = first_batch(stored)
-    return bool(letters) and first_batch(loaded) == letters
 
 
 def _priority_of(request: StoreProgress) -> str:

@@ -3,9 +3,9 @@
 The first letter is posted alone. While more wait, several go as one batch. The size of a batch is stored
 before it is posted, so that the next leader posts the same batch, and the log recognises it as a repetition.
 
-A sequence must never serve two different batches, or the log would drop the second. A stored sequence is
-certain only for the batch that was stored with it: after a loss, later ones may have been used already. So
-letters go on under a new producer id after a load, and whenever the first batch changes.
+A sequence must never serve a letter that was not stored with it, or the log would drop that letter. After a
+loss, later sequences may have been used already. So letters go on under a new producer id after a load, and
+after a refusal.
 """
 
 from __future__ import annotations
@@ -35,10 +35,25 @@ def renewed(posting: Posting, ticket: int) -> Posting:
     return Posting(int.from_bytes(digest) % KEYED_ID_MIN, 0)
 
 
-def first_batch(progress: Progress) -> list[int]:
-    """Return the tickets of the letters that the stored posting is for. They may have been posted."""
-    count = 1 if progress.posting is None else max(1, progress.posting.together)
-    return sorted(entry.ticket for entry in progress.again.values() if entry.is_dead)[:count]
+def posting_after_load(stored: Progress, loaded: Progress, ticket: int) -> Posting | None:
+    """Return the posting for a loaded state, which lacks the letters of messages that the log has lost.
+
+    The letters that are left of the first batch keep its sequence, since that batch may have been posted.
+    """
+    posting = stored.posting
+    if posting is None:
+        return None
+    first_batch = _tickets_of_letters(stored)[: max(1, posting.together)]
+    left = len(set(first_batch).intersection(_tickets_of_letters(loaded)))
+    if left == 0:
+        return renewed(posting, ticket)
+    if left == len(first_batch):
+        return posting
+    return posting._replace(together=left if left > 1 else 0)
+
+
+def _tickets_of_letters(progress: Progress) -> list[int]:
+    return sorted(entry.ticket for entry in progress.again.values() if entry.is_dead)
 
 
 class Letters:
@@ -142,7 +157,7 @@ class Letters:
         assert self.posting is not None, "they were posted"
         if len(letters) > 1:
             together = len(letters) // 2 if len(letters) > 3 else 0
-            self._changes.pending.posting = self.posting._replace(together=together)
+            self._changes.pending.posting = self._renewed()._replace(together=together)
             return
         ((offset, again),) = letters
         if self._waiting.pop(again.ticket, None) is not None:
