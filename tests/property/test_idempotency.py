@@ -287,14 +287,46 @@ def test_the_last_batches_of_producers_move_with_the_only_replica(told_by_leader
 
     monkeypatch.setattr(producer_state, "LOAN_BATCHES_MAX", 2)
     if not told_by_leader:
+        monkeypatch.setattr(Partition, "stated", stated_without_producers)
         monkeypatch.setattr(ProducerLoans, "served", lambda *_told: None)
     play(story)
 
 
-def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_borrows(monkeypatch):
-    def stated(partition, statement, usual=Partition.stated):
-        return usual(partition, replace(statement, lacks_producers=False))
+def stated_without_producers(partition, statement, usual=Partition.stated):
+    """What a leader hears if it, or its follower, is too old to know of borrowed producers."""
+    return usual(partition, replace(statement, lacks_producers=False))
 
+
+def test_a_replica_joins_only_with_the_producers_and_then_also_while_nothing_is_committed(monkeypatch):
+    is_lending = asyncio.Event()
+
+    async def ask(self, broker_id, question, usual=OtherBrokers.ask):
+        if getattr(question, "wants_producers", False) and not is_lending.is_set():
+            raise BrokerNotReady(reason="the request was lost")
+        return await usual(self, broker_id, question)
+
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, replicas=2, min_insync=2)
+        await client.admin.reassign("orders", {0: [1, 2]}, wait=True)
+        async with client.producer(delivery_timeout=300) as producer:
+            await producer.send("orders", b"trimmed")
+            await client.admin.trim_topic("orders", before="end")
+            await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=False)
+            leader = state_of(world, "orders").leader
+            world.hosts[3 - leader].pause()
+            sending = asyncio.ensure_future(producer.send("orders", b"not committed"))
+            await asyncio.sleep(60)
+            assert (state_of(world, "orders").isr, log_end(world)) == ((leader,), 2)
+            is_lending.set()
+            await within(15, sending.done)
+            await sending
+        assert not replica(world, 3, "orders").log.producers.lacks_below
+
+    monkeypatch.setattr(OtherBrokers, "ask", ask)
+    play(story, brokers=5, voters=5)
+
+
+def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_borrows(monkeypatch):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1, replicas=1)
         async with client.producer() as producer:
@@ -302,7 +334,7 @@ def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_borro
         await client.admin.trim_topic("orders", before="end")
         await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=True, timeout=5)
 
-    monkeypatch.setattr(Partition, "stated", stated)
+    monkeypatch.setattr(Partition, "stated", stated_without_producers)
     play(story)
 
 

@@ -285,8 +285,8 @@ class Following:
             self._interrupt_and_retry()
         self._was_eligible = is_eligible
 
-    def producers_stored(self) -> None:
-        """Tell the leader that this replica no longer lacks producers or idempotency keys (rule 16)."""
+    def lacks_less(self) -> None:
+        """Tell the leader that this replica has borrowed producers or idempotency keys (rule 16)."""
         if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
             self._interrupt_and_retry()
 

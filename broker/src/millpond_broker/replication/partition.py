@@ -585,8 +585,13 @@ class Partition:
         has_keys = producers.keys.matter_below(statement.lacks_keys_below)
         has_producers = statement.lacks_producers and producers.matter_below(statement.lacks_keys_below)
         must_borrow = (has_keys or has_producers) and self.log.options.postpones_files
-        if statement.lacks_keys_below and not must_borrow:
-            statement = replace(statement, lacks_keys_below=0)  # there is nothing to wait for
+        if statement.lacks_keys_below:  # the leader waits only for what the follower can get
+            can_lend_all = not producers.lacks_below and statement.lacks_keys_below <= self.high_watermark
+            statement = replace(
+                statement,
+                lacks_keys_below=statement.lacks_keys_below if must_borrow else 0,
+                lacks_producers=must_borrow and has_producers and can_lend_all,
+            )
         answer, step = self.leader.stated(statement, self.log.epochs, self._monotonic_ms())
         self._apply_effects(step)
         if isinstance(answer, Serving) and (has_keys or has_producers):

@@ -101,6 +101,7 @@ class ProducerLoans:
         """Borrow and store, until that is done or the replica stops using this table."""
         pause = AGAIN_SECONDS_MIN
         lacking_when_saved = None
+        is_awaited = producers.lacks_below > 0  # the leader waits for the batches without a time limit
         while _is_in_use(partition, producers):
             got_batches = producers.lacks_below > 0 and await self._borrow_batches(partition, producers)
             got_keys = producers.keys.lacks_below > 0 and await self._borrow_keys(partition, log, producers)
@@ -116,9 +117,13 @@ class ProducerLoans:
             log.note_high_watermark(partition.high_watermark)
             is_stored = log.store_snapshot() and not log.postponed.is_due
             if is_stored and not producers.lacks_any_below:
-                if partition.following is not None:
-                    partition.following.producers_stored()
+                _tell_leader(partition)
                 break
+            # A snapshot waits for a commit, and with too few replicas in sync that waits for this one.
+            has_waited_enough = is_stored or pause == AGAIN_SECONDS_MAX
+            if is_awaited and not producers.lacks_below and has_waited_enough:
+                is_awaited = False
+                _tell_leader(partition)
             await asyncio.sleep(pause)
             pause = min(2 * pause, AGAIN_SECONDS_MAX)
         self._tables.remove(producers)
@@ -172,6 +177,11 @@ class ProducerLoans:
                 part = producers if asked.wants_producers else producers.keys
                 return Coordinated(await self._disk.run(lambda: part.lend(asked.offset)))
         return Coordinated(b"", Refused.of(BrokerNotReady(reason="its replica has not caught up")))
+
+
+def _tell_leader(partition: Partition) -> None:
+    if partition.following is not None:
+        partition.following.lacks_less()
 
 
 def _is_in_use(partition: Partition, producers: Producers) -> bool:

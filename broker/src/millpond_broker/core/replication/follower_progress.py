@@ -89,6 +89,9 @@ class Follower:
     # Whether it has yet to borrow producer state, and since when only that keeps it out of the ISR.
     lacks_keys: bool = False
     held_since_ms: int | None = None
+    # It lacks producers' last batches, all of which this leader can lend. That wait has no time limit, just
+    # as the wait for records has none.
+    is_owed_producers: bool = False
 
     def hold_for_keys(self, now_ms: int, *, is_needed: bool) -> bool:
         """Return whether a follower that has caught up must still wait for producer state (rule 16)."""
@@ -96,7 +99,8 @@ class Follower:
             return False
         if self.held_since_ms is None:
             self.held_since_ms = now_ms
-        return now_ms - self.held_since_ms < (KEYS_WAIT_NEEDED_MS if is_needed else KEYS_WAIT_MS)
+        wait_ms = KEYS_WAIT_NEEDED_MS if is_needed else KEYS_WAIT_MS
+        return self.is_owed_producers or now_ms - self.held_since_ms < wait_ms
 
     def close(self) -> None:
         """End the session. Its later messages are ignored."""
@@ -190,6 +194,7 @@ class Followers:
             # logs are known to agree (rule 3).
             follower.close()
             follower.lacks_keys = statement.lacks_keys_below > 0
+            follower.is_owed_producers = statement.lacks_producers
             if not follower.lacks_keys or follower.broker_epoch != statement.broker_epoch:
                 follower.held_since_ms = None
             follower.broker_epoch, follower.session = statement.broker_epoch, statement.session
