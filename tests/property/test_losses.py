@@ -14,7 +14,7 @@ from millpond._transport.admin.work import ask_leaders
 from millpond._transport.gateways.consumer import GroupOffset, set_offsets
 from millpond.backup import back_up, restore
 from millpond.backup.writing import _BackupRun
-from millpond.errors import TransactionAborted
+from millpond.errors import OffsetOutOfRange, TransactionAborted
 from millpond.wire.record import TopicPartition
 from millpond_broker.queues.dead_letters import DeadLetters
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -394,6 +394,29 @@ def test_a_position_at_the_end_that_no_record_led_to_has_an_epoch():
             assert await read_as_group(client) == new, go_to_the_end.__name__
 
         story(told)()
+
+
+@pytest.mark.parametrize("log_start", [3, 5, 6])
+def test_a_group_hears_that_the_records_which_replaced_its_lost_ones_were_deleted(log_start):
+    async def told(world, client):
+        await send(client, "kept", 1)
+        async with losing(world):
+            await send(client, "lost", 4)
+            assert len(await read_as_group(client)) == 5
+        await send(client, "deleted", log_start - 1)
+        await asyncio.sleep(1)
+        world.hosts[1].stop()  # so that the log begins with another epoch
+        await within(30, lambda: world.hosts[1].owner is None)
+        world.hosts[1].start()
+        await within(30, world.is_whole)
+        new = await send(client, "new", 5)
+        await client.admin.trim_topic("jobs", before=log_start)
+        with pytest.raises(OffsetOutOfRange) as gap:
+            await read_as_group(client, on_gap="raise")
+        assert (gap.value.offset, gap.value.log_start) == (1, log_start)
+        assert await read_as_group(client) == new
+
+    story(told)()
 
 
 @story

@@ -736,14 +736,17 @@ class Partition:
         """
         return self.bounds(self.stable_end)
 
-    def diverged_at(self, offset: int, leader_epoch: int) -> int | None:
+    def diverged_at(self, offset: int, leader_epoch: int, *, before_log_start: bool = False) -> int | None:
         """Return the offset from which this log lacks records that a reader has read, or None. Raises
         NotLeader, also if the epoch is later than that of this leadership.
+
+        `before_log_start`: compare the offsets of deleted records too.
         """
         log, leader = self.leading()
         if leader_epoch > leader.term.leader_epoch:
             raise NotLeader(topic=self.name.topic, partition=self.name.partition)
-        return log.epochs.diverged_at(offset, leader_epoch, log.log_start, log.log_end)
+        compared_from = 0 if before_log_start else log.log_start
+        return log.epochs.diverged_at(offset, leader_epoch, compared_from, log.log_end)
 
     def resumed_at(self, offset: int, leader_epoch: int | None) -> int:
         """Return where a reader continues that has stored this position. Raises as `leading`.

@@ -502,6 +502,11 @@ class ReplicaManager:
             return None
         return topic, topic.partitions[key[1]]
 
+    def may_have_lost(self, partition: Partition, leader_epoch: int) -> bool:
+        """Whether a partition may lack records that it had committed in this leader epoch (rule 50)."""
+        found = self._state_of(partition.key)
+        return found is not None and leader_epoch < found[1].loss_epoch
+
     def _isr_of(self, partition: Partition) -> tuple[int, ...]:
         found = self._state_of(partition.key)
         return () if found is None else found[1].isr

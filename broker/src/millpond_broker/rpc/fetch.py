@@ -63,6 +63,7 @@ class FetchService:
                         is_uncommitted=start.uncommitted,
                         follows=follows,
                         is_as_stored=start.as_stored,
+                        is_epoch_exact=start.exact_epoch,
                     )
                 if request.credit_bytes:
                     session.grant(request.credit_bytes)

@@ -205,12 +205,14 @@ class FetchSession:
         is_uncommitted: bool = False,
         follows: int | None = None,
         is_as_stored: bool = False,
+        is_epoch_exact: bool = False,
     ) -> None:
         """Subscribe to a partition from the given offset on. An invalid request ends only this subscription.
         `leader_epoch`: the epoch of the latest record that the consumer has read, if that is known.
         `is_uncommitted`: the consumer also wants records of transactions that are open or were aborted (rule
         21).
         `follows`: see `Subscription`. `is_as_stored`: the consumer skips aborted batches itself.
+        `is_epoch_exact`: the consumer has skipped no deleted records since it read one of that epoch.
 
         Raises InvalidRequest if the handle is not greater than all previous ones, since two subscriptions
         could then share a handle.
@@ -226,7 +228,11 @@ class FetchSession:
             if self.admit is not None:
                 self.admit(topic_id)
             partition = self._partitions.find(topic_id, number)
-            diverged_at = None if leader_epoch is None else partition.diverged_at(offset, leader_epoch)
+            diverged_at = None
+            if leader_epoch is not None:
+                # A stored position may follow a skip without saying so. Only a loss is worth that risk.
+                is_exact = is_epoch_exact and self._partitions.may_have_lost(partition, leader_epoch)
+                diverged_at = partition.diverged_at(offset, leader_epoch, before_log_start=is_exact)
         except MillpondError as error:
             self._end_subscription(handle, error)
             return

@@ -115,7 +115,10 @@ type FetchStart struct {
 	Follows *int32 `protobuf:"varint,7,opt,name=follows,proto3,oneof" json:"follows,omitempty"`
 	// For gateways: send aborted batches with their records, and fill in `Fetched.ends` and `Fetched.aborted`.
 	// A change of either end is sent even without batches.
-	AsStored      bool `protobuf:"varint,8,opt,name=as_stored,json=asStored,proto3" json:"as_stored,omitempty"`
+	AsStored bool `protobuf:"varint,8,opt,name=as_stored,json=asStored,proto3" json:"as_stored,omitempty"`
+	// The client has skipped no deleted records since it read one of `leader_epoch`. `Fetched.diverged_at` may
+	// then lie before the log start: the records that replaced the lost ones were deleted unread.
+	ExactEpoch    bool `protobuf:"varint,9,opt,name=exact_epoch,json=exactEpoch,proto3" json:"exact_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -202,6 +205,13 @@ func (x *FetchStart) GetFollows() int32 {
 func (x *FetchStart) GetAsStored() bool {
 	if x != nil {
 		return x.AsStored
+	}
+	return false
+}
+
+func (x *FetchStart) GetExactEpoch() bool {
+	if x != nil {
+		return x.ExactEpoch
 	}
 	return false
 }
@@ -456,7 +466,7 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\fcredit_bytes\x18\x01 \x01(\x04R\vcreditBytes\x12-\n" +
 	"\x05start\x18\x02 \x03(\v2\x17.millpond.v1.FetchStartR\x05start\x12\x12\n" +
 	"\x04stop\x18\x03 \x03(\rR\x04stop\x12\x12\n" +
-	"\x04ping\x18\x04 \x01(\x04R\x04ping\"\x98\x02\n" +
+	"\x04ping\x18\x04 \x01(\x04R\x04ping\"\xb9\x02\n" +
 	"\n" +
 	"FetchStart\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\rR\x06handle\x12\x19\n" +
@@ -466,7 +476,9 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\fleader_epoch\x18\x05 \x01(\x05H\x00R\vleaderEpoch\x88\x01\x01\x12 \n" +
 	"\vuncommitted\x18\x06 \x01(\bR\vuncommitted\x12\x1d\n" +
 	"\afollows\x18\a \x01(\x05H\x01R\afollows\x88\x01\x01\x12\x1b\n" +
-	"\tas_stored\x18\b \x01(\bR\basStoredB\x0f\n" +
+	"\tas_stored\x18\b \x01(\bR\basStored\x12\x1f\n" +
+	"\vexact_epoch\x18\t \x01(\bR\n" +
+	"exactEpochB\x0f\n" +
 	"\r_leader_epochB\n" +
 	"\n" +
 	"\b_follows\"S\n" +

@@ -8,7 +8,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+ENDED_EPOCHS_KEPT: Final = 16
+"""How many epochs stay on record after all their batches were deleted. They tell a reader that returns late
+whether the deleted records were those that it has read.
+"""
 
 
 class History(NamedTuple):
@@ -68,7 +73,8 @@ class LeaderEpochs:
     def diverged_at(self, offset: int, epoch: int, log_start: int, log_end: int) -> int | None:
         """Return the offset from which the log lacks records that a reader has read, or None if it has all.
 
-        The reader is at `offset`, and has seen records of `epoch` but of no later epoch.
+        The reader is at `offset`, and has seen records of `epoch` but of no later epoch. Offsets below
+        `log_start` are not compared.
         """
         found = self.end_offset_for(epoch, log_end)
         if found is not None:
@@ -86,9 +92,12 @@ class LeaderEpochs:
         self.latest = self._epochs[-1] if self._epochs else None
 
     def cut_before(self, log_start: int) -> bool:
-        """Remove epochs that ended at or before the new log start. Return whether there were any."""
-        in_force = bisect_right(self._starts, log_start) - 1
-        if in_force <= 0:
+        """Remove epochs that ended at or before the new log start, except the latest ENDED_EPOCHS_KEPT.
+        Return whether any were removed.
+        """
+        ended = bisect_right(self._starts, log_start) - 1
+        removed = ended - ENDED_EPOCHS_KEPT
+        if removed <= 0:
             return False
-        del self._epochs[:in_force], self._starts[:in_force]
+        del self._epochs[:removed], self._starts[:removed]
         return True

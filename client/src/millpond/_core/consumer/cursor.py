@@ -54,6 +54,10 @@ class Cursor:
     """
     read_epoch: int | None = None
     """The same as `fetched_epoch`, for `next_offset`."""
+    has_skipped: bool = False
+    """Whether `fetch_offset` has passed deleted records since the last batch, so that `fetched_epoch` may be
+    older than their epochs.
+    """
     place: KnownLeader | None = None
     """The leader of its last subscription."""
     follows: bool = False
@@ -119,6 +123,8 @@ class FetchFrom(NamedTuple):
     leader_epoch: int | None = None
     follows: int | None = None
     """The epoch of the leader that this broker must be following. None: the broker must be the leader."""
+    is_epoch_exact: bool = False
+    """Whether the leader may also compare the offsets before its log start (rule 3)."""
 
 
 class FetchAsk(NamedTuple):

@@ -281,6 +281,7 @@ class Fetcher:
             cursor.fetch_offset,
             None if follows else cursor.fetched_epoch,
             place.leader_epoch if follows else None,
+            is_epoch_exact=not cursor.has_skipped,
         )
         session.starts.append(start)
 
@@ -458,6 +459,7 @@ class Fetcher:
             session.buffered_bytes += len(batch.data)
             cursor.fetch_offset = header.next_offset
             cursor.fetched_epoch = fetched.leader_epoch
+            cursor.has_skipped = False
             cursor.floating = False
             cursor.corrupt = 0
             self._clear_failures(cursor)
@@ -518,6 +520,7 @@ class Fetcher:
             return False
         self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at, is_lost))
         cursor.fetch_offset = resumed_at
+        cursor.has_skipped = True
         return True
 
     def _on_divergence(self, session: Session, cursor: Cursor, resumed_at: int) -> None:
@@ -549,6 +552,7 @@ class Fetcher:
         if isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
             if cursor.floating:
                 cursor.fetch_offset = cursor.next_offset = error.log_start
+                cursor.has_skipped = True
             elif not self._skip_gap_or_halt(cursor, error.log_start, hidden, error.log_start, error.log_end):
                 return
             cursor.retry_at = now

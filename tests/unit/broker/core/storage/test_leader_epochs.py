@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_broker.core.storage.leader_epochs import LeaderEpochs
+from millpond_broker.core.storage.leader_epochs import ENDED_EPOCHS_KEPT, LeaderEpochs
 
 ENTRIES = [(2, 0), (5, 10), (6, 25)]
 
@@ -63,13 +63,14 @@ def test_a_cut_forgets_epochs_that_began_at_or_past_the_new_end(log_end: int, le
 
 
 @pytest.mark.parametrize(
-    ("log_start", "first"), [(0, 0), (9, 0), (10, 1), (11, 1), (24, 1), (25, 2), (99, 2)]
+    ("log_start", "first"), [(0, 0), (9, 0), (10, 1), (11, 1), (19, 1), (20, 2), (99, 2)]
 )
-def test_a_trim_forgets_epochs_that_ended_and_keeps_the_one_in_force(log_start: int, first: int) -> None:
+def test_a_trim_keeps_the_epoch_in_force_and_some_that_have_ended(log_start: int, first: int) -> None:
     """Rule 3: the first entry is at or below the log start, so every offset has its epoch."""
-    epochs = LeaderEpochs(ENTRIES)
-    epochs.cut_before(log_start)
-    assert epochs.entries() == ENTRIES[first:]
+    entries = [(epoch, 10 * epoch) for epoch in range(ENDED_EPOCHS_KEPT + 3)]
+    epochs = LeaderEpochs(entries)
+    epochs.cut_before(10 * ENDED_EPOCHS_KEPT + log_start)
+    assert epochs.entries() == entries[first:]
 
 
 def test_a_trim_below_the_first_entry_forgets_nothing() -> None:
