@@ -10,6 +10,7 @@ from millpond.errors import LeaseLost
 from millpond.receipts import Outcome
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster.internal_topics import QUEUES
+from millpond_broker.core.metadata import brokers
 from millpond_broker.core.queues import machine, pending_dead_letters
 from tests.sim import forgetful
 from tests.sim.cluster.script import play, replica, within
@@ -32,7 +33,13 @@ def test_they_find_a_dead_letter_with_the_sequence_of_a_forgotten_one(monkeypatc
     monkeypatch.setattr(machine, "posting_after_load", lambda stored, _loaded, _ticket: stored.posting)
     monkeypatch.setattr(pending_dead_letters, "renewed", counted_on)
     with pytest.raises(Anomaly, match=r"never reached jobs\.dlq"):
-        forgetful.run(5)
+        forgetful.run(30)
+
+
+def test_they_find_a_power_loss_that_passes_for_the_crash_of_a_process(monkeypatch):
+    monkeypatch.setattr(brokers, "have_same_boot", lambda _incarnation, _other: True)
+    with pytest.raises(Anomaly, match="number-repeated"):
+        forgetful.run(1)
 
 
 def end_of_file(world, broker_id, topic, number=0):

@@ -2,7 +2,7 @@
 
 The mixed world loses only records of users' topics, since its judges rely on what coordinators have stored.
 Here the logs of coordinators and dead letters forget too. So one promise alone is judged: whatever is
-acknowledged after the loss arrives, and nothing shows that was never committed.
+acknowledged after the loss arrives, nothing shows that was never committed, and no number serves twice.
 """
 
 from __future__ import annotations
@@ -16,15 +16,19 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest.mock import patch
 
 from millpond import Client
-from millpond.errors import MillpondError, ProducerFenced
+from millpond.errors import MillpondError, ProducerFenced, TransactionAborted
+from millpond.gateways import TransactionName, delegated_transactions, view_of
 from millpond.receipts import Outcome
+from millpond_broker.schemas import registry
+from tests.sim.cluster.schemas import SetChecking
 from tests.sim.cluster.script import play, values_of, within
 from tests.sim.cluster.world import Anomaly, World
 from tests.support.results import print_result
 
-TOPICS: Final = ("jobs", "calls", "orders", "later")
+TOPICS: Final = ("jobs", "calls", "orders", "slow", "later")
 FORGETS_SHARE: Final = 0.7
 """Of the logs, those that forget."""
 ATTEMPTS: Final = 3
@@ -50,8 +54,14 @@ class Run:
         self._received: list[Any] = []
         self._producers: dict[str, Any] = {}
         """By transactional id, or "" for the plain one. They live through the loss."""
+        self._open: tuple[AsyncExitStack, bytes] | None = None
+        """The transaction that a later act commits, with its record."""
+        self._identity: TransactionName | None = None
+        self._numbers: Counter[object] = Counter()
+        """How often each schema id, and each name of a delegated transaction, was given out."""
         acts = [self._send, self._send_bad, self._work, self._read, self._receive, self._settle]
         acts += [self._commit, self._leave_open, self._schedule, self._rest]
+        acts += [self._commit_later, self._commit_delegated, self._register]
         self._acts = self._random.sample(acts, self._random.randint(3, len(acts)))
 
     async def play(self) -> None:
@@ -191,6 +201,40 @@ class Run:
         self._stack.push_async_callback(_cancel, asyncio.create_task(stay_in_transaction()))
         await has_sent.wait()
 
+    async def _commit_later(self) -> None:
+        """Begin a transaction, or commit the one that an earlier act has begun, maybe before the loss."""
+        if self._open is not None:
+            (transaction, value), self._open = self._open, None
+            await transaction.aclose()
+            self._acknowledged(value, "slow")
+            return
+        value = self._new_value("slow order")
+        async with AsyncExitStack() as transaction:
+            producer = self._client.producer(transactional_id="slow", transaction_timeout=600)
+            await transaction.enter_async_context(producer)
+            await transaction.enter_async_context(producer.transaction())
+            await producer.send("slow", value)
+            self._open = transaction.pop_all(), value
+
+    async def _commit_delegated(self) -> None:
+        """Commit as a Kafka client does, which keeps its identity until it is told to renew it."""
+        transactions = delegated_transactions(self._client)
+        if self._identity is None:
+            self._identity = await transactions.take("kafka", 60_000)
+        partitions = [(view_of(self._client).topics["orders"], 0)]
+        try:
+            added = await transactions.add("kafka", self._identity, partitions)
+            await transactions.end("kafka", self._identity, commit=True)
+        except (TransactionAborted, ProducerFenced):
+            self._identity = None
+            raise
+        self._numbers[added.name] += 1
+
+    async def _register(self) -> None:
+        self._count += 1
+        schema = await self._client.admin.register_schema(f"subject {self._count}", str(self._count))
+        self._numbers[f"schema {schema.id}"] += 1
+
     async def _schedule(self) -> None:
         value = self._new_value("reminder")
         delay = self._random.choice((0.1, 0.1, 5.0))
@@ -206,10 +250,13 @@ class Run:
 
     async def _drain(self) -> None:
         self._producers.clear()
+        if self._open is not None:
+            with suppress(TransactionAborted, ProducerFenced):
+                await self._commit_later()
         await self._insist(self._commit)  # which ends an open transaction
         await asyncio.gather(self._work("jobs", DRAIN_SECONDS), self._work("calls", DRAIN_SECONDS))
         await self._read()
-        for topic in ("orders", "later", "jobs.dlq"):
+        for topic in ("orders", "slow", "later", "jobs.dlq"):
             if topic in self._world.image.topic_ids:
                 self._arrived[topic] = [value or b"" for value in await values_of(self._client, topic)]
 
@@ -223,6 +270,8 @@ class Run:
                 raise Anomaly("doubled-after-loss", f"{repeated} reached {place} twice")
         if shown := sorted(self._uncommitted.intersection(self._arrived["orders"])):
             raise Anomaly("uncommitted-read", f"{shown} was never committed")
+        if repeated_numbers := [number for number, times in self._numbers.items() if times > 1]:
+            raise Anomaly("number-repeated", f"{repeated_numbers} was given out twice")
 
 
 async def _close(producer: Any) -> None:
@@ -237,7 +286,8 @@ async def _cancel(task: asyncio.Task[None]) -> None:
 
 def run(seed: int) -> None:
     """Run one seed. Raises Anomaly, and the error of an act that goes on failing."""
-    play(lambda world, client: Run(seed, world, client).play(), brokers=1, voters=1)
+    with patch.object(registry, "ProcessChecker", SetChecking):
+        play(lambda world, client: Run(seed, world, client).play(), brokers=1, voters=1)
 
 
 def main() -> int:
