@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from millpond.wire.batch import Producer, encode_batch
+from millpond_broker.core.storage.leader_epochs import ENDED_EPOCHS_KEPT
 from millpond_broker.storage import side_by_side, sidecars
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.group_commit import GroupCommit
@@ -112,7 +113,7 @@ def test_a_log_whose_epochs_found_no_room_still_opens_and_is_cut_and_trimmed():
     files.crash()
     log = open_log(files, OPTIONS)
     log.truncate(88)
-    log.trim(2)
+    log.trim(2 + ENDED_EPOCHS_KEPT)
     assert log.postponed.is_due
     files.capacity_bytes = None
     log.postponed.catch_up()

@@ -161,8 +161,9 @@ def test_a_trim_that_fails_at_any_step_loses_nothing_above(operations: int, kind
         assert contents(after) == expected(after.log_start, RECORDS + 3)
 
 
-def test_a_trim_keeps_the_epoch_in_force_at_the_log_start(files: SimFiles) -> None:
+def test_a_trim_keeps_the_epoch_in_force_at_the_log_start(files: SimFiles, monkeypatch) -> None:
     """Rule 3: also after a restart."""
+    monkeypatch.setattr("millpond_broker.core.storage.leader_epochs.ENDED_EPOCHS_KEPT", 0)
     log = open_log(files, OPTIONS)
     for epoch in (1, 4, 6):
         fill(log, 4, epoch=epoch)
