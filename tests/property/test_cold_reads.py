@@ -10,7 +10,8 @@ from millpond_broker.replication.warmth import FRESH_SECONDS
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.reading import LogReader
 from tests.sim.cluster.script import play, values_of, within
-from tests.support.builders.storage import VALUE_BYTES, disk, fill, open_log, per_segment
+from tests.support.builders.storage import VALUE_BYTES, disk, fill, open_log, per_segment, sync, tiny
+from tests.unit.broker.storage.tap import TapFiles
 
 VALUES = [Random(number).randbytes(20_000) for number in range(40)]
 
@@ -81,3 +82,42 @@ def test_a_read_that_would_run_into_a_cold_segment_ends_before_it():
     log._segments.last.file.is_cached = lambda *_: False
     assert log.plan_cold_read(range(3), 1 << 20, 0.0) is None
     assert len(log.plan_cold_read(range(6), 1 << 20, 0.0).run()) == 3
+
+
+def test_a_read_of_small_batches_does_not_run_into_a_closed_segment():
+    """Their frames take room in the file, but not in the read."""
+    log = open_log(disk(), per_segment(1000, VALUE_BYTES))
+    fill(log, 1001)
+    sync(log)
+    log._segments.last.rest()
+    assert log.plan_cold_read(range(1001), log._segments.sealed[0].size_bytes - 1, 0.0) is not None
+
+
+def test_a_look_up_by_time_does_not_close_the_segment_that_it_needs():
+    log = open_log(disk(), tiny(segment_bytes=150, sealed_segments_open_max=2))
+    fill(log, 6)
+    segment = log._segments.sealed[-1]
+    for earlier in log._segments.sealed[:-1]:
+        log._segments.max_timestamp(earlier)
+    assert segment.open_file is not None
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "read", "trim"])
+def test_a_segment_takes_the_file_of_a_thread_only_if_it_still_lacks_one(meanwhile):
+    tap = TapFiles(disk())
+    log = open_log(tap, per_segment(3, VALUE_BYTES))
+    fill(log, 6)
+    sync(log)
+    log.rest()
+    plan = log.plan_cold_read(range(3), 1 << 20, 0.0)
+    assert not +tap.open_files
+    assert len(plan.run()) == 3
+    if meanwhile == "read":
+        log.read(0, 1, 3)
+    elif meanwhile == "trim":
+        log.trim(3)
+    log.page_cache.adopt_file(plan.file)
+    plan.file.close()
+    assert tap.open_files[plan.file.segment.path.name] == (meanwhile != "trim")
+    if meanwhile != "trim":
+        assert log.plan_cold_read(range(3), 1 << 20, 0.0) is None

@@ -1,6 +1,7 @@
 """No reader lets the event loop of a simulated broker wait for pages that were evicted (rule 70)."""
 
 import asyncio
+import traceback
 from contextlib import suppress
 from random import Random
 from unittest.mock import patch
@@ -13,9 +14,10 @@ from millpond_broker.queues.backup import Restoring
 from millpond_broker.queues.message_keys import KEEP_SECONDS
 from millpond_broker.replication.warmth import COMING_MAX, FRESH_SECONDS, WAIT_SECONDS_MAX, Warmth
 from millpond_broker.storage.page_cache import BLOCK_BYTES
+from tests.sim.cluster.process import _Crowded
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.cluster.sdk import SdkProcess
-from tests.sim.disk import _SimFile
+from tests.sim.disk import SimFiles, _SimFile
 
 VALUES = [Random(number).randbytes(30_000) for number in range(24)]
 KEYS = [b"%d" % number for number in range(len(VALUES))]
@@ -332,6 +334,39 @@ def test_a_reader_gets_cold_pages_through_a_thread(reader, stays_cold):
     play(story, brokers=size, voters=size)
 
 
+async def replay(world, client):
+    await fill(client)
+    await evict(world)
+    assert await values_of(client, "t") == VALUES
+
+
+@pytest.mark.parametrize(
+    "reader", [replay, lost_indexes, backlog_and_redelivery, single_messages, times_and_lag, retention]
+)
+def test_a_reader_gets_closed_files_through_a_thread(reader, monkeypatch):
+    opened_on_loop, open_file, evict_pages = [], SimFiles.open, evict
+
+    async def evict_and_close(world):
+        await evict_pages(world)
+        for partition in world.hosts[1].broker._running_replicas():
+            partition.log.rest()
+
+    async def story(world, client):
+        def watched_open(disk, path, *, create=False):
+            calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(None)]
+            if not world.hosts[1].owner.is_in_thread and "append" not in calls:
+                opened_on_loop.append(f"{path} in {' < '.join(calls[:14])}")
+            return open_file(disk, path, create=create)
+
+        with patch.object(SimFiles, "open", watched_open):
+            await reader(world, client)
+        assert opened_on_loop == []
+
+    monkeypatch.setattr(_Crowded, "is_short_of_descriptors", lambda _: False)
+    monkeypatch.setitem(globals(), "evict", evict_and_close)
+    play(story, brokers=1, voters=1)
+
+
 def test_a_reader_that_does_not_ask_stops_the_loop():
     async def story(world, client):
         await fill(client)
@@ -374,6 +409,7 @@ def test_fresh_batches_need_no_probe_and_others_one_for_a_block(monkeypatch):
         assert all(map(partition.is_warm, range(len(VALUES))))
         assert 0 < len(probes) <= partition.log.size_bytes // BLOCK_BYTES + 1
 
+    monkeypatch.setattr(_Crowded, "is_short_of_descriptors", lambda _: False)  # a closed file is cold
     play(story, brokers=1, voters=1)
 
 

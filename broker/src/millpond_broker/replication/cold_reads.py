@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
-from millpond_broker.replication.partition import Watcher
+from millpond_broker.replication.partition import Partition, Watcher
 from millpond_broker.replication.warmth import Job
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.log import Log
@@ -22,15 +23,27 @@ PER_STREAM: Final = 2
 """How many chunks one stream may have, in memory or on their way from the disk."""
 
 
+class Reader(Watcher, Protocol):
+    """Reads one partition, and is woken when its chunk has come."""
+
+    partition: Partition
+
+
 @dataclass(eq=False, slots=True)
 class _Chunk:
+    log: Log
     plan: ColdRead
-    reader: Watcher
+    reader: Reader
     batches: deque[StoredBatch] | None = None
     """None until they are read."""
 
     async def __call__(self, disk: Blocking) -> None:
-        self.batches = deque(await disk.run(self.plan.run))
+        log, plan = self.log, self.plan
+        with closing(plan.file):
+            self.batches = deque(await disk.run(plan.run))
+            # Not in `take`: a reader without credit would hold a descriptor.
+            if self.reader.partition.log is log and log.generation == plan.generation:
+                log.page_cache.adopt_file(plan.file)
         self.reader.wake()
 
 
@@ -103,7 +116,7 @@ class ReadAhead:
         return reader in self._chunks
 
     def take(
-        self, reader: Watcher, log: Log, offsets: range, bytes_max: int, *, is_cold: bool = False
+        self, reader: Reader, log: Log, offsets: range, bytes_max: int, *, is_cold: bool = False
     ) -> list[StoredBatch] | None:
         """Return batches from the first of `offsets` on, where the last call has ended. If there are none,
         the reader reads the log itself. None means that it has to wait, and is woken.
@@ -117,7 +130,7 @@ class ReadAhead:
             now = self._reads.clock.monotonic()
             if (plan := log.plan_cold_read(offsets, bytes_max, now, is_cold=is_cold)) is None:
                 return []
-            chunk = self._chunks[reader] = _Chunk(plan, reader)
+            chunk = self._chunks[reader] = _Chunk(log, plan, reader)
             if len(self._chunks) <= PER_STREAM:
                 self._reads.add(chunk)
         if chunk.batches is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
@@ -196,8 +196,8 @@ class Warmth:
             wake()
 
     async def _bring(self, cold: Cold | None, question: _Question, then: Wake, disk: Blocking) -> None:
-        """Bring the indexes, each at most once, and then the pages. Those are not probed again: a probe makes
-        the kernel read its own pages, but not those in between.
+        """Bring the indexes, each at most once, and then the pages with their open files. Those are not
+        probed again: a probe makes the kernel read its own pages, but not those in between.
         """
         tried = set()
         if isinstance(cold, ColdIndex):
@@ -209,6 +209,11 @@ class Warmth:
             if self._log() is log and log.generation == generation:
                 log.page_cache.adopt(cold)
             cold = self._ask(question)
-        if isinstance(cold, ColdPages):
-            await disk.run(cold.run)
+        if isinstance(cold, ColdPages) and (log := self._log()) is not None:
+            generation = log.generation
+            with closing(cold):
+                await disk.run(cold.run)
+                if self._log() is log and log.generation == generation:
+                    for cold_file, _, _ in cold.parts:
+                        log.page_cache.adopt_file(cold_file)
         then()

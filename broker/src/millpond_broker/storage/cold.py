@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 
 from millpond.wire.errors import UnsupportedFormat
-from millpond_broker.storage.files import Files
-from millpond_broker.storage.page_cache import PROBE_BYTES, ColdIndex
+from millpond_broker.storage.page_cache import PROBE_BYTES, ColdFile, ColdIndex
 from millpond_broker.storage.scan import BadBatch, ScanStopped, StoredBatch, scan
-from millpond_broker.storage.segment import Segment, follows
+from millpond_broker.storage.segment import follows
 
 
 @dataclass(frozen=True, kw_only=True)
 class ColdRead:
     """A read from one segment, which `Log.plan_cold_read` has planned."""
 
-    files: Files
-    segment: Segment
+    file: ColdFile
+    """To be closed after `run`."""
     generation: int
     may_have_gaps: bool
     entry: tuple[int, int] | ColdIndex
@@ -39,7 +38,8 @@ class ColdRead:
             entry = entry.twin.entry_before(self.offsets.start)
         end, position = entry
         errors = OSError, BadBatch, ScanStopped, UnsupportedFormat
-        with suppress(*errors), closing(self.files.open(self.segment.path)) as file:
+        with suppress(*errors):
+            file = self.file.open()
             chunk_bytes = self.bytes_max + PROBE_BYTES
             for stored in scan(file, position, self.size_bytes, chunk_bytes, lambda _: not found):
                 header = stored.batch.header

@@ -27,7 +27,7 @@ from millpond_broker.storage.compacting import CompactingLog
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.in_file import BatchesInFile, find_in_file
 from millpond_broker.storage.options import LogOptions
-from millpond_broker.storage.page_cache import ColdIndex
+from millpond_broker.storage.page_cache import ColdFile, ColdIndex
 from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.salvage import IndexEntry, Rescue, aside_paths, drop_asides
 from millpond_broker.storage.scan import BadBatch, LogDamaged, StoredBatch
@@ -69,8 +69,9 @@ class Log(CompactingLog):
         are none, `read` has the answer. Raises NotResident.
         """
         if offsets and self._is_sound_at(offsets.start):
-            with suppress(OSError):
-                if self._segments.has_indexes(segment := self._segments.at(offsets.start)):
+            segment = self._segments.at(offsets.start)
+            if segment.open_file is not None and self._segments.has_indexes(segment):
+                with suppress(OSError):
                     return find_in_file(segment, offsets, bytes_max, self.producers.transactions.aborted)
         return None
 
@@ -94,8 +95,7 @@ class Log(CompactingLog):
         except (BadBatch, OSError):
             return None
         return ColdRead(
-            files=self._files,
-            segment=segment,
+            file=ColdFile(self._files, segment),
             generation=self.generation,
             may_have_gaps=self._segments.may_have_gaps,
             entry=entry,
@@ -106,7 +106,7 @@ class Log(CompactingLog):
 
     def still_has(self, read: ColdRead, offset: int) -> bool:
         """Whether the batches of a cold read from this offset on were neither cut, trimmed nor compacted."""
-        is_same = read.generation == self.generation and self._segments.at(offset) is read.segment
+        is_same = read.generation == self.generation and self._segments.at(offset) is read.file.segment
         return is_same and self._is_sound_at(offset)
 
     def _is_sound_at(self, offset: int) -> bool:

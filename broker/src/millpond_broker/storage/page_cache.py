@@ -1,4 +1,7 @@
-"""Finds out what a read of a log would have to get from the disk, and plans that for another thread."""
+"""Finds out what a read of a log would have to get from the disk, and plans that for another thread.
+
+Nothing tells whether opening a file would wait for the disk, so whatever lies in a closed file is cold.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,8 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import UnsupportedFormat
-from millpond_broker.storage.files import Files
+from millpond.wire.header import HEADER_BYTES
+from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch
 from millpond_broker.storage.segment import Segment
@@ -37,19 +41,51 @@ class ColdIndex:
             self.is_loaded = True
 
 
-class ColdPages(NamedTuple):
-    """Positions in segments, which a thread brings into the page cache."""
+class ColdFile:
+    """A segment's file, which a thread opens for itself. When the thread is done, the log's owner may give it
+    to the segment, and must `close` this in any case. So no two threads have the descriptor at a time.
+    """
 
-    files: Files
-    parts: list[tuple[Segment, int, int]]
+    def __init__(self, files: Files, segment: Segment) -> None:
+        self.segment: Final = segment
+        self._files = files
+        self._file: File | None = None
+
+    def open(self) -> File:
+        """Open it, in any thread. Raises OSError."""
+        assert self._file is None, "it serves one read"
+        self._file = self._files.open(self.segment.path)
+        return self._file
+
+    def detach(self) -> File | None:
+        """Return the open file, if any, for the caller to keep."""
+        file, self._file = self._file, None
+        return file
+
+    def close(self) -> None:
+        """Close the file, unless it was detached."""
+        if (file := self.detach()) is not None:
+            file.close()
+
+
+class ColdPages(NamedTuple):
+    """Positions in segments, which a thread brings into the page cache. To be closed after `run`."""
+
+    parts: list[tuple[ColdFile, int, int]]
 
     def run(self) -> None:
         """Read and drop them, in any thread. Errors are left to the log's own read."""
-        for segment, start, end in self.parts:
+        for cold_file, start, end in self.parts:
             stop = end + -end % BLOCK_BYTES
-            with suppress(OSError), closing(self.files.open(segment.path)) as file:
+            with suppress(OSError):
+                file = cold_file.open()
                 for position in range(start - start % BLOCK_BYTES, stop, CHUNK_BYTES):
                     file.read_at(position, min(CHUNK_BYTES, stop - position))
+
+    def close(self) -> None:
+        """Close the files that no segment has taken."""
+        for cold_file, _, _ in self.parts:
+            cold_file.close()
 
 
 Cold = ColdIndex | ColdPages
@@ -80,17 +116,22 @@ class PageCache:
             start, batch_end = segment.positions_around(offset)
             end = min(segment.size_bytes, max(batch_end, start + bytes_max + 2 * PROBE_BYTES))
             if start < end and segment not in segments.replacing and not self._has(segment, start, end):
-                parts.append((segment, start, min(segment.size_bytes, end + ahead_bytes)))
-            offset, left_bytes = segment.next_offset, left_bytes - (end - start)
+                cold_file = ColdFile(self._files, segment)
+                parts.append((cold_file, start, min(segment.size_bytes, end + ahead_bytes)))
+            # The least that the read gets from here: frames, and batches before the offset, do not count.
+            left_bytes -= max(HEADER_BYTES, (segment.size_bytes - start - PROBE_BYTES) // 2)
+            offset = segment.next_offset
             if offset >= offsets.stop or left_bytes <= 0:
                 break
-        return ColdPages(self._files, parts) if parts else None
+        return ColdPages(parts) if parts else None
 
     def _has(self, segment: Segment, start: int, end: int) -> bool:
+        if (file := segment.open_file) is None:
+            return False
         size = min(PROBE_BYTES, end - start)
         for position, edge in (start, start), (end - size, end - 1):
             if (block := (segment.base_offset, edge // BLOCK_BYTES)) not in self._found:
-                if not segment.file.is_cached(position, size):
+                if not file.is_cached(position, size):
                     return False
                 self._found.add(block)
         return True
@@ -126,3 +167,12 @@ class PageCache:
         """Take what a thread has loaded. The log must not have been truncated since that was planned."""
         if index.is_loaded and self._segments.has(index.segment):
             self._segments.adopt_indexes(index.segment, index.twin)
+
+    def adopt_file(self, cold_file: ColdFile) -> None:
+        """Keep open what a thread has opened, if its segment is closed. The log must not have been truncated
+        since then, as it is after a failed sync, which that descriptor could report again (rule 40).
+        """
+        segment = cold_file.segment
+        is_wanted = segment.open_file is None and self._segments.has(segment)
+        if is_wanted and (file := cold_file.detach()) is not None:
+            self._segments.adopt_file(segment, file)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -162,12 +162,16 @@ class Segment:
         """Open the file unless it is open. Raises OSError; FileNotFoundError also if another file has taken
         its place while `rest` had it closed.
         """
-        if self.open_file is None:
-            file = self._files.open(self.path)
-            if self._has_rested and file.size() != max(self.size_bytes, self.prepared_to):
-                file.close()
-                raise removed(self.path)
-            self.open_file, self._has_rested = FailStopFile(file), False
+        return self.open_file or self.adopt_file(self._files.open(self.path))
+
+    def adopt_file(self, file: File) -> File:
+        """Take over a file that was opened at `path`. Raises as `open`."""
+        assert self.open_file is None, "an open file may have unsynced bytes, or be lent to a sync"
+        if self._has_rested and file.size() != max(self.size_bytes, self.prepared_to):
+            file.close()
+            raise removed(self.path)
+        self.open_file = FailStopFile(file)
+        self._has_rested = False
         return self.open_file
 
     def rest(self) -> None:
@@ -421,19 +425,12 @@ class Segment:
         if not (self._indexed or self._load_whole_indexes()):
             self._rebuild_indexes()
             if stores:
-                self._store_rebuilt_indexes()
+                self.store_rebuilt_indexes()
 
-    def load_cached_indexes(self) -> bool:
-        """Load the indexes if the page cache has them. Return whether they are loaded. Raises OSError."""
-        if self._indexed:
-            return True
-        for _, path in self._index_files():
-            if not self._files.exists(path):
-                return False
-            with closing(self._files.open(path)) as file:
-                if not file.is_cached(0, file.size()):
-                    return False
-        return self._load_whole_indexes()
+    @property
+    def has_indexes(self) -> bool:
+        """Whether the indexes are loaded."""
+        return self._indexed
 
     def twin(self) -> Segment:
         """Return the same sealed segment with nothing open, for another thread."""
@@ -441,13 +438,16 @@ class Segment:
         twin.size_bytes, twin.next_offset = self.size_bytes, self.next_offset
         return twin
 
-    def adopt_indexes(self, twin: Segment) -> None:
-        """Take the indexes that a twin has loaded, unless this segment has its own by now."""
-        if not self._indexed and twin.size_bytes == self.size_bytes:
-            self._offsets, self._times = twin._offsets, twin._times
-            self._max_timestamp, self._indexed = twin._max_timestamp, True
-            if not self._offsets.is_stored:
-                self._store_rebuilt_indexes()
+    def adopt_indexes(self, twin: Segment) -> bool:
+        """Take the indexes that a twin has loaded, unless this segment has its own by now. Return whether
+        they were rebuilt, so that the twin has yet to store them. Any thread may do that.
+        """
+        if self._indexed or twin.size_bytes != self.size_bytes:
+            return False
+        twin.end_time_index()
+        self._offsets, self._times = twin._offsets, twin._times
+        self._max_timestamp, self._indexed = twin._max_timestamp, True
+        return not self._offsets.is_stored
 
     def _load_whole_indexes(self) -> bool:
         latest = self._max_timestamp
@@ -475,7 +475,8 @@ class Segment:
         finally:
             self.size_bytes, self.next_offset = size_bytes, next_offset
 
-    def _store_rebuilt_indexes(self) -> None:
+    def store_rebuilt_indexes(self) -> None:
+        """Write the index files if that is possible. Nothing is durable."""
         with suppress(OSError):  # an index is a cache and can be rebuilt later
             self.flush_indexes(syncs=False)
 

@@ -191,14 +191,21 @@ class Segments:
             self._note_read(segment)
 
     def has_indexes(self, segment: Segment) -> bool:
-        """Whether a segment has its indexes, or has got them without a wait for the disk. Raises OSError."""
-        if is_loaded := segment.load_cached_indexes():
+        """Whether a segment has its indexes. If so, it is about to be read, and is the last to lose them."""
+        if segment.has_indexes:
             self._note_read(segment)
-        return is_loaded
+        return segment.has_indexes
 
     def adopt_indexes(self, segment: Segment, twin: Segment) -> None:
         """Give a segment the indexes that its twin has loaded."""
-        segment.adopt_indexes(twin)
+        if segment.adopt_indexes(twin):
+            self._postponed.add(twin.store_rebuilt_indexes)
+        self._note_read(segment)
+
+    def adopt_file(self, segment: Segment, file: File) -> None:
+        """Give a closed segment the file that another thread has opened, and no longer uses."""
+        with suppress(OSError):  # the log's own read meets it again
+            segment.adopt_file(file)
         self._note_read(segment)
 
     def end_after_truncation(self, offset: int) -> int:
@@ -252,6 +259,8 @@ class Segments:
 
     def max_timestamp(self, segment: Segment) -> int | None:
         """Return the greatest timestamp in a segment, or None. Raises LogDamaged, OSError."""
+        if segment.knows_max_timestamp:  # this is no read, and must not close the segments of readers
+            return segment.max_timestamp()
         try:
             return segment.max_timestamp()
         except BadBatch as bad:
