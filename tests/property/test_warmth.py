@@ -118,6 +118,16 @@ async def keys(world, client):
     await within(30, lambda: replica(world, 1, "t").keys.slots.count == len(KEYS))
 
 
+async def latest_batches_after_compaction(world, client):
+    await client.admin.create_topic("t", partitions=1, config={"cleanup_policy": "compact"})
+    async with client.producer() as producer:
+        for value in b"old", b"new":
+            await producer.send("t", value, key=b"k")
+    await client.admin.compact_topic("t")
+    await evict(world)
+    assert await values_of(client, "t") == [b"new"]
+
+
 async def times_and_lag(world, client):
     await fill(client)
     await evict(world)
@@ -307,6 +317,7 @@ async def follower_whose_clock_is_behind(world, client):
         dead_letters,
         single_messages,
         keys,
+        latest_batches_after_compaction,
         times_and_lag,
         lag_behind_aborted,
         committed_schedules,

@@ -237,6 +237,7 @@ class Cleaner:
             raise _PassOutdated
         if partition.leader is not None:
             partition.leader.settle(job.rules.settled_below)
+        partition.forget_latest_batches()
         if not log.put_cleaned(job, cleaned):
             raise _PassOutdated
 

@@ -701,6 +701,10 @@ class Partition:
         """Whether the batches from this offset on are in memory."""
         return self._latest.reaches(offset) or self.warmth.is_fresh(offset)
 
+    def forget_latest_batches(self) -> None:
+        """Empty their cache before a compaction. It would call batches warm that it no longer serves."""
+        self._latest.clear()
+
     def is_warm(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
         """Whether `read` would not wait for the disk. See `Warmth.is_warm`."""
         return self._latest.reaches(offset) or self.warmth.is_warm(offset, bytes_max, wake)
