@@ -457,6 +457,81 @@ def test_a_read_that_hangs_holds_up_only_the_retention_of_its_partition():
     play(story, brokers=1, voters=1)
 
 
+async def reclaim_cold_messages(world, client, *, first_fails):
+    """Return the process of a worker that has just named six messages, of two keys, to a new leader."""
+    host, held = world.hosts[1], set()
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        for number, value in enumerate(VALUES[:6]):
+            await producer.send("t", value, key=KEYS[number % 2])
+
+    async def hold(its_client):
+        retries = [1000 if first_fails else 1]
+        async with (
+            its_client,
+            its_client.worker("t", group="g", order="key", retries=retries, concurrency=50) as worker,
+        ):
+            async for message in worker:
+                held.add(message)
+                if first_fails and message.offset == 0:
+                    message.nack()
+
+    def has_reclaimed():
+        table = host.broker._features.queues._dispatchers.running("g", *replica(world, 1, "t").key)
+        return table is not None and any(worker.held for worker in table.workers.values())
+
+    process = SdkProcess(world, 101, "worker")
+    process.run(hold)
+    await within(30, lambda: len(held) == 2)
+    await asyncio.sleep(1)
+    host.stop()
+    await within(30, lambda: host.owner is None)
+    host.start()
+    await within(30, world.is_whole)
+    await within(30, has_reclaimed)
+    host.disk.evictions += 1
+    return process
+
+
+@pytest.mark.parametrize("stays_cold", [False, True], ids=["evicted", "no probe succeeds"])
+@pytest.mark.parametrize("asks_for", ["description", "message"])
+def test_an_answer_just_after_a_fail_over_waits_for_cold_keys(asks_for, stays_cold):
+    async def story(world, client):
+        await reclaim_cold_messages(world, client, first_fails=True)
+        world.hosts[1].disk.is_cold = stays_cold
+        if asks_for == "description":
+            described = await client.admin.describe_queue("t", "g")
+            assert (described.waiting, described.leased) == (3, 3)
+        else:
+            assert not (await client.admin.find_message("t", "g", key=KEYS[1])).has_begun
+        assert world.hosts[1].cold_reads_on_loop == []
+
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_a_dead_worker_keeps_its_messages_until_their_keys_have_come(is_readable):
+    async def story(world, client):
+        host = world.hosts[1]
+        process = await reclaim_cold_messages(world, client, first_fails=False)
+        hung = Hung(host.broker._partitions.cold_reads)
+        process.crash()
+        await asyncio.sleep(WAIT_SECONDS_MAX + 10)
+        table = host.broker._features.queues._dispatchers.running("g", *replica(world, 1, "t").key)
+        assert host.cold_reads_on_loop == []
+        assert table.workers
+        if not is_readable:
+            host.disk.is_cold = True
+            host.disk.fail_reads(replica(world, 1, "t").log._segments.last.path)
+        hung.go_on.set()
+        await within(1, lambda: not table.workers)
+        if is_readable:
+            failures = [table.changes.latest_redelivery(offset).failures for offset in range(6)]
+            assert failures == [1, 1, 0, 0, 0, 0]
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_restore_stops_waiting_for_a_write_that_hangs():
     async def story(world, client):
         await client.admin.create_topic("t", partitions=1, config={"restoring": "1"})

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import WEIGHTS
@@ -90,6 +90,7 @@ UNPARKED_SECONDS: Final = 1.0
 or this broker not of the feature level.
 """
 
+T = TypeVar("T")
 Ask = Callable[[Request], Awaitable[Answer]]
 Died = Callable[[Partition, str, Sequence[Death]], None]
 """Called with the messages of a group that have failed permanently."""
@@ -141,6 +142,7 @@ class Dispatcher:
         )
         self._clock = clock
         self._key_reader = KeyReader(partition, self.look, self.note_lost)
+        self.keys: Final = MessageKeys(partition)
         self._filter_reader = FilterReader(partition, self.look, filter_turns)
         self._began = clock.monotonic()
         self._load = self._step = 0
@@ -371,7 +373,7 @@ class Dispatcher:
             holders=loaded.holders,
             cuts=loaded.cuts,
         )
-        table.key_of = MessageKeys(self.partition).find
+        table.key_of = self.keys.find
         table.gaps = lambda: gaps_of(self.partition)
         table.follow(self._settings())
         if self._level() >= SHELF_LEVEL:
@@ -379,9 +381,7 @@ class Dispatcher:
         return table
 
     async def _keep_keys(self, table: LeaseTable) -> None:
-        keys = MessageKeys(self.partition)
-        table.key_of = keys.find
-        await keys.keep(lambda: offsets_with_needed_keys(table, self._clock.now_ms()))
+        await self.keys.keep(lambda: offsets_with_needed_keys(table, self._clock.now_ms()))
 
     async def _deliver(self) -> None:
         table = self.table
@@ -703,6 +703,13 @@ class Dispatchers:
         # A dispatcher does not follow its log while it waits for the broker's lease.
         table.advance(table.log_start, found.partition.stable_bounds().high_watermark)
         return table
+
+    async def with_keys(self, group: str, topic_id: bytes, number: int, question: Callable[[], T]) -> T:
+        """Answer a question about a table from `view`, as `MessageKeys.answer`. Without a running dispatcher,
+        no worker holds a message, and keys make no difference.
+        """
+        found = self._running.get((group, topic_id.hex(), number))
+        return question() if found is None else await found.keys.answer(question)
 
     async def _read_table(self, found: Dispatcher, group: str, topic_id: bytes, number: int) -> LeaseTable:
         only_if_small = self._level() >= SHELF_LEVEL

@@ -1,5 +1,5 @@
-"""The keys of messages in a queue with an order. Its table needs them at once, when a worker dies and for
-descriptions, so those of messages that stay for long are kept in memory (rule 70).
+"""The keys of messages in a queue with an order, which its table needs when a worker dies and for
+descriptions. A look-up never waits for the disk: a cold key is fetched, and the step is repeated (rule 70).
 """
 
 from __future__ import annotations
@@ -7,60 +7,103 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import chain, repeat
-from typing import Final
+from typing import Final, TypeVar
 
 from millpond.wire.batch import decode_batch
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.core.keys.index import digest_of
+from millpond_broker.core.queues.order import COLD_KEY
 from millpond_broker.replication.partition import Partition
 
 KEEP_SECONDS: Final = 5.0
-"""A key is kept once its message has stayed for so long. Until then, its batch was read recently."""
-FIRST_PAUSES: Final = (0.5,) * 24
-"""The pauses while workers may still name messages of an earlier leader, which this one has never read."""
+"""The key of a message that has stayed for so long is fetched unasked, so that few steps find one cold."""
+
+T = TypeVar("T")
 
 
 class MessageKeys:
-    """Looks up the keys of a partition's records. The last decoded batch is cached."""
+    """Looks up the keys of a partition's records, and keeps those that are needed. `keep` is its task."""
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
         self._batch: dict[int, bytes | None] = {}
+        """The keys of the batch that was decoded last."""
         self._kept: dict[int, bytes | None] = {}
+        self._unreadable: set[int] = set()
+        """No step waits for these keys, whose last read has failed."""
+        self._missed: set[int] = set()
+        """The offsets that were found cold, until they are fetched."""
+        self._misses = 0
+        """How often `find` has returned COLD_KEY."""
+        self._has_missed = asyncio.Event()
 
-    def find(self, offset: int) -> bytes | None:
-        """Return the digest of a record's key; None if it has none or cannot be read."""
+    def find(self, offset: int) -> object:
+        """Return the digest of a record's key; None if it has none or cannot be read, and COLD_KEY if that
+        would wait for the disk.
+        """
         if offset in self._kept:
             return self._kept[offset]
-        try:
-            return self._read(offset)
-        except (MillpondError, IndexError):
-            return None
+        # A step that lacks one key may lack thousands, and does not probe for each.
+        if offset in self._batch or (not self._missed and self._partition.is_warm(offset)):
+            self._read(offset)
+        elif offset not in self._unreadable:
+            self._missed.add(offset)
+            self._misses += 1
+            self._has_missed.set()
+            return COLD_KEY
+        return self._kept.get(offset)
 
-    def _read(self, offset: int) -> bytes | None:
-        if offset not in self._batch:
-            batch = decode_batch(self._partition.read(offset, 1)[0].batch)
-            self._batch = dict.fromkeys((offset, *batch.offsets))
-            if batch.keys is not None:
-                self._batch.update(zip(batch.offsets, batch.keys, strict=True))
-        return None if (key := self._batch[offset]) is None else digest_of(key)
+    async def answer(self, question: Callable[[], T]) -> T:
+        """Call `question`, which changes nothing. If it finds keys cold, fetch them and call it once more: a
+        busy queue could have new ones every time. Raises BrokerNotReady if the disk hangs.
+        """
+        misses = self._misses
+        answer = question()
+        if self._misses == misses:
+            return answer
+        await self._fetch(self._missed)
+        return question()
 
     async def keep(self, needed: Callable[[], set[int]]) -> None:
-        """Until cancelled, keep the keys of the offsets that are `needed` twice in a row.
+        """Until cancelled, fetch the keys that were found cold or are `needed` twice in a row, and drop those
+        that are no longer needed.
 
         The table bounds their number (rule Q13), and takes more memory for each of them than its key does.
         """
         before: set[int] = set()
-        for seconds in chain(FIRST_PAUSES, repeat(KEEP_SECONDS)):
-            await asyncio.sleep(seconds)
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(KEEP_SECONDS):
+                    await self._has_missed.wait()
+            self._has_missed.clear()
             now = needed()
-            staying = sorted(now & before)
+            staying = now & before
             before = now
-            self._kept = {offset: self._kept[offset] for offset in staying if offset in self._kept}
-            for offset in [offset for offset in staying if offset not in self._kept]:
-                with suppress(MillpondError, IndexError):  # the next round tries again
-                    if offset not in self._batch:
-                        await asyncio.sleep(0)
-                        await self._partition.warmth.wait(offset)
-                    self._kept[offset] = self._read(offset)
+            self._kept = {offset: key for offset, key in self._kept.items() if offset in now}
+            self._unreadable &= now
+            with suppress(BrokerNotReady):  # the next round tries again
+                await self._fetch(self._missed | (staying - self._kept.keys()))
+
+    async def _fetch(self, offsets: set[int]) -> None:
+        """Get these keys through the reading threads. Raises BrokerNotReady if the disk hangs."""
+        for offset in sorted(offsets):
+            if offset not in self._kept:
+                if offset not in self._batch:
+                    await asyncio.sleep(0)
+                    await self._partition.warmth.wait(offset)
+                self._read(offset)
+            self._missed.discard(offset)
+
+    def _read(self, offset: int) -> None:
+        """Keep a record's key, or note that it is unreadable."""
+        if offset not in self._batch:
+            try:
+                batch = decode_batch(self._partition.read(offset, 1)[0].batch)
+            except (MillpondError, IndexError):
+                self._unreadable.add(offset)
+                return
+            self._batch = dict.fromkeys((offset, *batch.offsets))
+            if batch.keys is not None:
+                self._batch.update(zip(batch.offsets, batch.keys, strict=True))
+        key = self._batch[offset]
+        self._kept[offset] = None if key is None else digest_of(key)

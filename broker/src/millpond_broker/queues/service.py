@@ -190,8 +190,10 @@ class WorkQueues:
         """Return a group's progress in a partition that this broker leads."""
         self._check_feature_level()
         table = await self._dispatchers.view(*queue, end or 0)
-        partition = self._partitions.find(queue.topic_id, queue.number)
-        return describe(table, self._clock.now_ms(), end, count_hidden=hidden_offset_counter(partition))
+        count_hidden = hidden_offset_counter(self._partitions.find(queue.topic_id, queue.number))
+        return await self._dispatchers.with_keys(
+            *queue, lambda: describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
+        )
 
     def leader_epoch(self, queue: Queue) -> int:
         """Return the epoch that belongs beside the offsets which are listed or found from now on (rule 3)."""
@@ -212,9 +214,13 @@ class WorkQueues:
         # These states need no entry for a message, so each offset of a gap would pass for one.
         gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
         parts = pairwise([start, *listing_ends(table, state, start)])
-        for first, end in [between for part in parts for between in gaps.missing(*part)]:
+
+        def list_part(first: int, end: int) -> list[Listed]:
             now_ms = self._clock.now_ms()
-            found += list_records(table, state, now_ms, first, limit - len(found), reason=reason, end=end)
+            return list_records(table, state, now_ms, first, limit - len(found), reason=reason, end=end)
+
+        for first, end in [between for part in parts for between in gaps.missing(*part)]:
+            found += await self._dispatchers.with_keys(*queue, partial(list_part, first, end))
             if len(found) >= limit:
                 return found
             await asyncio.sleep(0)

@@ -97,11 +97,11 @@ class SingleMessages:
             raise BrokerNotReady(reason="retention has removed messages during the search") from None
         if message is None:
             return None
-        located = locate(table, message.offset, self._clock.now_ms())
+        located = await self._dispatchers.with_keys(*queue, partial(self._locate, table, message.offset))
         if located.state in (State.SETTLED, State.DEAD) and table.changes.is_unstored(message.offset):
             async with ReceiptCall(self._dispatchers.of(*queue)) as call:
                 table = await call.wait_for_table()
-                located = locate(table, message.offset, self._clock.now_ms())
+                located = self._locate(table, message.offset)
                 await _wait_until_stored(call, table)
         if located.state is State.READY and _will_be_rejected(table, message):
             located = located._replace(state=State.SETTLED)
@@ -160,7 +160,10 @@ class SingleMessages:
     def _state_of(self, table: LeaseTable, offset: int) -> State:
         if offset in table.doubtful:
             return State.READY
-        return State.LEASED if is_held(table, offset) else locate(table, offset, self._clock.now_ms()).state
+        return State.LEASED if is_held(table, offset) else self._locate(table, offset).state
+
+    def _locate(self, table: LeaseTable, offset: int) -> Located:
+        return locate(table, offset, self._clock.now_ms())
 
 
 def _will_be_rejected(table: LeaseTable, message: Message) -> bool:

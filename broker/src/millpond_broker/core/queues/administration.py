@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
+from millpond_broker.core.queues.order import COLD_KEY
 from millpond_broker.core.queues.placement.basic import Placement
 from millpond_broker.core.queues.placement.record_keys import ONE_KEY
 from millpond_broker.core.queues.progress import (
@@ -228,7 +229,8 @@ def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
         return Located(State.WAITING, listed)
     for name, worker in table.workers.items():
         if any(offset in held.left for held in worker.held.values()):
-            has_begun = offset in table.possibly_started_offsets(worker, now_ms)
+            started = table.possibly_started_offsets(worker, now_ms)
+            has_begun = started is None or offset in started
             return Located(State.LEASED, listed._replace(worker=name), has_begun)
     return Located(State.READY, listed)
 
@@ -396,12 +398,15 @@ def offsets_with_needed_keys(table: LeaseTable, now_ms: int) -> set[int]:
 
 
 def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
-    """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7)."""
+    """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7). A
+    cold key blocks nothing.
+    """
     if not waiting or not held:
         return []
     first: dict[object, int] = {}
     for offset in sorted(waiting):
         first.setdefault(table.key_of(offset), offset)
+    first.pop(COLD_KEY, None)
     found, first_of_all = [], min(waiting)
     for offset in sorted(held):
         if offset < first_of_all or (worker := table.workers.get(held[offset])) is None:

@@ -34,6 +34,8 @@ SILENCE_SECONDS_MIN: Final = 10.0
 """The least silence that ends a worker, however short the queue's lease: workers ping every 3 or 4 s."""
 LEADER_LEASE_SECONDS: Final = 5.0
 """How long after an election the previous leader may still grant leases."""
+COLD_KEYS_SECONDS: Final = 0.1
+"""The time between two checks of whether the keys of a dead worker's records have come from the disk."""
 
 
 class LeaseTable(Supply):
@@ -78,7 +80,7 @@ class LeaseTable(Supply):
         self.gaps: Callable[[], OffsetSet] = OffsetSet
         """Returns the offsets at which the log has lost its records, or has skipped ahead (rule 52)."""
         self.key_of: Callable[[int], object] = lambda _offset: None
-        """Returns the key of a record. It is called only after a failure (rule Q7)."""
+        """Returns the key of a record, or COLD_KEY. Leasing does not need it (rule Q7)."""
         self.members = 0
         """A counter that increases when workers join or leave."""
         self.interrupted: dict[str, None] = {}
@@ -553,18 +555,23 @@ class LeaseTable(Supply):
             if now < ends:
                 self._look_at = min(self._look_at, ends)
                 continue
+            can_have_begun = self.possibly_started_offsets(worker, now_ms)
+            if can_have_begun is None:  # it keeps its leases meanwhile, so nothing overtakes them (rule 70)
+                self._look_at = min(self._look_at, now + COLD_KEYS_SECONDS)
+                continue
             del self.workers[name]
             self._choice.leave(name)
             self.members += 1
             is_silent = now >= worker.silent_since + self.silence_s
             self._free_dead_workers_records(
-                worker, now_ms, "the lease ran out" if is_silent else "the worker was lost"
+                worker, can_have_begun, now_ms, "the lease ran out" if is_silent else "the worker was lost"
             )
         self._update_delivery_order()
 
-    def _free_dead_workers_records(self, worker: Worker, now_ms: int, reason: str) -> None:
+    def _free_dead_workers_records(
+        self, worker: Worker, can_have_begun: OffsetSet, now_ms: int, reason: str
+    ) -> None:
         """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
-        can_have_begun = self.possibly_started_offsets(worker, now_ms)
         for held in worker.held.values():
             tried = self._attempt_of(held, worker.terms)._replace(
                 may_dead_letter=worker.terms.may_dead_letter
@@ -575,14 +582,16 @@ class LeaseTable(Supply):
                 for untouched in can_have_begun.missing(*part):
                     self._give_back(held, untouched)
 
-    def possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet:
-        """Return the records of a worker that do not wait behind its others (rule Q6)."""
+    def possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet | None:
+        """Return the records of a worker that do not wait behind its others (rule Q6); None while their keys
+        are cold.
+        """
         if self.is_in_order:
             is_strict = "strict" in (self.settings.order, worker.terms.order)
             offsets = begun(
                 worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
             )
-            return OffsetSet((offset, offset + 1) for offset in offsets)
+            return None if offsets is None else OffsetSet((offset, offset + 1) for offset in offsets)
         found, count, has_suspect = OffsetSet(), worker.terms.concurrency, False
         for held in worker.held.values():
             for start, end in held.left:

@@ -14,6 +14,8 @@ SUSPECT_DEATHS: Final = 2
 """A message that this many workers have died with runs when nothing else does, one at a time (rule Q6)."""
 CHOICES_MAX: Final = 2000
 """Above this product of workers and partitions, `preferred` uses plain hashing, without even shares."""
+COLD_KEY: Final = object()
+"""In place of a record's key that is on its way from the disk (rule 70)."""
 
 
 def preferred(workers: Iterable[str], partition: int, partitions: int) -> str | None:
@@ -48,8 +50,10 @@ def begun(
     *,
     is_strict: bool,
     now_ms: int,
-) -> list[int]:
-    """The records that a worker may have started: the first one of each key, unless it is not due yet."""
+) -> list[int] | None:
+    """The records that a worker may have started: the first one of each key, unless it is not due yet. None
+    if that depends on a cold key.
+    """
     offsets = sorted(offset for held in worker.held.values() for part in held.left for offset in range(*part))
     found, keys, has_suspect = [], set(), False
     for offset in offsets:
@@ -64,4 +68,4 @@ def begun(
             has_suspect = has_suspect or is_suspect
         if is_strict or len(found) >= worker.terms.concurrency:
             break
-    return found
+    return None if COLD_KEY in keys else found
