@@ -60,6 +60,14 @@ async def lose_since(world, end):
     await within(30, world.is_whole)
 
 
+async def restart(world):
+    host = world.hosts[1]
+    host.stop()
+    await within(30, lambda: host.owner is None)
+    host.start()
+    await within(30, world.is_whole)
+
+
 @asynccontextmanager
 async def losing(world, topic="jobs"):
     """What the block writes to the topic is lost."""
@@ -404,11 +412,7 @@ def test_a_group_hears_that_the_records_which_replaced_its_lost_ones_were_delete
             await send(client, "lost", 4)
             assert len(await read_as_group(client)) == 5
         await send(client, "deleted", log_start - 1)
-        await asyncio.sleep(1)
-        world.hosts[1].stop()  # so that the log begins with another epoch
-        await within(30, lambda: world.hosts[1].owner is None)
-        world.hosts[1].start()
-        await within(30, world.is_whole)
+        await restart(world)  # so that the log begins with another epoch
         new = await send(client, "new", 5)
         await client.admin.trim_topic("jobs", before=log_start)
         with pytest.raises(OffsetOutOfRange) as gap:
@@ -417,6 +421,23 @@ def test_a_group_hears_that_the_records_which_replaced_its_lost_ones_were_delete
         assert await read_as_group(client) == new
 
     story(told)()
+
+
+@story
+async def test_a_group_that_has_skipped_a_gap_does_not_hear_of_it_again_after_a_loss(world, client):
+    await send(client, "read", 3)
+    await read_as_group(client)
+    async with losing(world):
+        await send(client, "lost", 1)
+    await send(client, "deleted", 4)
+    await restart(world)  # only synced records are trimmed
+    await client.admin.trim_topic("jobs", before="end")
+    async with client.consumer("jobs", group="g") as consumer:
+        assert not await consumer.poll(timeout=5)
+        await consumer.commit({JOBS: consumer.position("jobs", 0)})
+    assert consumer.records_skipped == 4
+    new = await send(client, "new", 2)
+    assert await read_as_group(client, on_gap="raise") == new
 
 
 @story

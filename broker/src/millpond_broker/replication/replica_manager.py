@@ -502,10 +502,9 @@ class ReplicaManager:
             return None
         return topic, topic.partitions[key[1]]
 
-    def may_have_lost(self, partition: Partition, leader_epoch: int) -> bool:
-        """Whether a partition may lack records that it had committed in this leader epoch (rule 50)."""
-        found = self._state_of(partition.key)
-        return found is not None and leader_epoch < found[1].loss_epoch
+    def predates_doubt(self, partition: Partition, leader_epoch: int) -> bool:
+        """Whether a partition has had an election in doubt after this leader epoch (rule 5)."""
+        return predates_doubt(leader_epoch, self._recovering_epoch_of(partition))
 
     def _isr_of(self, partition: Partition) -> tuple[int, ...]:
         found = self._state_of(partition.key)

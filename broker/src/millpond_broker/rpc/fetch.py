@@ -63,7 +63,7 @@ class FetchService:
                         is_uncommitted=start.uncommitted,
                         follows=follows,
                         is_as_stored=start.as_stored,
-                        is_epoch_exact=start.exact_epoch,
+                        before_log_start=start.before_log_start,
                     )
                 if request.credit_bytes:
                     session.grant(request.credit_bytes)

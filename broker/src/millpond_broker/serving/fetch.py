@@ -79,7 +79,9 @@ class Fetched(NamedTuple):
     in_file: BatchesInFile | None = None
     """In place of `batches`, only with `FetchSession.room_for_files`."""
     leader_epoch: int | None = None
-    """In a leader's first response: the epoch that belongs to the offset of the subscription (rule 3)."""
+    """In a leader's first response: the epoch that belongs to the offset of the subscription (rule 3). With
+    OffsetOutOfRange: the one that belongs to the log start.
+    """
 
     @property
     def size_bytes(self) -> int:
@@ -205,14 +207,14 @@ class FetchSession:
         is_uncommitted: bool = False,
         follows: int | None = None,
         is_as_stored: bool = False,
-        is_epoch_exact: bool = False,
+        before_log_start: bool = False,
     ) -> None:
         """Subscribe to a partition from the given offset on. An invalid request ends only this subscription.
         `leader_epoch`: the epoch of the latest record that the consumer has read, if that is known.
         `is_uncommitted`: the consumer also wants records of transactions that are open or were aborted (rule
         21).
         `follows`: see `Subscription`. `is_as_stored`: the consumer skips aborted batches itself.
-        `is_epoch_exact`: the consumer has skipped no deleted records since it read one of that epoch.
+        `before_log_start`: the consumer also wants to hear of a divergence among deleted records (rule 3).
 
         Raises InvalidRequest if the handle is not greater than all previous ones, since two subscriptions
         could then share a handle.
@@ -230,9 +232,9 @@ class FetchSession:
             partition = self._partitions.find(topic_id, number)
             diverged_at = None
             if leader_epoch is not None:
-                # A stored position may follow a skip without saying so. Only a loss is worth that risk.
-                is_exact = is_epoch_exact and self._partitions.may_have_lost(partition, leader_epoch)
-                diverged_at = partition.diverged_at(offset, leader_epoch, before_log_start=is_exact)
+                # Older clients stored the log start with an earlier epoch, which looks like a divergence.
+                before_log_start &= self._partitions.predates_doubt(partition, leader_epoch)
+                diverged_at = partition.diverged_at(offset, leader_epoch, before_log_start=before_log_start)
         except MillpondError as error:
             self._end_subscription(handle, error)
             return
@@ -295,14 +297,22 @@ class FetchSession:
         self.wake()
 
     def _end_subscription(
-        self,
-        handle: int,
-        error: MillpondError | None,
-        diverged_at: int | None = None,
-        hidden_offsets: int = 0,
+        self, handle: int, error: MillpondError | None, diverged_at: int | None = None
     ) -> None:
-        self.stop(handle)
-        self._ends.append(Fetched(handle, b"", None, error, diverged_at, hidden_offsets=hidden_offsets))
+        self._end_with(Fetched(handle, b"", None, error, diverged_at))
+
+    def _end_out_of_range(self, subscription: Subscription, error: OffsetOutOfRange) -> None:
+        """End a subscription with all that its consumer needs in order to continue at the log start."""
+        partition = subscription.partition
+        hidden = hidden_offset_counter(partition)(error.offset, error.log_start)
+        epoch = None if partition.leader is None else partition.epoch_for(error.log_start)
+        self._end_with(
+            Fetched(subscription.handle, b"", None, error, hidden_offsets=hidden, leader_epoch=epoch)
+        )
+
+    def _end_with(self, last: Fetched) -> None:
+        self.stop(last.handle)
+        self._ends.append(last)
         self.wake()
 
     # --- answers --------------------------------------------------------------------------------------
@@ -409,13 +419,11 @@ class FetchSession:
             if (found := self._read(subscription, bytes_max)) is None:
                 return None
             stored, in_file, bounds = found
+        except OffsetOutOfRange as error:
+            self._end_out_of_range(subscription, error)
+            return None
         except MillpondError as error:
-            hidden = (
-                hidden_offset_counter(partition)(error.offset, error.log_start)
-                if isinstance(error, OffsetOutOfRange)
-                else 0
-            )
-            self._end_subscription(subscription.handle, error, hidden_offsets=hidden)
+            self._end_subscription(subscription.handle, error)
             return None
         ends = Ends(partition.stable_end, partition.high_watermark) if subscription.is_as_stored else None
         told_ends, subscription.told_ends = subscription.told_ends, ends

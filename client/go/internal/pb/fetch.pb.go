@@ -116,11 +116,11 @@ type FetchStart struct {
 	// For gateways: send aborted batches with their records, and fill in `Fetched.ends` and `Fetched.aborted`.
 	// A change of either end is sent even without batches.
 	AsStored bool `protobuf:"varint,8,opt,name=as_stored,json=asStored,proto3" json:"as_stored,omitempty"`
-	// The client has skipped no deleted records since it read one of `leader_epoch`. `Fetched.diverged_at` may
-	// then lie before the log start: the records that replaced the lost ones were deleted unread.
-	ExactEpoch    bool `protobuf:"varint,9,opt,name=exact_epoch,json=exactEpoch,proto3" json:"exact_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// `Fetched.diverged_at` may lie before the log start, if the records that replaced lost ones were deleted. A
+	// client that sets this must take `Fetched.leader_epoch` when it skips to the log start.
+	BeforeLogStart bool `protobuf:"varint,9,opt,name=before_log_start,json=beforeLogStart,proto3" json:"before_log_start,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *FetchStart) Reset() {
@@ -209,9 +209,9 @@ func (x *FetchStart) GetAsStored() bool {
 	return false
 }
 
-func (x *FetchStart) GetExactEpoch() bool {
+func (x *FetchStart) GetBeforeLogStart() bool {
 	if x != nil {
-		return x.ExactEpoch
+		return x.BeforeLogStart
 	}
 	return false
 }
@@ -292,7 +292,8 @@ type Fetched struct {
 	// With `as_stored`, unless `uncommitted`: the base offsets of the aborted ones among `batches`.
 	Aborted []int64 `protobuf:"varint,10,rep,packed,name=aborted,proto3" json:"aborted,omitempty"`
 	// In a leader's first answer to a subscription: the leader epoch to store beside the requested offset, for a
-	// client that has none yet. Absent if that offset is not committed.
+	// client that has none yet. Absent if that offset is not committed. With an error that says that the log begins
+	// after the requested offset: the leader epoch to store beside the log start.
 	LeaderEpoch   *int32 `protobuf:"varint,11,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -466,7 +467,7 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\fcredit_bytes\x18\x01 \x01(\x04R\vcreditBytes\x12-\n" +
 	"\x05start\x18\x02 \x03(\v2\x17.millpond.v1.FetchStartR\x05start\x12\x12\n" +
 	"\x04stop\x18\x03 \x03(\rR\x04stop\x12\x12\n" +
-	"\x04ping\x18\x04 \x01(\x04R\x04ping\"\xb9\x02\n" +
+	"\x04ping\x18\x04 \x01(\x04R\x04ping\"\xc2\x02\n" +
 	"\n" +
 	"FetchStart\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\rR\x06handle\x12\x19\n" +
@@ -476,9 +477,8 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\fleader_epoch\x18\x05 \x01(\x05H\x00R\vleaderEpoch\x88\x01\x01\x12 \n" +
 	"\vuncommitted\x18\x06 \x01(\bR\vuncommitted\x12\x1d\n" +
 	"\afollows\x18\a \x01(\x05H\x01R\afollows\x88\x01\x01\x12\x1b\n" +
-	"\tas_stored\x18\b \x01(\bR\basStored\x12\x1f\n" +
-	"\vexact_epoch\x18\t \x01(\bR\n" +
-	"exactEpochB\x0f\n" +
+	"\tas_stored\x18\b \x01(\bR\basStored\x12(\n" +
+	"\x10before_log_start\x18\t \x01(\bR\x0ebeforeLogStartB\x0f\n" +
 	"\r_leader_epochB\n" +
 	"\n" +
 	"\b_follows\"S\n" +

@@ -20,7 +20,7 @@ class FetchRequest(_message.Message):
     def __init__(self, credit_bytes: _Optional[int] = ..., start: _Optional[_Iterable[_Union[FetchStart, _Mapping]]] = ..., stop: _Optional[_Iterable[int]] = ..., ping: _Optional[int] = ...) -> None: ...
 
 class FetchStart(_message.Message):
-    __slots__ = ("handle", "topic_id", "partition", "offset", "leader_epoch", "uncommitted", "follows", "as_stored", "exact_epoch")
+    __slots__ = ("handle", "topic_id", "partition", "offset", "leader_epoch", "uncommitted", "follows", "as_stored", "before_log_start")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -29,7 +29,7 @@ class FetchStart(_message.Message):
     UNCOMMITTED_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_FIELD_NUMBER: _ClassVar[int]
     AS_STORED_FIELD_NUMBER: _ClassVar[int]
-    EXACT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_LOG_START_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic_id: bytes
     partition: int
@@ -38,8 +38,8 @@ class FetchStart(_message.Message):
     uncommitted: bool
     follows: int
     as_stored: bool
-    exact_epoch: bool
-    def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., uncommitted: bool = ..., follows: _Optional[int] = ..., as_stored: bool = ..., exact_epoch: bool = ...) -> None: ...
+    before_log_start: bool
+    def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., uncommitted: bool = ..., follows: _Optional[int] = ..., as_stored: bool = ..., before_log_start: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("fetched", "pong")

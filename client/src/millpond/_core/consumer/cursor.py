@@ -54,10 +54,6 @@ class Cursor:
     """
     read_epoch: int | None = None
     """The same as `fetched_epoch`, for `next_offset`."""
-    has_skipped: bool = False
-    """Whether `fetch_offset` has passed deleted records since the last batch, so that `fetched_epoch` may be
-    older than their epochs.
-    """
     place: KnownLeader | None = None
     """The leader of its last subscription."""
     follows: bool = False
@@ -123,8 +119,6 @@ class FetchFrom(NamedTuple):
     leader_epoch: int | None = None
     follows: int | None = None
     """The epoch of the leader that this broker must be following. None: the broker must be the leader."""
-    is_epoch_exact: bool = False
-    """Whether the leader may also compare the offsets before its log start (rule 3)."""
 
 
 class FetchAsk(NamedTuple):
@@ -155,7 +149,9 @@ class FetchedPart(NamedTuple):
     aborted: Sequence[int] = ()
     """The base offsets of aborted batches, likewise."""
     leader_epoch: int | None = None
-    """In a leader's first answer: the epoch that belongs to the offset of the subscription."""
+    """In a leader's first answer: the epoch that belongs to the offset of the subscription. With
+    OffsetOutOfRange: the one that belongs to the log start.
+    """
 
 
 @dataclass(slots=True, eq=False)

@@ -46,6 +46,8 @@ class FetchedGap(NamedTuple):
     resumed_at: int
     is_lost: bool = False
     """The log begins earlier, and only these records were given up (rule 52)."""
+    leader_epoch: int | None = None
+    """The epoch that belongs to `resumed_at`, if the broker has told it."""
 
 
 class FetchedDivergence(NamedTuple):

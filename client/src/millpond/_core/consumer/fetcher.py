@@ -281,7 +281,6 @@ class Fetcher:
             cursor.fetch_offset,
             None if follows else cursor.fetched_epoch,
             place.leader_epoch if follows else None,
-            is_epoch_exact=not cursor.has_skipped,
         )
         session.starts.append(start)
 
@@ -375,7 +374,7 @@ class Fetcher:
             if part.batches:
                 self._buffer_batches(session, cursor, part, now)
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
-                self._on_subscription_ended(session, cursor, part.error, part.hidden_offsets, now)
+                self._on_subscription_ended(session, cursor, part.error, part, now)
         for cursor in session.cursors.values():
             if (cursor.failures or cursor.trouble) and now - cursor.attached_at >= SETTLED_SECONDS:
                 self._clear_failures(cursor)
@@ -459,7 +458,6 @@ class Fetcher:
             session.buffered_bytes += len(batch.data)
             cursor.fetch_offset = header.next_offset
             cursor.fetched_epoch = fetched.leader_epoch
-            cursor.has_skipped = False
             cursor.floating = False
             cursor.corrupt = 0
             self._clear_failures(cursor)
@@ -489,14 +487,19 @@ class Fetcher:
         resumed_at = min(header.base_offset, log_start)
         if resumed_at <= cursor.fetch_offset or cursor.floating:
             return True
-        return self._skip_gap_or_halt(cursor, resumed_at, 0, log_start, header.next_offset)
+        epoch = _epoch_of(header)
+        return self._skip_gap_or_halt(
+            cursor, resumed_at, 0, log_start, header.next_offset, leader_epoch=epoch
+        )
 
     def _pass_lost(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
         """Treat records that were given up as a gap (rule 52). Returns as `_check_for_gap`."""
         if cursor.stop_at is not None and cursor.stop_at <= header.base_offset:
             return True
         hidden, end = max(0, header.base_offset - cursor.fetch_offset), header.next_offset
-        return self._skip_gap_or_halt(cursor, end, hidden, end, part.high_watermark, is_lost=True)
+        return self._skip_gap_or_halt(
+            cursor, end, hidden, end, part.high_watermark, leader_epoch=_epoch_of(header), is_lost=True
+        )
 
     def _skip_gap_or_halt(
         self,
@@ -506,9 +509,12 @@ class Fetcher:
         log_start: int,
         log_end: int,
         *,
+        leader_epoch: int | None,
         is_lost: bool = False,
     ) -> bool:
-        """Skip a gap, or halt and return False. `hidden`: missing offsets that held no visible record."""
+        """Skip a gap, or halt and return False. `hidden`: missing offsets that held no visible record.
+        `leader_epoch`: the one that belongs to `resumed_at`.
+        """
         offset = cursor.fetch_offset
         skipped = resumed_at - offset - hidden
         if skipped and self._raise_on_gap:
@@ -518,9 +524,10 @@ class Fetcher:
             )
             self._halt(cursor, error)
             return False
-        self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at, is_lost))
+        self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at, is_lost, leader_epoch))
         cursor.fetch_offset = resumed_at
-        cursor.has_skipped = True
+        if leader_epoch is not None:
+            cursor.fetched_epoch = leader_epoch
         return True
 
     def _on_divergence(self, session: Session, cursor: Cursor, resumed_at: int) -> None:
@@ -544,7 +551,7 @@ class Fetcher:
         self._halt(cursor, CorruptBatch(reason=error.reason, offset=cursor.fetch_offset))
 
     def _on_subscription_ended(
-        self, session: Session, cursor: Cursor, error: MillpondError, hidden: int, now: float
+        self, session: Session, cursor: Cursor, error: MillpondError, part: FetchedPart, now: float
     ) -> None:
         """Handle a subscription that the leader ended."""
         del session.cursors[cursor.handle]
@@ -552,8 +559,15 @@ class Fetcher:
         if isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
             if cursor.floating:
                 cursor.fetch_offset = cursor.next_offset = error.log_start
-                cursor.has_skipped = True
-            elif not self._skip_gap_or_halt(cursor, error.log_start, hidden, error.log_start, error.log_end):
+                cursor.fetched_epoch = cursor.read_epoch = part.leader_epoch
+            elif not self._skip_gap_or_halt(
+                cursor,
+                error.log_start,
+                part.hidden_offsets,
+                error.log_start,
+                error.log_end,
+                leader_epoch=part.leader_epoch,
+            ):
                 return
             cursor.retry_at = now
             cursor.place = None
@@ -589,6 +603,10 @@ class Fetcher:
                 item.cursor.retry_at = now + RETRY.delay_s(item.cursor.failures, self._jitter())
             return item
         return None
+
+
+def _epoch_of(header: BatchHeader) -> int | None:
+    return header.leader_epoch if header.leader_epoch >= 0 else None
 
 
 def _batch_at(data: memoryview, at: int) -> tuple[Batch, MillpondError | None]:

@@ -157,6 +157,8 @@ class RecordReader(Generic[K, V]):
             raise item.error
         if isinstance(item, FetchedGap):
             item.cursor.next_offset = item.resumed_at
+            if item.leader_epoch is not None:
+                item.cursor.read_epoch = item.leader_epoch
             if item.skipped:
                 self._on_gap(item)
             return True

@@ -221,7 +221,7 @@ def _encode_request(ask: FetchAsk, *, is_uncommitted: bool, is_as_stored: bool) 
                 uncommitted=is_uncommitted,
                 follows=each.follows,
                 as_stored=is_as_stored,
-                exact_epoch=each.is_epoch_exact,
+                before_log_start=True,
             )
             for each in ask.start
         ],
