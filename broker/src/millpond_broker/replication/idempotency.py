@@ -59,7 +59,9 @@ class KeyWindows:
                     silent_seconds=silent_seconds,
                 )
             # Nobody tells a leader whether there are keys or producers where it lacks them, so it asks.
-            if keys.is_incomplete or (log.producers.lacks_any_below and partition.leader is not None):
+            # A follower may have been told before its feature level allowed loans.
+            leads_without_keys = keys.lacks_below > 0 and partition.leader is not None
+            if keys.is_incomplete or log.producers.lacks_below or leads_without_keys:
                 self._borrow(partition)
             if not keys.is_blank:
                 logs.append(log)

@@ -104,6 +104,9 @@ class ProducerLoans:
         is_awaited = producers.lacks_below > 0  # the leader waits for the batches without a time limit
         while _is_in_use(partition, producers):
             got_batches = producers.lacks_below > 0 and await self._borrow_batches(partition, producers)
+            if is_awaited and not producers.lacks_below and producers.keys.lacks_below:
+                is_awaited = False
+                _tell_leader(partition)
             got_keys = producers.keys.lacks_below > 0 and await self._borrow_keys(partition, log, producers)
             if got_batches or got_keys:
                 pause = AGAIN_SECONDS_MIN
@@ -120,8 +123,7 @@ class ProducerLoans:
                 _tell_leader(partition)
                 break
             # A snapshot waits for a commit, and with too few replicas in sync that waits for this one.
-            has_waited_enough = is_stored or pause == AGAIN_SECONDS_MAX
-            if is_awaited and not producers.lacks_below and has_waited_enough:
+            if is_awaited and not producers.lacks_below and pause == AGAIN_SECONDS_MAX:
                 is_awaited = False
                 _tell_leader(partition)
             await asyncio.sleep(pause)
