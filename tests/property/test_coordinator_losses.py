@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
 
 import pytest
 
@@ -15,7 +14,7 @@ from millpond.errors import InvalidRequest, ProducerFenced, TransactionAborted
 from millpond.gateways import delegated_transactions, view_of
 from millpond.wire.partitioner import partition_for
 from millpond.wire.schedules import partition_of
-from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
+from millpond_broker.core.cluster.internal_topics import GROUPS, TRANSACTIONS
 from millpond_broker.schemas import registry
 from tests.sim.cluster.schemas import SetChecking
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -24,6 +23,8 @@ pytestmark = pytest.mark.simulated
 
 BILLING = ("__transactions", partition_for(b"billing", TRANSACTIONS.partitions))
 """The log of the coordinator that has the transactional id `billing`."""
+SHOP = ("__transactions", partition_for(b"shop", TRANSACTIONS.partitions))
+GROUP = ("__groups", partition_for(b"g", GROUPS.partitions))
 REMINDERS = ("__scheduled", partition_of("jobs", "reminder"))
 TIMEOUT_MS = 600_000
 
@@ -182,30 +183,47 @@ async def test_a_forgotten_identity_is_not_given_to_another_client_of_a_gateway(
     assert fenced.value.producer_id == old.producer_id, "or a gateway says that the producer is unknown"
 
 
-@pytest.mark.parametrize("loss", ["unclean election", "forgetting"])
-def test_a_client_of_a_gateway_needs_a_new_identity_after_a_loss(loss):
-    if loss == "forgetting":
-        story(brokers=1)(partial(renews_identity, lambda world, _client: forgetting(world, *BILLING)))()
-    else:
-        story(brokers=4)(partial(renews_identity, lambda *run: electing_uncleanly(*run, *BILLING)))()
+@pytest.mark.parametrize("renews_identity", [True, False])
+def test_a_client_of_a_gateway_has_to_abort_after_an_election_in_doubt(renews_identity):
+    async def told(world, client):
+        transactions = delegated_transactions(client)
+        jobs = [(view_of(client).topics["jobs"], 0)]
+        identity = await transactions.take("billing", TIMEOUT_MS)
+        await transactions.add("billing", identity, jobs)
+        await transactions.end("billing", identity, commit=True)
+        async with electing_uncleanly(world, client, *BILLING):
+            lost = await transactions.add("billing", identity, jobs)
+        with pytest.raises(InvalidRequest):  # it must not pass for a repetition of the first commit
+            await transactions.end("billing", identity, commit=True)
+        with pytest.raises(TransactionAborted):
+            await transactions.add("billing", identity, jobs)
+        for _ in range(2):  # as after a lost answer
+            await transactions.end("billing", identity, commit=False)
+        if renews_identity:
+            identity = await transactions.take("billing", TIMEOUT_MS, identity)
+        new = await transactions.add("billing", identity, jobs)
+        assert new.name.producer_id != lost.name.producer_id
+        await transactions.end("billing", identity, commit=True)
+
+    story(brokers=4)(told)()
 
 
-async def renews_identity(losing, world, client):
+@story(brokers=1)
+async def test_a_client_of_a_gateway_hears_of_no_power_loss_and_repeats_no_forgotten_name(world, client):
     transactions = delegated_transactions(client)
     jobs = [(view_of(client).topics["jobs"], 0)]
     identity = await transactions.take("billing", TIMEOUT_MS)
     await transactions.add("billing", identity, jobs)
     await transactions.end("billing", identity, commit=True)
-    async with losing(world, client):
-        lost = await transactions.add("billing", identity, jobs)
-    with pytest.raises(InvalidRequest):  # it must not pass for a repetition of the first commit
+    async with forgetting(world, *BILLING):
+        forgotten = await transactions.add("billing", identity, jobs)
         await transactions.end("billing", identity, commit=True)
-    with pytest.raises(TransactionAborted):
-        await transactions.add("billing", identity, jobs)
-    await transactions.end("billing", identity, commit=False)
-    identity = await transactions.take("billing", TIMEOUT_MS, identity)
+    await transactions.end("billing", identity, commit=True)  # as after a lost answer
     new = await transactions.add("billing", identity, jobs)
-    assert new.name.producer_id != lost.name.producer_id
+    assert new.name.producer_id != forgotten.name.producer_id
+    async with forgetting(world, "jobs", 0):
+        pass
+    assert await transactions.add("billing", identity, jobs, is_check=True) == new
     await transactions.end("billing", identity, commit=True)
 
 
@@ -223,6 +241,26 @@ async def test_a_client_of_a_gateway_cannot_commit_after_a_partition_has_lost_re
     await transactions.add("billing", identity, jobs)
     await client.admin.drain(state_of(world, "jobs").leader)
     await transactions.end("billing", identity, commit=True)
+
+
+@story(brokers=4)
+async def test_no_transaction_is_committed_after_its_group_may_have_lost_its_offsets(world, client):
+    transactions = delegated_transactions(client)
+    identity = await transactions.take("billing", TIMEOUT_MS)
+    await client.admin.reassign(BILLING[0], {BILLING[1]: [1, 2, 3]}, wait=True)
+    async with (
+        client.producer(transactional_id="shop", transaction_timeout=600) as producer,
+        client.consumer("jobs", group="g", commit="manual") as consumer,
+    ):
+        await commit(producer, b"input")
+        await client.admin.reassign(SHOP[0], {SHOP[1]: [1, 2, 3]}, wait=True)
+        assert await consumer.poll(timeout=10)
+        with pytest.raises(TransactionAborted, match="lost its offsets"):  # noqa: PT012 - at the end of the block
+            async with producer.transaction() as transaction, electing_uncleanly(world, client, *GROUP):
+                await transaction.commit_offsets(consumer)
+                await transactions.add("billing", identity, (), ["g"])
+    with pytest.raises(TransactionAborted):
+        await transactions.end("billing", identity, commit=True)
 
 
 # --- scheduled messages -----------------------------------------------------------------------------------

@@ -9,10 +9,11 @@ import grpc
 
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, Forbidden, InvalidRequest, UnknownTopic
+from millpond.wire.partitioner import partition_for
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.principal import ANONYMOUS
-from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
+from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, check_not_internal
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.machine import PARTITION_MAYBE_LOST
@@ -128,6 +129,10 @@ class TransactionService:
                 is_known = leader_epoch >= 0
                 if is_known and self._transactions.may_have_lost(topic.topic_id, number, leader_epoch):
                     return PARTITION_MAYBE_LOST
+        for group, leader_epoch in zip(request.groups, request.group_epochs, strict=False):
+            number = partition_for(group.encode(), GROUPS.partitions)
+            if self._transactions.may_have_lost(GROUPS.topic_id, number, leader_epoch):
+                return f"the coordinator of group {group!r} may have lost its offsets meanwhile"
         return ""
 
     async def _delegate(self, request: pb.DelegateRequest) -> pb.DelegateResponse:
@@ -162,6 +167,7 @@ class TransactionService:
                 tuple(request.groups),
                 request.metadata_version,
                 request.is_check,
+                self._transactions.new_producer_id(name),
             )
         )
         return pb.AddToTransactionResponse(

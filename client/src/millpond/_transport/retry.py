@@ -75,6 +75,14 @@ def find_coordinator(view: ClusterView, topic: str, key: str | int) -> int | Non
     return None if leader is None else leader.id
 
 
+def coordinator_epoch(view: ClusterView, topic: str, name: str) -> int:
+    """Return the leader epoch of the coordinator for a name, or 0 before its internal topic exists."""
+    if (known := view.topics.get(topic)) is None:
+        return 0
+    number = partition_for(view.full_name(name).encode(), len(known.partitions))
+    return known.partitions[number].leader_epoch
+
+
 async def ask_each_leader(
     view: ClusterView,
     items: Mapping[TopicPartition, T],

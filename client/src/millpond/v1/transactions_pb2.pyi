@@ -115,7 +115,7 @@ class TransactionName(_message.Message):
     def __init__(self, producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ...) -> None: ...
 
 class EndTransactionRequest(_message.Message):
-    __slots__ = ("transactional_id", "instance", "transaction", "commit", "written", "metadata_version", "groups", "acknowledged")
+    __slots__ = ("transactional_id", "instance", "transaction", "commit", "written", "metadata_version", "groups", "acknowledged", "group_epochs")
     TRANSACTIONAL_ID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +124,7 @@ class EndTransactionRequest(_message.Message):
     METADATA_VERSION_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    GROUP_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     transactional_id: str
     instance: str
     transaction: TransactionName
@@ -132,7 +133,8 @@ class EndTransactionRequest(_message.Message):
     metadata_version: int
     groups: _containers.RepeatedScalarFieldContainer[str]
     acknowledged: _containers.RepeatedCompositeFieldContainer[AcknowledgedMessages]
-    def __init__(self, transactional_id: _Optional[str] = ..., instance: _Optional[str] = ..., transaction: _Optional[_Union[TransactionName, _Mapping]] = ..., commit: bool = ..., written: _Optional[_Iterable[_Union[WrittenPartitions, _Mapping]]] = ..., metadata_version: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ..., acknowledged: _Optional[_Iterable[_Union[AcknowledgedMessages, _Mapping]]] = ...) -> None: ...
+    group_epochs: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, transactional_id: _Optional[str] = ..., instance: _Optional[str] = ..., transaction: _Optional[_Union[TransactionName, _Mapping]] = ..., commit: bool = ..., written: _Optional[_Iterable[_Union[WrittenPartitions, _Mapping]]] = ..., metadata_version: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ..., acknowledged: _Optional[_Iterable[_Union[AcknowledgedMessages, _Mapping]]] = ..., group_epochs: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AcknowledgedMessages(_message.Message):
     __slots__ = ("group", "topic_id", "partitions")

@@ -61,7 +61,7 @@ def test_a_snapshot_keeps_the_epochs_of_partitions_also_beside_some_without():
     ask(first, r.Add("billing", identity, "", (Part("aa", (0, 1)),)))
     contents = successor(first, Leadership()).state.holders["billing"].contents
     assert sorted(contents.parts[0].partitions) == [0, 1]
-    assert contents.added_in == {("aa", 1): 5}
+    assert contents.relies_on == (("aa", 1, 5),)
 
 
 def test_schema_ids_skip_once_for_an_election_in_doubt():

@@ -153,7 +153,7 @@ LOSSES_LEVEL: Final = 12
 LEADERSHIP_LEVEL: Final = 13
 """From this level on, coordinators store their leader epoch beside the numbers that they give out."""
 POWER_LOSS_LEVEL: Final = 14
-"""From this level on, partitions have an `unverified_epoch`, and delegated transactions check it."""
+"""From this level on, partitions have an `unverified_epoch`, and delegated transactions store epochs."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -48,8 +48,18 @@ class Added(NamedTuple):
     groups: tuple[str, ...]
     metadata_version: int
     at_ms: int
-    leader_epochs: tuple[int, ...] = ()
-    """For each partition, its leader epoch at this time. Empty below `POWER_LOSS_LEVEL`."""
+
+
+class Relies(NamedTuple):
+    """A delegated producer's open transaction relies on what these partitions store from these leader epochs
+    on. They are those that it has added, and the partitions of its groups' coordinators. The tuples are
+    parallel.
+    """
+
+    name: str
+    topic_ids: tuple[str, ...]
+    partitions: tuple[int, ...]
+    leader_epochs: tuple[int, ...]
 
 
 class Wrote(NamedTuple):
@@ -107,8 +117,6 @@ class AskedInVain(NamedTuple):
 
 
 def _level_of_fields(event: Event) -> int:
-    if isinstance(event, Added) and event.leader_epochs:
-        return POWER_LOSS_LEVEL
     has_leader_epoch = isinstance(event, Taken) and event.leader_epoch > 0
     return LEADERSHIP_LEVEL if has_leader_epoch else 0
 
@@ -123,8 +131,9 @@ CODEC: Final = EventCodec(
         "asked-in-vain": AskedInVain,
         "delegated": Delegated,
         "added": Added,
+        "relies": Relies,
     },
-    {"delegated": DELEGATION_LEVEL, "added": DELEGATION_LEVEL},
+    {"delegated": DELEGATION_LEVEL, "added": DELEGATION_LEVEL, "relies": POWER_LOSS_LEVEL},
     _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

@@ -9,16 +9,18 @@ A *delegated* producer is a client of gateways, and may use another gateway for 
 coordinator stores its identity, and what it has added to its open transaction (rule 26).
 
 The log may have lost its end. So a claim never counts on from the epochs of an earlier coordinator, and after
-an election in doubt or a power loss, a producer has to claim its id again before it can commit (rule H9).
+an election in doubt or a power loss, no transaction begins under a name that the log has (rule H9).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
-from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
+from millpond.wire.partitioner import partition_for
+from millpond_broker.core.cluster.internal_topics import GROUPS, TRANSACTIONS
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.transactions import events as e
@@ -86,11 +88,17 @@ class TransactionMachine:
         """Whether an earlier coordinator gave out the holder's id, and maybe epochs that the log lacks."""
         return holder.taken_in_epoch < self._leadership().epoch
 
-    def _is_in_doubt(self, holder: Holder) -> bool:
-        """Whether the log may have lost its end since the holder claimed its id. Its transaction may have
-        been aborted there, or may not be the one that the producer means.
+    def _predates_loss(self, holder: Holder) -> bool:
+        """Whether the log may have lost its end since the holder got its producer id. Its transaction may
+        have been aborted there, or may not be the one that the producer means.
         """
         return holder.taken_in_epoch < self._leadership().loss_epoch
+
+    def _is_in_doubt(self, holder: Holder) -> bool:
+        """As `_predates_loss`, but a power loss alone does not count. Only this fails a delegated producer's
+        transaction, since some Kafka clients cannot go on after that (rule 26).
+        """
+        return holder.taken_in_epoch < self._leadership().recovering_epoch
 
     # --- producers ------------------------------------------------------------------------------------
 
@@ -152,7 +160,7 @@ class TransactionMachine:
                 raise TransactionAborted(transactional_id=request.name, reason=_MAYBE_LOST)
             raise _fenced_error(request.name, holder)
         refusal = request.refusal if request.is_committed else ""
-        if self._is_in_doubt(holder):
+        if self._predates_loss(holder):
             refusal = _MAYBE_LOST  # also of an abort: after this error the producer claims its id again
         decision = s.Decision(
             request.name,
@@ -258,27 +266,45 @@ class TransactionMachine:
             if _stored_bytes(whole) > self._outcome_bytes_max:  # it could be neither committed nor aborted
                 limit = self._outcome_bytes_max
                 raise InvalidRequest(reason=f"a transaction's groups and topics may take up to {limit} bytes")
-        has_first_id = holder.transaction.producer_id == delegated.producer_id
-        added = s.Contents(parts, groups, request.metadata_version, now_ms, self._leader_epochs_of(parts))
-        return Decision(
-            [*s.added_events(name, added)],
-            r.Current(holder.transaction, delegated.first_epoch if has_first_id else 0),
+        events: list[Event] = []
+        transaction = holder.transaction
+        is_beginning = not known.is_open and bool(parts or groups)
+        if is_beginning and self._predates_loss(holder):  # a lost transaction may have had this name
+            transaction = Transaction(request.new_producer_id, 0)
+            events += self._renaming_events(name, holder, transaction, now_ms)
+        added = s.Contents(parts, groups, request.metadata_version, now_ms, self._reliances(parts, groups))
+        events += s.added_events(name, added)
+        has_first_id = transaction.producer_id == delegated.producer_id
+        return Decision(events, r.Current(transaction, delegated.first_epoch if has_first_id else 0))
+
+    def _renaming_events(
+        self, name: str, holder: Holder, transaction: Transaction, now_ms: int
+    ) -> list[Event]:
+        """Return the events after which a delegated producer keeps its identity, and has this transaction."""
+        assert holder.delegated is not None, "others learn their transaction's name when they take the id"
+        renamed = replace(
+            holder, transaction=transaction, at_ms=now_ms, taken_in_epoch=self._leadership().epoch
         )
+        return [s.taken_event(name, renamed), holder.delegated]
 
-    def _leader_epochs_of(self, parts: Sequence[s.Part]) -> dict[tuple[str, int], int]:
-        epochs = {}
-        for part in parts:
-            for number in part.partitions:
-                leadership = self._leadership_of(bytes.fromhex(part.topic_id), number)
-                if leadership is not None:
-                    epochs[part.topic_id, number] = leadership.epoch
-        return epochs
-
-    def _may_have_lost_records(self, contents: s.Contents) -> bool:
-        """Whether a partition may have lost records since it was added to the transaction (rule 26)."""
-        for (topic_id, number), added_in in contents.added_in.items():
+    def _reliances(self, parts: Sequence[s.Part], groups: Sequence[str]) -> tuple[s.Reliance, ...]:
+        """Return the partitions that will store these parts and the offsets of these groups."""
+        places = [(part.topic_id, number) for part in parts for number in part.partitions]
+        places += [
+            (GROUPS.topic_id.hex(), partition_for(group.encode(), GROUPS.partitions)) for group in groups
+        ]
+        found = []
+        for topic_id, number in places:
             leadership = self._leadership_of(bytes.fromhex(topic_id), number)
-            if leadership is not None and added_in < leadership.loss_epoch:
+            if leadership is not None:
+                found.append(s.Reliance(topic_id, number, leadership.epoch))
+        return tuple(found)
+
+    def _may_lack_a_part(self, contents: s.Contents) -> bool:
+        """Whether a partition has had an election in doubt since the transaction relies on it (rule 26)."""
+        for topic_id, number, leader_epoch in contents.relies_on:
+            leadership = self._leadership_of(bytes.fromhex(topic_id), number)
+            if leadership is not None and leader_epoch < leadership.recovering_epoch:
                 return True
         return False
 
@@ -304,11 +330,13 @@ class TransactionMachine:
             if not has_ended_one or last is None or last.is_committed != request.is_committed:
                 raise InvalidRequest(reason=f"{name!r} has no open transaction")
             return Decision(reply=last.transaction)  # the first answer was lost
-        if request.is_committed and self._may_have_lost_records(holder.contents):
+        if request.is_committed and self._may_lack_a_part(holder.contents):
             raise TransactionAborted(transactional_id=name, reason=PARTITION_MAYBE_LOST)
         decision = _decision_of(name, holder, is_committed=request.is_committed)
         following = _next_transaction(holder.transaction, request.new_producer_id)
         events = [*_told_events(request.told), *s.decision_events(decision, following, now_ms)]
+        if self._is_in_doubt(holder):  # the producer has given up whatever it had open, so it can go on
+            events += self._renaming_events(name, holder, Transaction(request.new_producer_id, 0), now_ms)
         return Decision(events, decision.transaction, [decision])
 
     # --- participants with an open transaction ----------------------------------------------------------

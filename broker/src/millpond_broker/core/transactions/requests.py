@@ -74,6 +74,8 @@ class Add(NamedTuple):
     metadata_version: int = 0
     is_check: bool = False
     """Add nothing, and refuse unless the transaction has all of them."""
+    new_producer_id: int = 0
+    """An unused producer id, in case a transaction begins after a possible loss (rule H9)."""
 
 
 class Current(NamedTuple):

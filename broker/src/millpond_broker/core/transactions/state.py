@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
 
 from millpond_broker.core.coordination import Event
@@ -47,6 +46,14 @@ class Decision(NamedTuple):
     reason: str
 
 
+class Reliance(NamedTuple):
+    """A partition that stores a part of a transaction, from this leader epoch on."""
+
+    topic_id: str
+    partition: int
+    leader_epoch: int
+
+
 class Contents(NamedTuple):
     """The partitions and groups that a delegated producer has added to its open transaction."""
 
@@ -54,8 +61,8 @@ class Contents(NamedTuple):
     groups: tuple[str, ...] = ()
     metadata_version: int = 0
     began_ms: int = 0
-    added_in: Mapping[tuple[str, int], int] = MappingProxyType({})
-    """By topic id and number, the leader epoch in which a partition was added, if that is stored."""
+    relies_on: tuple[Reliance, ...] = ()
+    """Lacks what was added below `POWER_LOSS_LEVEL`."""
 
     @property
     def is_open(self) -> bool:
@@ -126,15 +133,19 @@ class TransactionsState:
         holder = self.holders[event.name]
         before = holder.contents
         parts = [Part(event.topic_id, event.partitions)] if event.partitions else []
-        added = [(event.topic_id, number) for number in event.partitions]
         holder.contents = Contents(
             merge_parts([*before.parts, *parts]),
             before.groups + event.groups,
             max(before.metadata_version, event.metadata_version),
             before.began_ms if before.is_open else event.at_ms,
-            {**before.added_in, **dict(zip(added, event.leader_epochs, strict=False))},
+            before.relies_on,
         )
         holder.at_ms = holder.contents.began_ms
+
+    def _apply_relies(self, event: e.Relies) -> None:
+        holder = self.holders[event.name]
+        added = map(Reliance, event.topic_ids, event.partitions, event.leader_epochs)
+        holder.contents = holder.contents._replace(relies_on=(*holder.contents.relies_on, *added))
 
     def _apply_wrote(self, event: e.Wrote) -> None:
         self._written.setdefault(event.name, []).append(Part(event.topic_id, event.partitions, event.group))
@@ -175,6 +186,7 @@ class TransactionsState:
         e.Taken: _apply_taken,
         e.Delegated: _apply_delegated,
         e.Added: _apply_added,
+        e.Relies: _apply_relies,
         e.Wrote: _apply_wrote,
         e.Ended: _apply_ended,
         e.Told: _apply_told,
@@ -195,17 +207,7 @@ def _snapshot_events(
     for decision in untold.values():
         by_name.setdefault(decision.name, []).append(decision)
     for name, holder in holders:
-        yield e.Taken(
-            name,
-            holder.instance,
-            *holder.transaction,
-            holder.timeout_ms,
-            holder.principal,
-            holder.client_id,
-            holder.address,
-            holder.at_ms,
-            holder.taken_in_epoch,
-        )
+        yield taken_event(name, holder)
         decisions = by_name.get(name, [])
         if holder.last is not None and holder.last.transaction not in untold:
             decisions.append(holder.last)  # the latest one
@@ -219,19 +221,30 @@ def _snapshot_events(
             yield from added_events(name, holder.contents)
 
 
+def taken_event(name: str, holder: Holder) -> e.Taken:
+    """Return the event that gives a transactional id to this holder, without an open transaction."""
+    return e.Taken(
+        name,
+        holder.instance,
+        *holder.transaction,
+        holder.timeout_ms,
+        holder.principal,
+        holder.client_id,
+        holder.address,
+        holder.at_ms,
+        holder.taken_in_epoch,
+    )
+
+
 def added_events(name: str, contents: Contents) -> Iterator[Event]:
     """Yield the events that add these partitions and groups to a transaction."""
-    parts, groups, version, at_ms, added_in = contents
-    for topic_id, numbers, _ in parts:
-        with_epoch = tuple(number for number in numbers if (topic_id, number) in added_in)
-        without_epoch = tuple(number for number in numbers if (topic_id, number) not in added_in)
-        if with_epoch:
-            epochs = tuple(added_in[topic_id, number] for number in with_epoch)
-            yield e.Added(name, topic_id, with_epoch, (), version, at_ms, epochs)
-        if without_epoch:
-            yield e.Added(name, topic_id, without_epoch, (), version, at_ms)
+    parts, groups, version, at_ms, relies_on = contents
+    for part in parts:
+        yield e.Added(name, part.topic_id, part.partitions, (), version, at_ms)
     if groups:
         yield e.Added(name, "", (), groups, version, at_ms)
+    if relies_on:
+        yield e.Relies(name, *zip(*relies_on, strict=True))
 
 
 def decision_events(decision: Decision, following: Transaction, at_ms: int) -> Iterator[Event]:

@@ -34,8 +34,8 @@ class TransactionWrites:
         """Why the cluster aborted the transaction, if it did so before the producer."""
         self.is_ending = False
         """Whether the transaction accepts no more records."""
-        self.groups: dict[str, None] = {}
-        """Consumer groups that have offsets in the transaction."""
+        self.groups: dict[str, int] = {}
+        """Consumer groups that have offsets in the transaction, each with its coordinator's leader epoch."""
         self.messages: dict[Receipt, str] = {}
         """Messages of work queues that the transaction settles, and their topics."""
         self.scheduled: dict[bytes, None] = {}

@@ -20,13 +20,13 @@ from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.binding import Binding
-from millpond._transport.consumer.membership import group_offsets
+from millpond._transport.consumer.membership import GROUPS_TOPIC, group_offsets
 from millpond._transport.producer.ending import TRANSACTIONS, EndStream
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.turns import Turns
 from millpond._transport.receiving import acknowledge_in_transaction
-from millpond._transport.retry import Retry, find_coordinator
+from millpond._transport.retry import Retry, coordinator_epoch, find_coordinator
 from millpond.v1 import groups_pb2
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
@@ -183,7 +183,8 @@ class Transactional:
             producer_id=self._next.producer_id,
             producer_epoch=self._next.epoch,
         )
-        writes.groups[group] = None  # also if there is no answer
+        # The group is named at the end also if there is no answer.
+        writes.groups.setdefault(group, coordinator_epoch(self._connection.view, GROUPS_TOPIC, group))
         error: MillpondError | None = None
         try:
             answer = await ask_coordinator(self._connection, "CommitInTransaction", group, request, deadline)
@@ -401,6 +402,7 @@ class Transactional:
             ],
             metadata_version=max(0, self._connection.view.version),
             groups=writes.groups,
+            group_epochs=writes.groups.values(),
             acknowledged=[
                 pb.AcknowledgedMessages(group=group, topic_id=topic_id, partitions=[partition])
                 for group, topic_id, partition in (writes.queues() if writes.has_joined else ())
