@@ -601,3 +601,16 @@ def test_commits_that_wait_for_the_disk_take_effect_in_their_order(restarts):
         assert await values_of(client, "t") == [b"committed last"]
 
     play(story, brokers=1, voters=1)
+
+
+def test_the_age_of_a_stuck_queue_shows_although_its_file_is_closed_at_each_scrape():
+    async def story(world, client):
+        await fill(client)
+        await client.admin.alter_queue("t", "g", retries=3)
+        for _ in range(4):
+            await asyncio.sleep(15)
+            gauges = {name: value for name, _, value in world.hosts[1].broker.gauges()}
+        assert gauges["queue_oldest_seconds"] >= 60
+
+    with patch.object(_Crowded, "is_short_of_descriptors", return_value=True):
+        play(story, brokers=1, voters=1)

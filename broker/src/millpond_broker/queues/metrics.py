@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, get_args
 
@@ -107,11 +108,31 @@ class QueueGauges:
                     since = oldest.get((group, partition))
                     # While the record comes from the disk, the time of the last scrape stands.
                     is_outdated = since is None or since[0] != offset
-                    if is_outdated and is_warm_for_lag(partition, offset, _at_next_scrape):
+                    read_later = _OldestRead(self, group, partition, offset, now_ms)
+                    if is_outdated and is_warm_for_lag(partition, offset, read_later):
                         since = offset, record_time_ms(partition, offset, now_ms)
                     if since is not None:
                         self._oldest[group, partition] = since
                         counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - since[1])
+
+    def note_oldest(self, group: str, partition: Partition, offset: int, now_ms: int) -> None:
+        """Keep the time of a queue's first unsettled message for the next scrape, if it can be read now."""
+        if partition.leader is not None and is_warm_for_lag(partition, offset, _at_next_scrape):
+            self._oldest[group, partition] = offset, record_time_ms(partition, offset, now_ms)
+
+
+@dataclass(frozen=True)
+class _OldestRead:
+    """Is called when a message has come from the disk. Its file may be closed again by the next scrape."""
+
+    gauges: QueueGauges
+    group: str
+    partition: Partition
+    offset: int
+    now_ms: int = field(compare=False)
+
+    def __call__(self) -> None:
+        self.gauges.note_oldest(self.group, self.partition, self.offset, self.now_ms)
 
 
 def _at_next_scrape() -> None:

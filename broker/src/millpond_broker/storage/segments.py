@@ -198,7 +198,8 @@ class Segments:
 
     def adopt_indexes(self, segment: Segment, twin: Segment) -> None:
         """Give a segment the indexes that its twin has loaded."""
-        if segment.adopt_indexes(twin):
+        # Indexes are a cache. They do not queue behind other writes, which may be waiting for room.
+        if segment.adopt_indexes(twin) and not self._postponed.is_due:
             self._postponed.add(twin.store_rebuilt_indexes)
         self._note_read(segment)
 
