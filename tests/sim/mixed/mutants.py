@@ -362,6 +362,7 @@ ENDS: Final = (
             seconds=4,
             then=the_backup_is_slow,
         ),
+        found_by=12,
     ),
     Mutant(
         "a restore ends before followers know where an empty log begins",
@@ -735,6 +736,7 @@ WHOLENESS: Final = (
         ("restored-twice",),
         ((CommitGate, "enter", _nothing_awaited),),
         _bank(seconds=1, auditors=0, registrar_rests=0.3),
+        found_by=15,
     ),
     Mutant(
         "an end stays within a transaction (rule 61)",
