@@ -772,6 +772,14 @@ class Partition:
             return None
         return leader.term.leader_epoch if log.epochs.latest is None else log.epochs.at(offset)
 
+    def epoch_at_log_start(self) -> int | None:
+        """Return `epoch_for` of the log start, also on a follower. None if that is not known."""
+        if self.log is None:
+            return None
+        if self.leader is None:
+            return self.log.epochs.at(self.log.log_start)
+        return self.epoch_for(self.log.log_start)
+
     def history(self) -> History:
         """Return the leader epochs of the log, the current one included. Raises as `leading`."""
         log, leader = self.leading()

@@ -305,7 +305,7 @@ class FetchSession:
         """End a subscription with all that its consumer needs in order to continue at the log start."""
         partition = subscription.partition
         hidden = hidden_offset_counter(partition)(error.offset, error.log_start)
-        epoch = None if partition.leader is None else partition.epoch_for(error.log_start)
+        epoch = partition.epoch_at_log_start()
         self._end_with(
             Fetched(subscription.handle, b"", None, error, hidden_offsets=hidden, leader_epoch=epoch)
         )
