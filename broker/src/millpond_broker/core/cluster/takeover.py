@@ -49,9 +49,13 @@ def gaps(image: MetadataImage, broker_id: int, logs: Container[tuple[bytes, int]
             if (topic_id, number) not in logs:
                 reason = f"will be empty: it is not on this disk (brokers {holders} had it)"
                 yield Gap(name, reason, (topic_id, number))
-            elif broker_id not in (*state.isr, *state.elr) or state.is_offline:
+            elif not _has_all_records(state, broker_id):
                 reason = f"may lack its latest records: it was not in sync (brokers {holders} were)"
                 yield Gap(name, reason, (topic_id, number))
+
+
+def _has_all_records(partition: PartitionImage, broker_id: int) -> bool:
+    return broker_id in (*partition.isr, *partition.elr) and not partition.is_offline
 
 
 def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int) -> MetadataImage:
@@ -69,6 +73,7 @@ def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int)
             isr=(),
             elr=(me,),
             last_leader=me,
+            recovering_epoch=None if _has_all_records(old, me) else leader_epoch + 1,
             unverified_epoch=leader_epoch + 1 if image.feature_level >= POWER_LOSS_LEVEL else None,
         )
 
