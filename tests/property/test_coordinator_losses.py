@@ -195,8 +195,9 @@ def test_a_client_of_a_gateway_has_to_abort_after_an_election_in_doubt(renews_id
             lost = await transactions.add("billing", identity, jobs)
         with pytest.raises(InvalidRequest):  # it must not pass for a repetition of the first commit
             await transactions.end("billing", identity, commit=True)
-        with pytest.raises(TransactionAborted):
-            await transactions.add("billing", identity, jobs)
+        assert (await transactions.add("billing", identity, jobs)).name != lost.name
+        with pytest.raises(TransactionAborted):  # it may be the rest of the lost transaction
+            await transactions.end("billing", identity, commit=True)
         for _ in range(2):  # as after a lost answer
             await transactions.end("billing", identity, commit=False)
         if renews_identity:
@@ -225,6 +226,8 @@ async def test_a_client_of_a_gateway_hears_of_no_power_loss_and_repeats_no_forgo
         pass
     assert await transactions.add("billing", identity, jobs, is_check=True) == new
     await transactions.end("billing", identity, commit=True)
+    following = await transactions.add("billing", identity, jobs)
+    assert following.name.producer_id == new.name.producer_id, "or a late retry would count again"
 
 
 @story(brokers=4)

@@ -51,13 +51,12 @@ class Added(NamedTuple):
 
 
 class Relies(NamedTuple):
-    """A delegated producer's open transaction relies on what these partitions store from these leader epochs
-    on. They are those that it has added, and the partitions of its groups' coordinators. The tuples are
-    parallel.
+    """A delegated producer's open transaction relies on what these partitions of one topic store from these
+    leader epochs on. It has added them, or they belong to its groups' coordinators. The tuples are parallel.
     """
 
     name: str
-    topic_ids: tuple[str, ...]
+    topic_id: str
     partitions: tuple[int, ...]
     leader_epochs: tuple[int, ...]
 

@@ -241,9 +241,9 @@ class TransactionMachine:
     def _add(self, request: r.Add, now_ms: int) -> Decision:
         name = request.name
         holder = self._holder_with(name, request.identity, request.principal)
-        if self._is_in_doubt(holder):
-            raise TransactionAborted(transactional_id=name, reason=_MAYBE_LOST)
         if (delegated := holder.delegated) is None:
+            if self._is_in_doubt(holder):
+                raise TransactionAborted(transactional_id=name, reason=_MAYBE_LOST)
             if request.is_check and not request.parts and not _has_unreported_abort(holder):
                 return Decision(
                     reply=r.Current(holder.transaction, 0)
@@ -271,21 +271,13 @@ class TransactionMachine:
         is_beginning = not known.is_open and bool(parts or groups)
         if is_beginning and self._predates_loss(holder):  # a lost transaction may have had this name
             transaction = Transaction(request.new_producer_id, 0)
-            events += self._renaming_events(name, holder, transaction, now_ms)
+            # In doubt, this may be the rest of a lost transaction. So the doubt stays until an abort.
+            in_epoch = holder.taken_in_epoch if self._is_in_doubt(holder) else self._leadership().epoch
+            events += _renewal_events(name, holder, transaction, in_epoch, now_ms)
         added = s.Contents(parts, groups, request.metadata_version, now_ms, self._reliances(parts, groups))
         events += s.added_events(name, added)
         has_first_id = transaction.producer_id == delegated.producer_id
         return Decision(events, r.Current(transaction, delegated.first_epoch if has_first_id else 0))
-
-    def _renaming_events(
-        self, name: str, holder: Holder, transaction: Transaction, now_ms: int
-    ) -> list[Event]:
-        """Return the events after which a delegated producer keeps its identity, and has this transaction."""
-        assert holder.delegated is not None, "others learn their transaction's name when they take the id"
-        renamed = replace(
-            holder, transaction=transaction, at_ms=now_ms, taken_in_epoch=self._leadership().epoch
-        )
-        return [s.taken_event(name, renamed), holder.delegated]
 
     def _reliances(self, parts: Sequence[s.Part], groups: Sequence[str]) -> tuple[s.Reliance, ...]:
         """Return the partitions that will store these parts and the offsets of these groups."""
@@ -335,8 +327,11 @@ class TransactionMachine:
         decision = _decision_of(name, holder, is_committed=request.is_committed)
         following = _next_transaction(holder.transaction, request.new_producer_id)
         events = [*_told_events(request.told), *s.decision_events(decision, following, now_ms)]
-        if self._is_in_doubt(holder):  # the producer has given up whatever it had open, so it can go on
-            events += self._renaming_events(name, holder, Transaction(request.new_producer_id, 0), now_ms)
+        if self._predates_loss(holder):
+            # After a power loss the producer id stays: late retries of this transaction must be recognised.
+            if self._is_in_doubt(holder):
+                following = Transaction(request.new_producer_id, 0)
+            events += _renewal_events(name, holder, following, self._leadership().epoch, now_ms)
         return Decision(events, decision.transaction, [decision])
 
     # --- participants with an open transaction ----------------------------------------------------------
@@ -456,6 +451,17 @@ def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transac
     if transaction.epoch >= EPOCH_MAX:
         return Transaction(new_producer_id, 0)
     return Transaction(transaction.producer_id, transaction.epoch + 1)
+
+
+def _renewal_events(
+    name: str, holder: Holder, transaction: Transaction, leader_epoch: int, now_ms: int
+) -> list[Event]:
+    """Return the events after which a delegated producer has this transaction, as if it had taken the id in
+    this leader epoch. It keeps its identity.
+    """
+    assert holder.delegated is not None, "others learn their transaction's name when they take the id"
+    renewed = replace(holder, transaction=transaction, at_ms=now_ms, taken_in_epoch=leader_epoch)
+    return [s.taken_event(name, renewed), holder.delegated]
 
 
 def _have_same_coordinator(producer_id: int, other_id: int) -> bool:

@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import groupby
 from typing import Any, ClassVar, NamedTuple
 
 from millpond_broker.core.coordination import Event
@@ -144,7 +146,7 @@ class TransactionsState:
 
     def _apply_relies(self, event: e.Relies) -> None:
         holder = self.holders[event.name]
-        added = map(Reliance, event.topic_ids, event.partitions, event.leader_epochs)
+        added = map(partial(Reliance, event.topic_id), event.partitions, event.leader_epochs)
         holder.contents = holder.contents._replace(relies_on=(*holder.contents.relies_on, *added))
 
     def _apply_wrote(self, event: e.Wrote) -> None:
@@ -243,8 +245,9 @@ def added_events(name: str, contents: Contents) -> Iterator[Event]:
         yield e.Added(name, part.topic_id, part.partitions, (), version, at_ms)
     if groups:
         yield e.Added(name, "", (), groups, version, at_ms)
-    if relies_on:
-        yield e.Relies(name, *zip(*relies_on, strict=True))
+    for topic_id, of_topic in groupby(sorted(relies_on), key=lambda each: each.topic_id):
+        _, numbers, leader_epochs = zip(*of_topic, strict=True)
+        yield e.Relies(name, topic_id, numbers, leader_epochs)
 
 
 def decision_events(decision: Decision, following: Transaction, at_ms: int) -> Iterator[Event]:
