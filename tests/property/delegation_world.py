@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import MillpondError
+from millpond_broker.core.transactions import machine
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.state import Part
@@ -32,10 +33,15 @@ class DelegationWorld(World):
 
     def open_client(self) -> None:
         client = Client(self.dice.choice("ab"), "")
-        is_new = client.name not in self.machine.state.holders
+        holder = self.machine.state.holders.get(client.name)
         self._take(client)
         assert client.next is not None
-        assert is_new == (client.next.epoch == 0)
+        if holder is None:
+            assert client.next.epoch == 0
+        elif holder.transaction.producer_id == holder.delegated.producer_id == client.next.producer_id:
+            assert client.next.epoch == holder.delegated.epoch + 1
+        else:
+            assert machine.EPOCH_MAX < 100, "the producer id changes only when it has no epochs left"
         self.clients.append(client)
 
     def _ask_twice(self, request: object) -> object:

@@ -21,6 +21,13 @@ def test_what_is_committed_through_any_gateway_is_read_whole_and_once() -> None:
     assert committed > len(SEEDS), "or nothing was put to the test"
 
 
+@pytest.mark.search
+def test_that_also_holds_where_a_producer_id_has_no_epochs_left(monkeypatch) -> None:
+    monkeypatch.setattr(machine, "EPOCH_MAX", 6)
+    for seed in SEEDS:
+        run(seed, kind=DelegationWorld)
+
+
 def sequences_end_with_a_transaction(self, producer_id):
     """A late retry is written again, in the next transaction."""
 

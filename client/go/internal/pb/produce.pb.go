@@ -141,7 +141,7 @@ type ProduceBatch struct {
 	// One record batch, as it will be stored.
 	Batch []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// For a delegated producer: its sequence numbers run on through all its transactions since this epoch.
-	// Absent: they begin with 0 in each epoch.
+	// Negative: since that epoch plus 32,768 of its previous producer id. Absent: they begin with 0 in each epoch.
 	FirstEpoch *int32 `protobuf:"varint,5,opt,name=first_epoch,json=firstEpoch,proto3,oneof" json:"first_epoch,omitempty"`
 	// The sequence number of an earlier batch of this producer that may have been refused. A partition that
 	// does not know where the producer's sequence stands refuses this batch, so that it cannot overtake that one.

@@ -17,7 +17,7 @@ from millpond.wire.errors import OutOfOrderSequence, ProducerFenced
 from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyedBatch
-from millpond_broker.core.transactions.log import LogTransactions, Transaction
+from millpond_broker.core.transactions.log import EPOCHS_OF_ID, LogTransactions, Transaction, predecessor_id
 
 BATCHES_REMEMBERED: Final = 5
 """The number of batches that a producer may have in progress (rule 19), so all possible retries are among
@@ -153,7 +153,10 @@ class Producers:
         Raises OutOfOrderSequence, ProducerFenced. The state does not change before `observe`, which is called
         after the append.
         """
-        if (state := self.get(header.producer_id)) is None:
+        state = self.get(header.producer_id)
+        if first_epoch is not None and first_epoch < 0 and _has_no_sequence(state):
+            self._check_continues_predecessor(header, first_epoch)
+        if state is None:
             return None  # none, unknown or dropped: any sequence number is accepted
         if header.producer_epoch < state.epoch:
             raise ProducerFenced(producer_id=header.producer_id, epoch=header.producer_epoch)
@@ -174,6 +177,18 @@ class Producers:
         if first != expected:
             raise OutOfOrderSequence(producer_id=header.producer_id, sequence=first, expected=expected)
         return None
+
+    def _check_continues_predecessor(self, header: BatchHeader, first_epoch: int) -> None:
+        """Raise OutOfOrderSequence unless a delegated producer's first batch under an id continues what it
+        has written under the id before.
+        """
+        following = self.next_sequence(predecessor_id(header.producer_id))
+        if following is None or following.epoch < first_epoch + EPOCHS_OF_ID:
+            return
+        if header.base_sequence != following.sequence:
+            raise OutOfOrderSequence(
+                producer_id=header.producer_id, sequence=header.base_sequence, expected=following.sequence
+            )
 
     def next_sequence(self, producer_id: int) -> NextSequence | None:
         """Return what follows a producer's latest transactional batch, or None if that is not known."""
@@ -450,6 +465,11 @@ def _merged(own: ProducerState, lent: ProducerState) -> ProducerState:
     merged = ProducerState(own.epoch, (by_offset[offset] for offset in sorted(by_offset)))
     merged.before_marker = own.before_marker
     return merged
+
+
+def _has_no_sequence(state: ProducerState | None) -> bool:
+    """Whether a partition knows nothing of a producer, or only markers."""
+    return state is None or (_ends_with_marker(state) and state.before_marker is None)
 
 
 def _ends_with_marker(state: ProducerState) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from millpond.wire.batch import Batch, DecodedBatch, seal
 from millpond.wire.compacted import is_lost, rewritten
 from millpond.wire.compression import Codec
-from millpond.wire.header import HEADER_BYTES, NO_PRODUCER_ID, Attributes, BatchHeader
+from millpond.wire.header import HEADER_BYTES, KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet, Range
 
 MARKERS_MAX: Final = 4000
@@ -32,6 +32,10 @@ READING_MS: Final = 30_000
 """How long after a transaction ends retention spares the records that it blocked. Readers could not read them
 earlier.
 """
+EPOCHS_OF_ID: Final = 1 << 15
+"""How many epochs a producer id has. A negative `first_epoch` counts back into the id before it (rule 26)."""
+_ID_STEP: Final = 1 << 32
+"""The distance from a producer id to its successor. It keeps the remainder that names the coordinator."""
 _ABORTED, _COMMITTED = 0, 1
 """The base sequence of a marker holds the outcome. It is not part of the producer's sequence."""
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
@@ -43,6 +47,16 @@ class Transaction(NamedTuple):
 
     producer_id: int
     epoch: int
+
+
+def successor_id(producer_id: int) -> int:
+    """Return the id under which a delegated producer goes on when this one has no epochs left."""
+    return (producer_id + _ID_STEP) % KEYED_ID_MIN
+
+
+def predecessor_id(producer_id: int) -> int:
+    """Return the id whose successor this one is."""
+    return (producer_id - _ID_STEP) % KEYED_ID_MIN
 
 
 def marker(transaction: Transaction, *, is_committed: bool) -> Batch:

@@ -26,7 +26,7 @@ from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.transactions import events as e
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions import state as s
-from millpond_broker.core.transactions.log import Transaction
+from millpond_broker.core.transactions.log import EPOCHS_OF_ID, Transaction, successor_id
 from millpond_broker.core.transactions.state import Holder, TransactionsState
 
 EPOCH_MAX: Final = (1 << 15) - 2
@@ -276,8 +276,7 @@ class TransactionMachine:
             events += _renewal_events(name, holder, transaction, in_epoch, now_ms)
         added = s.Contents(parts, groups, request.metadata_version, now_ms, self._reliances(parts, groups))
         events += s.added_events(name, added)
-        has_first_id = transaction.producer_id == delegated.producer_id
-        return Decision(events, r.Current(transaction, delegated.first_epoch if has_first_id else 0))
+        return Decision(events, r.Current(transaction, _first_epoch(delegated, transaction.producer_id)))
 
     def _reliances(self, parts: Sequence[s.Part], groups: Sequence[str]) -> tuple[s.Reliance, ...]:
         """Return the partitions that will store these parts and the offsets of these groups."""
@@ -325,7 +324,7 @@ class TransactionMachine:
         if request.is_committed and self._may_lack_a_part(holder.contents):
             raise TransactionAborted(transactional_id=name, reason=PARTITION_MAYBE_LOST)
         decision = _decision_of(name, holder, is_committed=request.is_committed)
-        following = _next_transaction(holder.transaction, request.new_producer_id)
+        following = _next_of(holder, request.new_producer_id)
         events = [*_told_events(request.told), *s.decision_events(decision, following, now_ms)]
         if self._predates_loss(holder):
             # After a power loss the producer id stays: late retries of this transaction must be recognised.
@@ -364,9 +363,7 @@ class TransactionMachine:
                         outcomes.append(r.Outcome.OPEN)
                         continue
                     ended[transaction] = decision
-                    events += s.decision_events(
-                        decision, _next_transaction(transaction, new_producer_id), now_ms
-                    )
+                    events += s.decision_events(decision, _next_of(holder, new_producer_id), now_ms)
                 elif transaction > holder.transaction:
                     events.append(e.AskedInVain(*transaction))
                 outcomes.append(r.Outcome.ABORTED)
@@ -393,9 +390,7 @@ class TransactionMachine:
         decision = _decision_of(
             request.name, holder, is_committed=False, reason="an administrator has aborted it"
         )
-        events = s.decision_events(
-            decision, _next_transaction(holder.transaction, request.new_producer_id), now_ms
-        )
+        events = s.decision_events(decision, _next_of(holder, request.new_producer_id), now_ms)
         return Decision(list(events), holder.transaction, [decision])
 
     def _forget_idle_ids(self, request: r.ForgetIdleIds, now_ms: int) -> Decision:
@@ -451,6 +446,22 @@ def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transac
     if transaction.epoch >= EPOCH_MAX:
         return Transaction(new_producer_id, 0)
     return Transaction(transaction.producer_id, transaction.epoch + 1)
+
+
+def _next_of(holder: Holder, new_producer_id: int) -> Transaction:
+    """Return the holder's next transaction. Partitions must be able to tell a delegated one's earlier id."""
+    if holder.delegated is not None:
+        new_producer_id = successor_id(holder.transaction.producer_id)
+    return _next_transaction(holder.transaction, new_producer_id)
+
+
+def _first_epoch(delegated: e.Delegated, producer_id: int) -> int:
+    """Return the epoch since which a delegated producer's sequences run, counted from this producer id."""
+    if producer_id == delegated.producer_id:
+        return delegated.first_epoch
+    if producer_id == successor_id(delegated.producer_id):
+        return delegated.first_epoch - EPOCHS_OF_ID
+    return -EPOCHS_OF_ID
 
 
 def _renewal_events(

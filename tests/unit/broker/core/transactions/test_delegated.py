@@ -2,9 +2,11 @@
 
 import pytest
 
-from millpond.wire.errors import Forbidden, ProducerFenced, TransactionAborted
+from millpond.wire.batch import Producer, encode_batch
+from millpond.wire.errors import Forbidden, OutOfOrderSequence, ProducerFenced, TransactionAborted
+from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.transactions import requests as r
-from millpond_broker.core.transactions.log import Transaction
+from millpond_broker.core.transactions.log import Transaction, marker
 from millpond_broker.core.transactions.machine import TransactionMachine
 from millpond_broker.core.transactions.state import Part
 
@@ -65,7 +67,30 @@ def test_an_identity_outlasts_the_epochs_of_its_producer_id(ask, monkeypatch):
     for _ in range(3):
         names.append(ask(r.Add("job", identity, "", ORDERS)))
         assert ask(r.Finish("job", identity, "", True, 48)) == names[-1].transaction
-    assert names == [(Transaction(16, 1), 1), (Transaction(16, 2), 1), (Transaction(48, 0), 0)]
+    assert names == [
+        (Transaction(16, 1), 1),
+        (Transaction(16, 2), 1),
+        (Transaction(16 + 2**32, 0), 1 - 2**15),
+    ]
+
+
+def test_a_partition_refuses_a_late_retry_under_the_next_producer_id(ask, monkeypatch):
+    def header(current, sequence):
+        producer = Producer(*current.transaction, sequence)
+        return encode_batch([b"v"], 1, producer=producer, is_transactional=True).header
+
+    monkeypatch.setattr("millpond_broker.core.transactions.machine.EPOCH_MAX", 0)
+    producers = Producers()
+    identity = ask(r.Delegate("job", 60_000, 16))
+    last = ask(r.Add("job", identity, "", ORDERS))
+    producers.observe(header(last, 0))
+    ended = ask(r.Finish("job", identity, "", True, 48))
+    producers.observe(marker(ended, is_committed=True).header._replace(base_offset=1))
+    first = ask(r.Add("job", identity, "", ORDERS))
+    assert first.transaction.producer_id != last.transaction.producer_id
+    with pytest.raises(OutOfOrderSequence):
+        producers.check(header(first, 0), first.first_epoch)
+    assert producers.check(header(first, 1), first.first_epoch) is None
 
 
 def test_large_transactions_that_time_out_together_are_aborted_in_turn(ask):
