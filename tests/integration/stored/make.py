@@ -32,7 +32,7 @@ LEVELS: Final = {
     11: "49ae3d25",
     12: "d6539890",
     13: "c0bb2319",
-    14: "b637f75f",
+    14: "286e6d03",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 RELEASES: Final = RELEASED[RELEASED.index("dcfd3290") :]
