@@ -440,6 +440,31 @@ async def test_a_group_that_has_skipped_a_gap_does_not_hear_of_it_again_after_a_
     assert await read_as_group(client, on_gap="raise") == new
 
 
+def test_a_position_after_a_gap_that_a_follower_has_told_has_the_epoch_of_that_offset(monkeypatch):
+    def a_follower(view, key, _rack):
+        partition = view.topics[key.topic].partitions[key.partition]
+        return next((each for each in partition.isr if each != partition.leader), None)
+
+    async def told(world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        await send(client, "read", 3)
+        async with client.consumer("jobs", group="g", rack="a", read_from="nearest") as consumer:
+            assert len(await consumer.poll(timeout=5)) == 3
+            await client.admin.drain(state_of(world, "jobs").leader)
+            await consumer.poll(timeout=40)
+            consumer.pause(JOBS)
+            await send(client, "deleted", 4)
+            await client.admin.trim_topic("jobs", before="end")
+            consumer.resume(JOBS)
+            assert not await consumer.poll(timeout=3)
+            cursor = consumer._fetcher.cursors[JOBS]
+            assert (cursor.follows, consumer.records_skipped) == (True, 4)
+            assert cursor.read_epoch == state_of(world, "jobs").leader_epoch > 0
+
+    monkeypatch.setattr("millpond._core.consumer.fetcher.nearest", a_follower)
+    play(told)
+
+
 @story
 async def test_the_commit_of_a_lost_record_does_not_pass_over_the_new_ones(world, client):
     await send(client, "kept", 1)
