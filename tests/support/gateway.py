@@ -99,6 +99,19 @@ def open_stream(gateway: Gateway, path: str, **headers: str) -> Iterator[http.cl
             yield answer
 
 
+def steps(gateway: Gateway, path: str, method: str = "GET") -> list[Any]:
+    """Return all answers of a search. Each request ends after a moment, however little it has found."""
+    answers = [gateway.ok(method, path)]
+    while answers[-1]["next"] is not None:
+        answers.append(gateway.ok(method, f"{path}&after={answers[-1]['next']}"))
+    return answers
+
+
+def rows(gateway: Gateway, path: str, name: str) -> list[Any]:
+    """Return the list `name` of all answers of a search."""
+    return [row for answer in steps(gateway, path) for row in answer[name]]
+
+
 def next_event(answer: http.client.HTTPResponse) -> dict[str, str]:
     """As browsers read it."""
     found: dict[str, str] = {}

@@ -11,18 +11,8 @@ import pytest
 from millpond.tasks import App
 from millpond.tasks.backends.cluster import PAGE_OFFSETS, STATE_PARTITIONS
 from tests.integration.gateway.dead_letters import with_dead_letters
+from tests.support.gateway import rows, steps
 from tests.support.waiting import WAIT_SECONDS, block_until
-
-
-def steps(gateway, path, method="GET"):
-    answers = [gateway.ok(method, path)]
-    while answers[-1]["next"] is not None:
-        answers.append(gateway.ok(method, f"{path}&after={answers[-1]['next']}"))
-    return answers
-
-
-def rows(gateway, path, name):
-    return [row for answer in steps(gateway, path) for row in answer[name]]
 
 
 def count(gateway, path):

@@ -12,7 +12,7 @@ import pytest
 import millpond.sync
 from millpond.tasks import App, current
 from millpond.testing import LocalCluster
-from tests.support.gateway import Gateway, running
+from tests.support.gateway import Gateway, rows, running
 from tests.support.waiting import block_until
 
 
@@ -125,7 +125,8 @@ async def test_latencies_are_told_by_task_and_failures_in_the_words_of_tasks(cal
     (task,) = (await call("GET", "/latencies")).json["tasks"]
     assert (task["task"], task["jobs"]) == ("shop.divide", 2)
     assert all(0 <= task[each]["p50"] <= task[each]["p99"] for each in ("wait_ms", "run_ms"))
-    assert [job["result"] for job in (await call("GET", "/search?field=b%3D2")).json["jobs"]] == [0.5]
+    found = await asyncio.to_thread(rows, gateway, f"/v1/apps/{name}/search?field=b%3D2", "jobs")
+    assert [job["result"] for job in found] == [0.5]
     path = f"/v1/attention?search={name}"
     (finding,) = await asyncio.to_thread(block_until, lambda: gateway.ok("GET", path)["items"])
     assert finding["text"] == f"App {name} has 1 failed job in its queue default."
