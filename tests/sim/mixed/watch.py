@@ -150,12 +150,27 @@ class Watch:
             return
         log = topic.logs[partition.key[1]]
         batches = self._appended.get((host.broker_id, stored.directory.name), [])
+        if log.lost:
+            self._take_returned(log, partition, batches[0].header.base_offset if batches else stored.log_end)
         while batches and batches[0].header.next_offset <= partition.high_watermark:
             batch = batches.pop(0)
             if batch.header.base_offset >= log.end:
                 self._take(log, batch)
         if stored.log_start > log.start:
             self._begins_later(log, stored.log_start, batches)
+
+    def _take_returned(self, log: Log, partition: Partition, appended_from: int) -> None:
+        """Take the lost records that are committed again, since a replica that had kept them leads now."""
+        stored = partition.log
+        assert stored is not None, "it leads"
+        start, end = max(log.end, stored.log_start), min(appended_from, partition.high_watermark)
+        if start >= end:
+            return
+        for each in stored._segments.batches_from(start):
+            if each.batch.header.next_offset > end:
+                break
+            if each.batch.header.base_offset >= log.end:
+                self._take(log, each.batch)
 
     def _lost(self, host: BrokerHost, partition: Partition, offset: int) -> None:
         topic, stored, now = self._model.topics.get(partition.key[0]), partition.log, self._model.now()
