@@ -111,6 +111,22 @@ def test_the_keyboard_alone_creates_a_topic(console, name):
     expect(page.get_by_role("heading", level=1)).to_have_text(name)
 
 
+def test_a_dialog_that_opens_before_the_first_paint_stays(console):
+    page = console.open("/topics")
+    page.add_init_script("""
+        const watcher = new MutationObserver(() => {
+            const create = document.querySelector("main button.primary");
+            if (!create) return;
+            watcher.disconnect();
+            create.click();
+        });
+        watcher.observe(document, { childList: true, subtree: true });
+    """)
+    page.reload()
+    expect(page.locator(".spinner")).to_have_count(0)
+    expect(page.get_by_label("Name", exact=True)).to_be_focused()
+
+
 def test_calls_can_be_tried_in_the_documentation_with_the_credential_of_the_console(console, gateway):
     topic = gateway.topic()
     page = console.open("/brokers", phone=True)

@@ -12,7 +12,8 @@ const opened = store(null);
 const closeDialog = () => opened.set(null);
 
 export function OpenDialog() {
-  useEffect(closeDialog, [address.use().path]);
+  // A plain effect waits for the next paint, and would then close a dialog that the new view has opened meanwhile.
+  useLayoutEffect(closeDialog, [address.use().path]);
   return opened.use()?.(closeDialog);
 }
 
