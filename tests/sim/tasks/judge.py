@@ -113,8 +113,10 @@ class Judge:
             self._world.counts["lost jobs"] += 1
 
     def _check_attempt(self, call, lease):
-        """A snooze repeats the attempt. Unlike real ones, earlier workers here may not have declared."""
-        first = self._first_attempts.setdefault((call.id, call.token), lease.attempt)
+        """A snooze repeats the attempt, and a redrive allows another. Unlike real ones, earlier workers here
+        may not have declared.
+        """
+        first = self._first_attempts.setdefault((call.id, call.token, lease.redrives), lease.attempt)
         require(lease.attempt == first or call.message_key in self._unfenced, ONE_ATTEMPT, call.id)
         self._world.counts["jobs spared"] += first > 1
 

@@ -40,6 +40,8 @@ class World:
         self.fault_rate = self.random.choice([0.004, 0.015, 0.04])
         self.leases = []
         """The valid ones."""
+        self.redrives = Counter()
+        """By the key of the message."""
         self.counts = Counter()
         self.watch = None
         self.trace = trace
@@ -123,6 +125,8 @@ class Process:
         before = await world.port.get([it.key for it in writes])
         result = await getattr(world.port, name)(*given)
         world.note(self.name, name, *given, "->", result)
+        if name == "redrive" and result:
+            world.redrives[given[1]] += 1
         for at, old in enumerate(before):
             if result[at].version != old.version:
                 world.watch(writes[at].key, result[at].value)
@@ -167,6 +171,7 @@ class Lease:
             message.may_have_run,
             message.is_redriven,
         )
+        self.redrives = self._world.redrives[message.sent.key]
         self.outcome = self.slot = None
         self._world.leases.append(self)
         self._world.note(process.name, "leases", message.sent.key, self.attempt)
