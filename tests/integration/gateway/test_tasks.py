@@ -72,6 +72,7 @@ async def test_wrong_requests_are_refused_with_their_reason(call):
         ({"task": "shop.other"}, 404, "no task 'shop.other'"),
         ({"task": "shop.divide"}, 400, "'a'"),
         ({**good, "arguments": {"a": 1, "c": 2}}, 400, "'c'"),
+        ({**good, "arguments": {"a": "1"}}, 400, "expected integer, got string"),
         ({**good, "delay": 1, "at": "2030-01-01T00:00:00Z"}, 400, "delay"),
     ):
         answer = await call("POST", "/jobs", body)

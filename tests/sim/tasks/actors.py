@@ -8,6 +8,7 @@ from functools import partial
 from millpond._core.tasks import batches, schedules
 from millpond._core.tasks.port import Repeated
 from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
+from millpond.tasks.task import declaration_of
 from tests.sim.tasks.programs import app_of, rules_of
 from tests.sim.tasks.world import Process, Sleep
 
@@ -31,7 +32,8 @@ class Worker(Program):
         return "images" if self.release == "images" else "default"
 
     async def live(self):
-        releases, tasks = self.rules.releases, [task.info for task in self.app.tasks.values()]
+        releases = self.rules.releases
+        tasks = [task.info if self.is_earlier else declaration_of(task) for task in self.app.tasks.values()]
         own = (
             None
             if self.is_earlier
@@ -39,11 +41,12 @@ class Worker(Program):
         )
         is_start = True
         while not self.is_stopping:
+            began_ms = self.world.clock.now_ms
             try:
                 await (
                     own.declare() if own else releases.declare(self, self.release, tasks, is_start=is_start)
                 )
-                self.judge.declared(self)
+                await self.judge.declared(self, began_ms)
                 is_start = False
             except OperationTimeout:
                 is_start = True

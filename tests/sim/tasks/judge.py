@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from msgspec import json
 
+from millpond._core.tasks.deploys import GONE_MS
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.releases import declared_task
 from millpond._core.tasks.schedules import list_schedules
+from millpond._core.tasks.schemas import check_types
 from millpond._core.tasks.status import JOB, decode_status
 from millpond._core.tasks.ticks import RECENT_MS
-from millpond.errors import UnknownJob
-from tests.sim.tasks.programs import EVERY, LIMIT
+from millpond.errors import InvalidArguments, UnknownJob, UnknownTask
+from tests.sim.tasks.programs import EVERY, LIMIT, NOTES
 
 ENDS = "every job ends"
 ONE_END = "a job has one final state"
@@ -22,6 +25,7 @@ THEN = "then is enqueued once"
 RUNS = "no planned run is missed"
 REMOVED = "a removed schedule stops"
 EDITS = "the last edit runs last"
+TYPES = "callers may send the types of a release that has just declared"
 ONE_ATTEMPT = "a job without retries has one attempt"
 NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
@@ -166,10 +170,22 @@ class Judge:
     def enqueued_batch(self, then, ids, *, collects):
         self.batches[then] = ids, collects
 
-    def declared(self, worker):
+    async def declared(self, worker, began_ms):
+        has_stalled = self._world.clock.now_ms - began_ms > GONE_MS / 2  # so its release may count as gone
+        if "plain" in worker.app.tasks and not has_stalled:
+            with suppress(UnknownTask):  # a worker of the earlier version lists only its own tasks
+                await self._check_types(worker)
         for task in EVERY.keys() & worker.app.tasks.keys():
             if not worker.is_earlier:
                 self._declared_ms[task].append(self._world.clock.now_ms)
+
+    async def _check_types(self, worker):
+        task = await declared_task(self._world.port, "plain")
+        self._world.counts["lists with two schemas"] += len(task.schemas) == 2
+        try:
+            check_types(task, json.encode({"note": NOTES[worker.release]}))
+        except InvalidArguments as error:
+            raise Broken(TYPES, worker.name, str(error)) from None
 
     # --- at the end -------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ import textwrap
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from millpond._core.tasks import attempts, schedules, ticks
+from millpond._core.tasks import attempts, schedules, schemas, ticks
 from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Journal
@@ -54,6 +54,9 @@ MUTANTS = {
     ),
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
     "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
+    "only the newest release's types count": Mutant(
+        judge.TYPES, schemas.with_earlier_schemas, "task.schemas + others", "task.schemas"
+    ),
     "an outdated edit runs": Mutant(judge.EDITS, Jobs.enqueue_edit, ".outdates(order)", " is None"),
     "a stored start is overlooked": Mutant(
         judge.ONE_ATTEMPT, attempts.Attempts._has_never_begun, "status.holder is not None or ", ""

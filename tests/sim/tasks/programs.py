@@ -18,17 +18,22 @@ EARLIER = "6b4fd346"
 MODULES = ("attempts", "call", "jobs", "members", "releases")
 EVERY = {"steady": 70, "dropped": 100, "added": 110, "sweep": 90}
 LIMIT = 1
+NOTES = {"one": 1, "two": "two", "images": 1}
+"""For each release, a value of the type that its tasks take as `note`."""
 
 
 @cache
 def app_of(release):
-    """Release "two" renames a task, drops a periodic one and adds another. "images" is another kind."""
+    """Release "two" renames a task, drops a periodic one, adds another and changes the type of a parameter.
+    "images" is another kind.
+    """
     app = App("shop")
     apps.discard(app)  # fixtures of other tests would run its schedules
 
     def task(name, retries=(3, 8), **options):
-        def body(key: int = 0, version: int = 0) -> None: ...
+        def body(key: int = 0, version: int = 0, note=NOTES[release]) -> None: ...
 
+        body.__annotations__["note"] = type(NOTES[release])
         periodic = {"every": EVERY[name]} if name in EVERY else {}
         app.task(name=name, retries=retries, **options, **periodic)(body)
 

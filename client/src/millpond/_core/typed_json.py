@@ -44,8 +44,11 @@ class Json(Generic[T]):
         self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
         self._dump: Callable[[Any], bytes]
         self._load: Callable[[bytes], T]
-        if _is_pydantic(annotation):
-            self._dump, self._load = partial(_dump_pydantic, annotation), _adapter(annotation).validate_json
+        if is_pydantic(annotation):
+            self._dump, self._load = (
+                partial(_dump_pydantic, annotation),
+                pydantic_adapter(annotation).validate_json,
+            )
             return
         self._dump = msgspec.json.Encoder(enc_hook=_encode_nested).encode
         self._load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
@@ -58,9 +61,7 @@ class Json(Generic[T]):
         if id(part) in seen:
             return
         seen.add(id(part))
-        if isinstance(part, msgspec.inspect.CustomType) and not (
-            part.cls is object or _is_pydantic(part.cls)
-        ):
+        if isinstance(part, msgspec.inspect.CustomType) and not (part.cls is object or is_pydantic(part.cls)):
             raise TypeError(f"{self._name} cannot be JSON: {part.cls.__name__} has no JSON form")
         if isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field):
             for each in msgspec.structs.astuple(part):
@@ -106,11 +107,11 @@ class Json(Generic[T]):
         def of_nested(kind: type) -> dict[str, Any]:
             if kind is object:
                 return {"description": "any value"}  # msgspec refuses an empty schema
-            found: dict[str, Any] = _adapter(kind).json_schema()
+            found: dict[str, Any] = pydantic_adapter(kind).json_schema()
             definitions.update(found.pop("$defs", {}))  # references start at the root of the document
             return found
 
-        if _is_pydantic(self._annotation):
+        if is_pydantic(self._annotation):
             schema = of_nested(self._annotation)
         else:
             schema = msgspec.json.schema(self._annotation, schema_hook=of_nested)
@@ -203,26 +204,28 @@ def _parts_of(value: Any) -> Mapping[Any, Any]:
     return vars(value) | (value.model_extra or {}) if hasattr(value, "model_fields_set") else {}
 
 
-def _is_pydantic(kind: object) -> bool:
+def is_pydantic(kind: object) -> bool:
+    """Whether this is a class that Pydantic validates."""
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
 
 
 @lru_cache(maxsize=1024)
-def _adapter(model: type) -> Any:
+def pydantic_adapter(model: type) -> Any:
+    """Return the `TypeAdapter` of such a class."""
     from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it for its model
 
     return TypeAdapter(model)
 
 
 def _dump_pydantic(model: type, value: object) -> bytes:
-    data: bytes = _adapter(model).dump_json(value, by_alias=True, round_trip=True, warnings="error")
+    data: bytes = pydantic_adapter(model).dump_json(value, by_alias=True, round_trip=True, warnings="error")
     return data
 
 
 def _encode_nested(value: object) -> object:
     import msgspec  # noqa: PLC0415 - as above
 
-    if not _is_pydantic(type(value)):
+    if not is_pydantic(type(value)):
         raise TypeError(f"{type(value).__name__} has no JSON form")
     return msgspec.Raw(_dump_pydantic(type(value), value))
 
@@ -231,4 +234,4 @@ def _decode_nested(kind: type, parsed: object) -> object:
     import msgspec  # noqa: PLC0415 - as above
 
     # A strict model takes a text for a time only from JSON, not from parsed values.
-    return parsed if kind is object else _adapter(kind).validate_json(msgspec.json.encode(parsed))
+    return parsed if kind is object else pydantic_adapter(kind).validate_json(msgspec.json.encode(parsed))

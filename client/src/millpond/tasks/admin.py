@@ -16,7 +16,7 @@ from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import PEEK_MAX, count_jobs, list_jobs
-from millpond._core.tasks.releases import declared_tasks, task_named
+from millpond._core.tasks.releases import declared_task, declared_tasks
 from millpond._core.tasks.schedules import (
     ScheduleInfo,
     find_schedules,
@@ -25,6 +25,7 @@ from millpond._core.tasks.schedules import (
     remove_schedule,
     set_schedule,
 )
+from millpond._core.tasks.schemas import check_types
 from millpond._core.tasks.status import JobInfo, State
 from millpond._core.tasks.waiting import wait
 from millpond.tasks._step_values import converter_of
@@ -197,15 +198,19 @@ class JobCalls:
     ) -> Enqueued:
         """Make a job from JSON values, by the names of the parameters. The options are those of `using`.
 
-        Only the names are checked here; the worker checks the values. Raises InvalidArguments, and
-        UnknownTask unless a worker has declared the task.
+        Raises InvalidArguments for a wrong name, or a type that no running release takes. The worker checks
+        the rest. Raises UnknownTask unless a worker has declared the task.
         """
         call = await self._call(task, arguments, Options(delay, at, ttl, priority, queue, id, debounce))
         return await self._jobs.enqueue(call, is_named=id is not None)
 
     async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> Call:
-        info, port = task_named(await self.tasks(), task), self._jobs.port
-        return call_of(info, checked_arguments(info, arguments), options, port.new_id(), port.now_ms())
+        port = self._jobs.port
+        declared = await declared_task(port, task)
+        encoded = checked_arguments(declared, arguments)
+        call = call_of(declared, encoded, options, port.new_id(), port.now_ms())  # which bounds their size
+        check_types(declared, encoded)
+        return call
 
     async def set_schedule(
         self, schedule: str, task: str, arguments: Mapping[str, Any], /, **times: Unpack[ScheduleOptions]

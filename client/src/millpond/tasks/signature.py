@@ -14,6 +14,7 @@ from msgspec import Raw, json
 
 from millpond._core.tasks.call import Parameter, encode
 from millpond._core.typed_json import Json, decode_strictly
+from millpond.tasks._declared_types import schema_of
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 
 _BINARY: Final = (bytes, bytearray, memoryview)
@@ -71,6 +72,10 @@ class Signature:
         is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         is_required = parameter.default is parameter.empty and not is_many
         return Parameter(name, inspect.formatannotation(self._hints[name]), is_required, default)
+
+    def schema(self) -> bytes:
+        """Return the JSON Schema of the types that `decode` takes."""
+        return encode(schema_of(self._hints))
 
     def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         """Assign arguments to parameters. Raises InvalidArguments."""

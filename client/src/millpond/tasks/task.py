@@ -11,7 +11,7 @@ from functools import cached_property, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeVar
 
-from msgspec import Struct, json, structs
+from msgspec import Raw, Struct, json, structs
 
 from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
@@ -19,6 +19,7 @@ from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, 
 from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.ids import beside_key
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.schemas import Declaration
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
@@ -302,6 +303,11 @@ class AsyncTask(Task[P, R]):
     if TYPE_CHECKING:
 
         def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...  # type: ignore[override] # that is its purpose
+
+
+def declaration_of(task: Task[Any, Any]) -> Declaration:
+    """Return what a worker publishes about a task, for callers that lack its code."""
+    return Declaration(**structs.asdict(task.info), schemas=(Raw(task.signature.schema()),))
 
 
 def default_name(function: Callable[..., Any]) -> str:

@@ -39,6 +39,7 @@ from millpond.tasks.backends.base import CONCURRENCY_MAX, Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession
 from millpond.tasks.dispatch import Dispatch, PoolOptions
 from millpond.tasks.hooks import manager_of
+from millpond.tasks.task import declaration_of
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.fair import BY_HEADER, FAIR
 
@@ -126,7 +127,7 @@ class Worker:
 
     async def __aenter__(self) -> Self:
         app, session, loop = self._app, self._app.session, asyncio.get_running_loop()
-        self._infos = [task.info for task in app.tasks.values()]  # a wrong annotation raises here
+        self._infos = [declaration_of(task) for task in app.tasks.values()]  # a wrong annotation raises here
         async with AsyncExitStack() as stack:
             if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
                 watch_executors(loop)

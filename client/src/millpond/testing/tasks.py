@@ -38,7 +38,7 @@ from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import Session, Work
-from millpond.tasks.task import Task
+from millpond.tasks.task import Task, declaration_of
 from millpond.wire.errors import InvalidRequest
 
 T = TypeVar("T")
@@ -269,7 +269,7 @@ class _MemorySession(Session):
         return pause is not None and pause.until_ms is not None
 
     async def declare(self) -> None:
-        await declare_alone(self.port, [task.info for task in self.app.tasks.values()])
+        await declare_alone(self.port, [declaration_of(task) for task in self.app.tasks.values()])
 
     async def tick(self) -> None:
         for message, due_ms in self.port.ticks():

@@ -4,11 +4,13 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec import Raw
 
 from millpond._core.tasks.call import TaskInfo, key_of
+from millpond._core.tasks.schemas import Declaration, check_types
 from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.companions import companion_id
-from millpond.wire.errors import ERRORS, MillpondError
+from millpond.wire.errors import ERRORS, InvalidArguments, MillpondError
 from millpond.wire.fair import FAIR
 from millpond.wire.partitioner import KEY_HASHES
 
@@ -65,6 +67,18 @@ def test_jobs_take_turns_by_these_digests():
     for each in VECTORS["fair"]:
         arguments = json.dumps(each["arguments"]).encode()
         assert key_of(task, each["template"], arguments, FAIR)[:16] == each["digest"]
+
+
+@pytest.mark.parametrize("vector", VECTORS["arguments"])
+def test_schemas_refuse_these_arguments(vector):
+    """Only the Go client makes `filled` of the arguments. Other callers can write an empty list."""
+    schemas = tuple(Raw(json.dumps(VECTORS["schemas"][name])) for name in vector["schemas"])
+    task, refused = Declaration(name="t", queue="q", keep=1, schemas=schemas), None
+    try:
+        check_types(task, json.dumps(vector["given"]).encode())
+    except InvalidArguments as error:
+        refused = error.argument + error.reason.partition("`$")[2].rstrip("`")
+    assert refused == vector.get("refused")
 
 
 def test_every_error_is_listed_with_what_a_client_does_about_it():

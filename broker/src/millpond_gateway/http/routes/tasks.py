@@ -256,8 +256,8 @@ async def list_tasks(gateway: Gateway, call: Call) -> Tasks:
 
 
 async def enqueue(gateway: Gateway, call: Call) -> EnqueuedJob:
-    """Enqueue a job. The task must have had a worker. The names of the arguments are checked here, and their
-    values by the worker. An Idempotency-Key becomes the job's id.
+    """Enqueue a job. The task must have had a worker. The names and types of the arguments are checked here,
+    and the rest by the worker. An Idempotency-Key becomes the job's id.
     """
     new: NewJob = call.body
     if None not in (new.id, call.key) and new.id != call.key:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from msgspec import Struct, json
+from msgspec import Struct, json, structs
 
 from millpond._core.tasks.call import TaskInfo, encode
 from millpond._core.tasks.deploys import BEAT_MS, GONE_MS, STORES_STARTS, UNHEARD_MS, Deploys, first_name
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Port, Put, update
+from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts, update
+from millpond._core.tasks.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat
 from millpond.wire.errors import Forbidden, UnknownTask
 
@@ -18,6 +19,8 @@ LOOK_MS: Final = 5000
 """How often a worker calls `declare`."""
 AGAIN_MS: Final = 300_000
 """How often a release declares although nothing has changed, in case a schedule was cancelled by hand."""
+NAMED_MAX: Final = 10
+"""How many tasks a warning names."""
 
 _DEPLOYS: Final = "deploys"
 _EARLIER: Final = "releases"
@@ -41,17 +44,21 @@ class _Earlier(Struct):
 
 _decode_deploys: Final = json.Decoder(Deploys).decode
 _decode_earlier: Final = json.Decoder(_Earlier).decode
-_decode_tasks: Final = json.Decoder(list[TaskInfo]).decode
+_decode_infos: Final = json.Decoder(list[TaskInfo]).decode
+_decode_tasks: Final = json.Decoder(list[Declaration]).decode
 
 
 class Declarer:
-    """Speaks for one worker. `code` is a digest of its program, and `warn` is told of each removal."""
+    """Speaks for one worker. `code` is a digest of its program.
+
+    `warn` is told of each schedule that is removed, and of schemas that the list of tasks has no room for.
+    """
 
     def __init__(
         self,
         port: Port,
         code: str,
-        tasks: Sequence[TaskInfo],
+        tasks: Sequence[Declaration],
         queues: Sequence[str] | None,
         warn: Callable[[str], None],
     ) -> None:
@@ -64,6 +71,8 @@ class Declarer:
         self._served = [task for task in tasks if queues is None or task.queue in queues]
         self._warn = warn
         self._has_declared = False
+        self._unchecked: set[str] = set()
+        """The tasks whose lack of a schema this worker has warned of."""
 
     async def declare(self) -> None:
         """Say that this worker lives, and bring the schedules that it answers for up to date."""
@@ -89,7 +98,7 @@ class Declarer:
         is_checking = any(plan.unchecked_ms for plan in known.decided_by(name).values())
         is_due = port.now_ms() - release.applied_ms >= (BEAT_MS if is_checking else AGAIN_MS)
         if self._worker in release.speakers and (is_start or is_due or release.applied != known.revision):
-            await self._publish_tasks(known, keeps_all=earlier.has_workers(port.now_ms()))
+            await self._publish_tasks(keeps_all=earlier.has_workers(port.now_ms()))
             await self._apply(known)
         self._has_declared = True
 
@@ -166,24 +175,63 @@ class Declarer:
             self._warn(f"the schedule {key} of queue {queue} cannot be removed, although {why}: {error}")
 
     async def _store_own_tasks(self) -> None:
-        await self._port.put([Put(f"{_TASKS}:{self._release}", encode(self._tasks), None, MISSED_MS)])
+        await self._port.put(
+            [Put(f"{_TASKS}:{self._release}", self._encode_list(self._tasks), None, MISSED_MS)]
+        )
 
-    async def _publish_tasks(self, known: Deploys, *, keeps_all: bool) -> None:
-        """List the tasks of all living releases. Those of queues without a worker stay listed."""
+    def _encode_list(self, tasks: Sequence[Declaration]) -> bytes:
+        """Encode a list of tasks, without the schemas that would make it too large."""
+        names = too_large_schemas(tasks)
+        if new := sorted(names - self._unchecked):
+            self._unchecked |= names
+            which = ", ".join(new[:NAMED_MAX]) + (", …" if len(new) > NAMED_MAX else "")
+            self._warn(f"the list of tasks is too large for all schemas; only workers check types of {which}")
+        return encode([structs.replace(task, schemas=()) if task.name in names else task for task in tasks])
+
+    async def _publish_tasks(self, *, keeps_all: bool) -> None:
+        """List the tasks of all living releases.
+
+        The list is read before the releases. So if a release starts after that, and lists its own tasks, this
+        worker's write fails instead of removing them.
+        """
+        port = self._port
         if self._has_declared:
             await self._store_own_tasks()
-        stored, *lists = await self._port.get([_TASKS, *(f"{_TASKS}:{it}" for it in known.living)])
-        living = [known.releases[it] for it in known.living]
+        for _ in range(ROUNDS_MAX):
+            (listed,) = await port.get([_TASKS])
+            (deploys,) = await port.get([_DEPLOYS])
+            known = _decode_deploys(deploys.value or b"{}")
+            lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
+            value = self._encode_list(_united_tasks(known, listed, lists, keeps_all=keeps_all))
+            if value != listed.value:
+                (listed,) = await port.put([Put(_TASKS, value, listed.version)])
+            if value == listed.value:
+                return
+        raise too_many_conflicts()
 
-        def united(value: bytes | None) -> bytes:
-            listed = _decode_tasks(value or b"[]")
-            tasks = {it.name: it for it in listed if keeps_all or not any(r.serves(it.queue) for r in living)}
-            for each in lists:
-                tasks |= {task.name: task for task in _decode_tasks(each.value or b"[]")}
-            former = {alias for task in tasks.values() for alias in task.aliases}
-            return encode([task for task in tasks.values() if task.name not in former])
 
-        await update(self._port, _TASKS, united, stored)
+def _united_tasks(
+    known: Deploys, listed: Stored, lists: Sequence[Stored], *, keeps_all: bool
+) -> list[Declaration]:
+    """Return each task as the newest living release has it, with the schemas of all. `lists` has their tasks.
+
+    Tasks of queues without a worker stay listed. `keeps_all`: workers of feature level 10 are running. They
+    have no list of their own, so nobody knows which tasks and types they take.
+    """
+    living = [known.releases[name] for name in known.living]
+    tasks = {
+        task.name: task
+        for task in _decode_tasks(listed.value or b"[]")
+        if keeps_all or not any(release.serves(task.queue) for release in living)
+    }
+    newest: dict[str, Declaration] = {}
+    for stored in lists:
+        for task in _decode_tasks(stored.value or b"[]"):
+            newest[task.name] = with_earlier_schemas(task, newest.get(task.name))
+    tasks |= newest
+    former_names = {alias for task in tasks.values() for alias in task.aliases}
+    current = [task for task in tasks.values() if task.name not in former_names]
+    return [structs.replace(task, schemas=()) for task in current] if keeps_all else current
 
 
 def _ticks_in(known: Deploys) -> list[object]:
@@ -198,7 +246,7 @@ async def last_unstored_start_ms(port: Port) -> int:
     return max([_decode_deploys(stored.value or b"{}").last_unstored_start_ms, *times])
 
 
-async def declare_alone(port: Port, tasks: Sequence[TaskInfo]) -> None:
+async def declare_alone(port: Port, tasks: Sequence[Declaration]) -> None:
     """Declare tasks and schedules where there is only one release, as in a test."""
     await port.put([Put(_TASKS, encode(tasks), None)])
     await port.together([repeat(port, task) for task in tasks])
@@ -207,11 +255,13 @@ async def declare_alone(port: Port, tasks: Sequence[TaskInfo]) -> None:
 async def declared_tasks(port: Port) -> list[TaskInfo]:
     """Return the tasks that workers have declared. There are none before the first worker."""
     (stored,) = await port.get([_TASKS])
-    return [] if stored.value is None else _decode_tasks(stored.value)
+    return [] if stored.value is None else _decode_infos(stored.value)
 
 
-def task_named(tasks: Sequence[TaskInfo], name: str) -> TaskInfo:
+async def declared_task(port: Port, name: str) -> Declaration:
     """Find a task by its name, an alias, or the last part of its name. Raises UnknownTask."""
+    (stored,) = await port.get([_TASKS])
+    tasks = _decode_tasks(stored.value or b"[]")
     found = [task for task in tasks if name in (task.name, *task.aliases)]
     found = found or [task for task in tasks if task.name.rpartition(".")[2] == name]
     if len(found) != 1:

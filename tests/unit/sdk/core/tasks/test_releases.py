@@ -1,21 +1,33 @@
-"""Which schedules run while workers of several kinds and releases come and go."""
+"""Which schedules run, and which types callers may send, while workers of several releases come and go."""
 
 from __future__ import annotations
 
-import pytest
+from contextlib import suppress
+from itertools import count
 
-from millpond._core.tasks.call import TaskInfo, decode_call
+import pytest
+from msgspec import Raw
+
+from millpond._core.tasks.call import decode_call, encode
 from millpond._core.tasks.deploys import GONE_MS, SPEAKERS
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.releases import LOOK_MS, Declarer, declared_tasks
+from millpond._core.tasks.releases import LOOK_MS, Declarer, declared_task, declared_tasks
+from millpond._core.tasks.schemas import LIST_BYTES_MAX, Declaration, Schema, check_types
 from millpond._core.tasks.ticks import enqueue_run
+from millpond.errors import InvalidArguments
 from millpond.tasks.backends.memory import Clock, MemoryPort
 
 MIDNIGHT_MS = 20_000 * 86_400_000
 
 
 def task(name, queue="q", **options):
-    return TaskInfo(name=name, queue=queue, keep=86_400, **options)
+    return Declaration(name=name, queue=queue, keep=86_400, **options)
+
+
+def typed(name, kind, *, fields=0):
+    """A task whose parameters have this type: `n`, and so many others."""
+    properties = dict.fromkeys(["n", *map(str, range(fields))], Schema((kind,)))
+    return task(name, schemas=(Raw(encode(Schema(properties=properties))),))
 
 
 class Shop:
@@ -25,7 +37,7 @@ class Shop:
         self.workers, self.log = [], []
 
     async def start(self, *tasks, queues=None):
-        self.workers.append(Declarer(self.port, str(hash(tasks)), tasks, queues, self.log.append))
+        self.workers.append(Declarer(self.port, str(hash(encode(tasks))), tasks, queues, self.log.append))
         await self.workers[-1].declare()
         return self.workers[-1]
 
@@ -41,6 +53,15 @@ class Shop:
                 await enqueue_run(Jobs(self.port), tick, tick.task, due_ms)
             for worker in self.workers:
                 await worker.declare()
+
+    async def takes(self, name):
+        """The values that a caller may give for the parameter `n`, out of three."""
+        declared, taken = await declared_task(self.port, name), []
+        for value in (1, "one", None):
+            with suppress(InvalidArguments):
+                check_types(declared, encode({"n": value}))
+                taken.append(value)
+        return taken
 
     def runs(self, name):
         """The seconds after midnight for which the task has jobs."""
@@ -99,7 +120,8 @@ async def test_an_old_worker_that_restarts_during_a_deploy_changes_nothing(shop,
     await shop.stop(old)
     await shop.start(task("bill", every=10))
     await shop.wait(400)
-    assert (shop.runs("bill"), await declared_tasks(shop.port)) == (runs, [new])
+    assert (shop.runs("bill"), await declared_task(shop.port, new.name)) == (runs, new)
+    assert len(await declared_tasks(shop.port)) == 1
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
@@ -142,3 +164,50 @@ async def test_a_queue_for_each_host_makes_no_further_releases(shop):
     for host in range(50):
         await shop.start(task("bill", every=10), queues=["q", f"host-{host}"])
     assert len((await shop.port.get(["deploys"]))[0].value) < 1000
+
+
+async def test_callers_may_send_the_types_of_each_living_release(shop):
+    old = await shop.start(typed("bill", "integer"))
+    assert await shop.takes("bill") == [1]
+    new = await shop.start(typed("bill", "string"))
+    assert await shop.takes("bill") == [1, "one"]
+    await shop.wait(600)
+    assert await shop.takes("bill") == [1, "one"]
+    await shop.stop(old)
+    await shop.wait(60)
+    assert await shop.takes("bill") == ["one"]
+    await shop.stop(new)
+    assert await shop.takes("bill") == ["one"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_no_type_is_refused_while_a_release_without_schemas_lives(shop, order):
+    workers = [await shop.start(each) for each in [task("bill"), typed("bill", "integer")][::order]]
+    assert await shop.takes("bill") == [1, "one", None]
+    await shop.stop(workers[::order][0])
+    await shop.wait(60)
+    assert await shop.takes("bill") == [1]
+
+
+async def test_a_list_that_is_too_large_loses_only_its_largest_schemas_and_the_worker_says_so(shop):
+    await shop.start(typed("small", "integer"), typed("huge", "integer", fields=50_000))
+    await shop.wait(600)
+    assert (await shop.takes("small"), await shop.takes("huge")) == ([1], [1, "one", None])
+    assert [line.endswith("types of huge") for line in shop.log] == [True]
+    assert max(len(stored.value) for _, stored in (await shop.port.history(None)).writes) < LIST_BYTES_MAX
+
+
+@pytest.mark.parametrize("reads", range(1, 6))
+async def test_a_stalled_worker_does_not_remove_the_types_of_a_release_that_starts_meanwhile(shop, reads):
+    get, numbers = shop.port.get, count(1)
+
+    async def stalling_get(keys):
+        found = await get(keys)
+        if next(numbers) == reads:
+            await shop.start(typed("bill", "string"))
+        return found
+
+    await shop.start(typed("bill", "integer"))
+    shop.port.get = stalling_get
+    await shop.start(typed("bill", "integer"), task("other"))
+    assert await shop.takes("bill") == [1, "one"]

@@ -1,0 +1,230 @@
+"""Makes the schema that a worker declares for a task, from the annotations of its parameters.
+
+The schema must take every value that the worker's converter takes. The schemas that msgspec and Pydantic make
+themselves do not: both take a number for a `Decimal`, and Pydantic takes `"5"` for an `int`, and anything at
+all before a validator. So this module describes only the types that it knows, and leaves the others open.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec import inspect as types
+from msgspec.structs import replace
+
+from millpond._core.tasks.schemas import ANY, DEFINITIONS, Schema
+from millpond._core.typed_json import is_pydantic, pydantic_adapter
+
+_NULL: Final = Schema(("null",))
+_STRING: Final = Schema(("string",))
+_BYTES: Final = Schema(("string",), content_encoding="base64")
+_STRING_OR_NUMBER: Final = Schema(("number", "string"))
+_SCALAR: Final = Schema(("boolean", "number", "string"))
+_ARRAY: Final = Schema(("array",))
+_OBJECT: Final = Schema(("object",))
+
+_MSGSPEC_SCALARS: Final[dict[type, Schema]] = {
+    types.NoneType: _NULL,
+    types.BoolType: Schema(("boolean",)),
+    types.IntType: Schema(("integer",)),
+    types.FloatType: Schema(("number",)),
+    types.StrType: _STRING,
+    types.BytesType: _BYTES,
+    types.ByteArrayType: _BYTES,
+    types.MemoryViewType: _BYTES,
+    types.DateTimeType: _STRING,
+    types.DateType: _STRING,
+    types.TimeType: _STRING,
+    types.TimeDeltaType: _STRING,
+    types.UUIDType: _STRING,
+    types.DecimalType: _STRING_OR_NUMBER,
+}
+_CONSTANTS: Final[dict[type, Schema]] = {
+    type(None): _NULL,
+    bool: _MSGSPEC_SCALARS[types.BoolType],
+    int: _MSGSPEC_SCALARS[types.IntType],
+    str: _STRING,
+}
+"""By the type of a value of an enum or a `Literal`."""
+_PYDANTIC_SCALARS: Final = frozenset(
+    {"bool", "int", "float", "date", "datetime", "time", "timedelta", "uuid"}
+)
+"""Pydantic converts these from other scalars."""
+
+_Node = Mapping[str, Any]
+"""A part of the core schema of a Pydantic model."""
+
+
+def schema_of(annotations: Mapping[str, Any]) -> Schema:
+    """Return the schema of the arguments of a task, given the annotation of each parameter."""
+    builder = _Builder()
+    parameters = {name: builder.of_annotation(annotation) for name, annotation in annotations.items()}
+    return Schema(properties=_without_open(parameters), definitions=builder.definitions)
+
+
+class _Builder:
+    """Describes annotations, and collects a definition for each model in them."""
+
+    def __init__(self) -> None:
+        self.definitions: dict[str, Schema] = {}
+        self._names: dict[object, str] = {}
+        self._nodes: dict[str, _Node] = {}
+        """The parts of core schemas that others refer to."""
+        self._followed: set[str] = set()
+        """The references of core schemas that are being described."""
+
+    def of_annotation(self, annotation: Any) -> Schema:
+        try:
+            if is_pydantic(annotation):
+                return self._of_pydantic(annotation)
+            return self._of_msgspec(types.type_info(annotation))
+        except RecursionError:  # a type alias that contains itself, or a very long chain of models
+            return ANY
+
+    def _model(self, key: object, name: str, fields: Callable[[], dict[str, Schema]]) -> Schema:
+        """Return a reference to a model's definition. The fields may refer to the model again."""
+        if key not in self._names:
+            self._names[key] = name = f"{name}-{len(self._names)}"  # two models may have one name
+            self.definitions[name] = ANY
+            self.definitions[name] = Schema(properties=_without_open(fields()))
+        return replace(_OBJECT, ref=DEFINITIONS + self._names[key])
+
+    # --- msgspec ------------------------------------------------------------------------------------------
+
+    def _of_msgspec(self, part: types.Type) -> Schema:
+        match part:
+            case types.Metadata():
+                return self._of_msgspec(part.type)
+            case types.UnionType():
+                return _union([self._of_msgspec(each) for each in part.types])
+            case types.LiteralType():
+                return _of_constants(part.values)
+            case types.EnumType():
+                return _of_constants([member.value for member in part.cls.__members__.values()])
+            case types.CollectionType():
+                return replace(_ARRAY, items=self._of_msgspec(part.item_type))
+            case types.TupleType():
+                return replace(_ARRAY, prefix_items=tuple(map(self._of_msgspec, part.item_types)))
+            case types.NamedTupleType() | types.StructType(array_like=True):
+                return _ARRAY
+            case types.DictType():
+                return replace(_OBJECT, additional_properties=self._of_msgspec(part.value_type))
+            case types.StructType() | types.DataclassType() | types.TypedDictType():
+                fields = part.fields
+                return self._model(
+                    ("msgspec", part.cls),
+                    _name_of(part.cls),
+                    lambda: {field.encode_name: self._of_msgspec(field.type) for field in fields},
+                )
+            case types.CustomType() if is_pydantic(part.cls):
+                return self._of_pydantic(part.cls)
+            case _:
+                return _MSGSPEC_SCALARS.get(type(part), ANY)
+
+    # --- Pydantic -----------------------------------------------------------------------------------------
+
+    def _of_pydantic(self, model: type) -> Schema:
+        try:
+            node = dict(pydantic_adapter(model).core_schema)
+        except Exception:  # a model that is not fully defined fails its own jobs, and not the worker's start
+            return ANY
+        return self._of_node(node, takes_numbers=True)
+
+    def _of_node(self, node: _Node, *, takes_numbers: bool) -> Schema:
+        """`takes_numbers`: whether a `str` may take a number, as the model's configuration can allow."""
+
+        def of_inner(inner: _Node | None) -> Schema:
+            return ANY if inner is None else self._of_node(inner, takes_numbers=takes_numbers)
+
+        match node["type"]:
+            case "definitions":
+                self._nodes |= {each["ref"]: each for each in node["definitions"]}
+                return of_inner(node["schema"])
+            case "definition-ref":
+                return self._of_reference(node["schema_ref"])
+            case "model":
+                return self._of_model(node)
+            case "function-after":
+                return of_inner(node["schema"])
+            case "default" if node.get("on_error", "raise") == "raise":
+                return of_inner(node["schema"])
+            case "nullable":
+                return _union([_NULL, of_inner(node["schema"])])
+            case "union":  # a choice may have a label
+                return _union([of_inner(it[0] if isinstance(it, tuple) else it) for it in node["choices"]])
+            case "list" | "set" | "frozenset":
+                return replace(_ARRAY, items=of_inner(node.get("items_schema")))
+            case "dict":
+                return replace(_OBJECT, additional_properties=of_inner(node.get("values_schema")))
+            case "str":
+                return _STRING_OR_NUMBER if node.get("coerce_numbers_to_str", takes_numbers) else _STRING
+            case "none":
+                return _NULL
+            case kind:
+                return _SCALAR if kind in _PYDANTIC_SCALARS else ANY
+
+    def _of_reference(self, reference: str) -> Schema:
+        node = self._nodes.get(reference)
+        if node is None or reference in self._followed:
+            return ANY
+        if node["type"] == "model" and not node.get("root_model"):  # its definition ends a recursion
+            return self._of_model(node)
+        self._followed.add(reference)
+        schema = self._of_node(node, takes_numbers=True)
+        self._followed.remove(reference)
+        return schema
+
+    def _of_model(self, node: _Node) -> Schema:
+        config, inner = node.get("config", {}), node["schema"]
+        takes_numbers = config.get("coerce_numbers_to_str", False)
+        if node.get("custom_init"):  # which may convert anything
+            return ANY
+        if node.get("root_model"):
+            return self._of_node(inner, takes_numbers=takes_numbers)
+        if inner["type"] != "model-fields":  # a validator comes first
+            return ANY
+        if not config.get("validate_by_alias", True):
+            return _OBJECT
+
+        def fields() -> dict[str, Schema]:
+            named = ((field.get("validation_alias", name), field) for name, field in inner["fields"].items())
+            return {
+                key: self._of_node(field["schema"], takes_numbers=takes_numbers)
+                for key, field in named
+                if isinstance(key, str)  # and not a path, or a choice of names
+            }
+
+        return self._model(("pydantic", node["cls"]), _name_of(node["cls"]), fields)
+
+
+def _name_of(model: Any) -> str:
+    """Return the name of a model, without the arguments of a generic one."""
+    return str(model.__name__).partition("[")[0]
+
+
+def _without_open(schemas: Mapping[str, Schema]) -> dict[str, Schema]:
+    return {name: schema for name, schema in schemas.items() if schema != ANY}
+
+
+def _of_constants(values: Sequence[object]) -> Schema:
+    return _union([_CONSTANTS.get(type(value), ANY) for value in values])
+
+
+def _union(choices: Sequence[Schema]) -> Schema:
+    """Return one schema for all choices. Of several arrays, or several objects, the parts stay open."""
+    if not all(choice.type for choice in choices):
+        return ANY
+    union = Schema(tuple(sorted({name for choice in choices for name in choice.type})))
+    arrays, objects, strings = (
+        [choice for choice in choices if name in choice.type] for name in ("array", "object", "string")
+    )
+    if len(arrays) == 1:
+        union = replace(union, items=arrays[0].items, prefix_items=arrays[0].prefix_items)
+    elif any(choice.items is not None for choice in arrays):  # it is still a list that can be empty
+        union = replace(union, items=ANY)
+    if len(objects) == 1:
+        union = replace(union, additional_properties=objects[0].additional_properties, ref=objects[0].ref)
+    if len(strings) == 1:
+        union = replace(union, content_encoding=strings[0].content_encoding)
+    return union
