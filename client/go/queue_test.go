@@ -2,6 +2,7 @@ package millpond
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -231,7 +232,19 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	equal(t, asError(err).Facts["type"], "ValueError")
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", nil)), ErrInvalidArguments)
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1, "c": 1})), ErrInvalidArguments)
+	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]string{"a": "1"})), ErrInvalidArguments)
 	s.is(errOf(tasks.Enqueue(s.ctx, "once", nil)), ErrInvalidRequest)
+
+	var counted []any
+	nilSlices := map[string][]string{"names": nil, "only": nil}
+	s.ok(must(tasks.Enqueue(s.ctx, "count", nilSlices)).Result(s.ctx, &counted))
+	equal(t, counted, []any{0.0, true})
+
+	outdated := s.producer.Tasks("shop") // its list is from a release in which add took other types
+	earlier := must(outdated.find(s.ctx, "add"))
+	earlier.Schemas = []json.RawMessage{[]byte(`{"properties":{"a":{"type":["string"]}}}`)}
+	outdated.declared = []taskInfo{earlier}
+	s.ok(must(outdated.Enqueue(s.ctx, "add", map[string]int{"a": 1})).Result(s.ctx, nil))
 
 	s.is(next(s, cancelled), ErrJobFailed)
 	facts := asError(next(s, crashed)).Facts

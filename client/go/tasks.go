@@ -51,6 +51,7 @@ type taskInfo struct {
 	Keep         float64
 	Rate         *float64
 	Unique, Fair *string
+	Schemas      []json.RawMessage
 }
 
 type jobCall struct {
@@ -72,7 +73,8 @@ func (p *Producer) Tasks(app string) *Tasks { return &Tasks{producer: p, prefix:
 
 // Enqueue stores a job, and returns once it is durable. The task is a full name, an alias, or the part after
 // the last dot, and a worker must have declared it. The arguments are nil, or a map or struct whose JSON has
-// the names of the parameters. [After] and [AtPriority] apply.
+// the names of the parameters. A type that no running release of the task takes gives [ErrInvalidArguments].
+// A nil slice or map arrives as an empty one where the task takes no None. [After] and [AtPriority] apply.
 func (t *Tasks) Enqueue(
 	ctx context.Context,
 	task string,
@@ -81,17 +83,12 @@ func (t *Tasks) Enqueue(
 ) (*Job, error) {
 	ctx, cancel := t.producer.client.limited(ctx)
 	defer cancel()
-	info, err := t.find(ctx, task)
-	if err != nil {
-		return nil, err
-	}
 	s := sendingOf(options)
-	s.priority = cmp.Or(s.priority, info.Priority)
-	call, err := info.call(arguments, s)
+	call, err := t.callOf(ctx, task, arguments, s)
 	if err != nil {
 		return nil, err
 	}
-	s.scheduleID = call.ID
+	s.scheduleID, s.priority = call.ID, call.Priority
 	record := Record{
 		Topic: t.prefix + "queue-" + call.Lane,
 		Key:   []byte(call.ID),
@@ -113,18 +110,32 @@ func (t *Tasks) Enqueue(
 	return &Job{ID: call.ID, tasks: t, call: call}, nil
 }
 
-func (t *Tasks) find(ctx context.Context, name string) (taskInfo, error) {
+// callOf makes the message of a job. It refuses only after reading the list of tasks again, since a release
+// that has just started may take the job.
+func (t *Tasks) callOf(ctx context.Context, name string, arguments any, s sending) (jobCall, error) {
 	t.mu.Lock()
 	declared, isFresh := t.declared, time.Since(t.readAt) < declaredFor
 	t.mu.Unlock()
 	if info, found := named(declared, name); found && isFresh {
-		return info, nil
+		if call, err := info.call(arguments, s); err == nil {
+			return call, nil
+		}
 	}
+	info, err := t.find(ctx, name)
+	if err != nil {
+		return jobCall{}, err
+	}
+	return info.call(arguments, s)
+}
+
+// find reads the list of tasks, and returns one of them.
+func (t *Tasks) find(ctx context.Context, name string) (taskInfo, error) {
 	value, _, err := t.producer.client.readKey(ctx, t.prefix+"state", "tasks", nil)
 	if err != nil && !errors.Is(err, ErrUnknownTopic) {
 		return taskInfo{}, asError(err).withOutcome(false)
 	}
-	if declared = nil; len(value) > 0 {
+	var declared []taskInfo
+	if len(value) > 0 {
 		if err := json.Unmarshal(value, &declared); err != nil {
 			return taskInfo{}, errorf(ErrUnsupportedFormat, "the list of tasks cannot be read").because(err)
 		}
@@ -182,7 +193,7 @@ func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
 	must(rand.Read(random))
 	call := jobCall{
 		ID: fmt.Sprintf("%016x%x", now.UnixNano(), random), Task: t.Name, Lane: t.Queue, Arguments: encoded,
-		EnqueuedMs: now.UnixMilli(), KeepMs: int64(t.Keep * 1000), Priority: s.priority,
+		EnqueuedMs: now.UnixMilli(), KeepMs: int64(t.Keep * 1000), Priority: cmp.Or(s.priority, t.Priority),
 		IsStrict: string(encoded) != "{}",
 	}
 	if t.Rate != nil {
@@ -197,7 +208,7 @@ func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
 	return call, err
 }
 
-// check returns the JSON of the arguments, and the values of all parameters. Workers check their types.
+// check returns the JSON of the arguments, and the values of all parameters.
 func (t taskInfo) check(arguments any) ([]byte, map[string]json.RawMessage, error) {
 	encoded, err := encodeJSON(arguments)
 	if err != nil {
@@ -205,6 +216,11 @@ func (t taskInfo) check(arguments any) ([]byte, map[string]json.RawMessage, erro
 	}
 	if string(encoded) == "null" {
 		encoded = []byte("{}")
+	}
+	if len(encoded) <= argumentBytesMax {
+		if encoded, err = fitToSchemas(encoded, t.Schemas); err != nil {
+			return nil, nil, err
+		}
 	}
 	if len(encoded) > argumentBytesMax {
 		return nil, nil, fmt.Errorf(

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"os"
 	"reflect"
+	"strings"
 	"testing"
 
 	"millpond.invalid/millpond/internal/pb"
@@ -38,6 +39,12 @@ var vectors = func() (v struct {
 	Fair []struct {
 		Template, Digest string
 		Arguments        map[string]json.RawMessage
+	}
+	Schemas   map[string]json.RawMessage
+	Arguments []struct {
+		Schemas       []string
+		Given, Filled json.RawMessage
+		Refused       string
 	}
 	Errors []struct {
 		Number        int32
@@ -141,4 +148,24 @@ func TestErrorsAreThoseOfTheBrokers(t *testing.T) {
 		equal(t, errors.Is(errorOf(detail), ErrOutcomeUnknown), true)
 	}
 	equal(t, errorOf(&pb.ErrorDetail{Code: 9999}).Code, ErrInternal)
+}
+
+func TestArgumentsAreRefusedOrFilledAsTheirSchemasSay(t *testing.T) {
+	for _, each := range vectors.Arguments {
+		var schemas []json.RawMessage
+		for _, name := range each.Schemas {
+			schemas = append(schemas, vectors.Schemas[name])
+		}
+		fitted, err := fitToSchemas(each.Given, schemas)
+		switch {
+		case each.Filled != nil:
+			equal(t, err, nil)
+			equal(t, string(fitted), string(must(encodeJSON(each.Filled))))
+		case each.Refused == "":
+			equal(t, err, nil)
+			equal(t, string(fitted), string(each.Given))
+		case err == nil || !strings.HasPrefix(err.Error(), `"`+each.Refused+`"`):
+			t.Errorf("%s must be refused at %s: %v", each.Given, each.Refused, err)
+		}
+	}
 }

@@ -18,6 +18,12 @@ def add_in_turns(a: int, b: int = 2) -> int:
     return a + b
 
 
+@app.task
+def count(names: list[str], only: list[str] | None = None) -> tuple[int, bool]:
+    """Count, and say whether `only` is None."""
+    return len(names), only is None
+
+
 @app.task(retries=0)
 def fail() -> None:
     """Fail at once."""
