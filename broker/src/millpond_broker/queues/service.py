@@ -204,11 +204,14 @@ class WorkQueues:
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str
     ) -> list[Listed]:
         """Return the messages in this state from offset `start` on, whose latest failure reason contains
-        `reason`. Raises BrokerNotReady if the page would be short only because the filter is behind.
+        `reason`. Raises BrokerNotReady if the page would be short only because the filter is behind, or
+        while a new leader does not know what its predecessor has committed (rule 7).
         """
         self._check_feature_level()
-        log_end = self._partitions.find(queue.topic_id, queue.number).stable_end
-        table = await self._dispatchers.view(*queue)
+        partition = self._partitions.find(queue.topic_id, queue.number)
+        _, leader = partition.leading()
+        log_end = partition.stable_end
+        table = await self._dispatchers.view(*queue, leader.epoch_start)
         is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end
         found, limit = list[Listed](), min(limit, LISTED_MAX)
         # These states need no entry for a message, so each offset of a gap would pass for one.

@@ -11,7 +11,7 @@ import pytest
 from millpond.client import Client
 from millpond.receipts import Outcome
 from millpond.wire.errors import NotLeader
-from tests.sim.cluster.script import play, state_of, within
+from tests.sim.cluster.script import play, replica, state_of, within
 from tests.sim.cluster.world import World
 
 
@@ -94,3 +94,46 @@ def test_offsets_without_a_message_are_not_taken_for_the_end() -> None:
         assert await drain(client, 1) == [b"first", b"second"]
 
     play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("outcome", ["release", "nack"])
+def test_a_message_without_a_delay_is_ready_at_a_leader_whose_clock_is_behind(outcome: Any) -> None:
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=1)
+        async with client.producer() as producer:
+            await producer.send("jobs", b"job")
+        leader = world.hosts[state_of(world, "jobs").leader]
+        leader.clock.skew_ms = 25_000
+        (message,) = await client.receipts.receive("jobs", "g")
+        assert await client.receipts.settle([Outcome(message.receipt, outcome, 0)]) == [None]
+        leader.kill()
+        assert await drain(client) == [b"job"]
+
+    play(story)
+
+
+async def peeked(client: Client) -> int:
+    return len(await client.admin.peek("jobs", "g"))
+
+
+async def drained(client: Client) -> int:
+    return len(await drain(client))
+
+
+@pytest.mark.parametrize("count", [peeked, drained])
+def test_a_new_leader_knows_what_its_predecessor_has_acknowledged_last(count: Any) -> None:
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("jobs", partitions=1, replicas=3)
+        await client.admin.alter_queue("jobs", "g")
+        first, second, third = state_of(world, "jobs").replicas
+        async with client.producer() as producer:
+            await producer.send("jobs", b"job")
+            world.hosts[first].kill()
+            world.hosts[third].pause()  # so the next leader commits nothing for a while
+        await within(30, lambda: client.connection.view.leader("jobs", 0).id == second)
+        await asyncio.sleep(20)  # until the group's coordinator works without those two
+        assert replica(world, second, "jobs").high_watermark == 0
+        world.loop.call_later(2, world.hosts[third].resume)
+        assert await count(client) == 1
+
+    play(story, brokers=5, voters=5)

@@ -322,8 +322,10 @@ class LeaseTable(Supply):
         self._choice.leave(worker)
         self.members += 1
         for held in [] if known is None else known.held.values():
+            tried = AttemptHistory(held.lease.failures, held.lease.deaths)
             for part in list(held.left):
-                self._give_back(held, part, now_ms)
+                held.left.discard(*part)
+                self.outcomes.release(part, tried, now_ms)
         self._update_delivery_order()
 
     def renew(self, worker: str, now: float) -> bool:
@@ -500,9 +502,9 @@ class LeaseTable(Supply):
                 break
         return found
 
-    def _give_back(self, held: Held, records: Range, due_ms: int = 0) -> None:
+    def _give_back(self, held: Held, records: Range) -> None:
         held.left.discard(*records)
-        self.outcomes.give_back(records, AttemptHistory(held.lease.failures, held.lease.deaths), due_ms)
+        self.outcomes.give_back(records, AttemptHistory(held.lease.failures, held.lease.deaths))
 
     def _remove_lease_if_empty(self, worker: Worker, held: Held) -> None:
         if not held.left.count:

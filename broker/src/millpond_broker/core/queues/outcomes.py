@@ -11,7 +11,7 @@ from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, 
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
 from millpond_broker.core.queues.pending_changes import Cause, Death
 from millpond_broker.core.queues.placement.basic import Places
-from millpond_broker.core.queues.progress import Limit, Redelivery
+from millpond_broker.core.queues.progress import Limit, Redelivery, stored_due_ms
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 
 REPEATED_MAX: Final = 1000
@@ -100,7 +100,7 @@ class Outcomes:
                 self._changes.set_redelivery(records, entry._replace(limit=limit, has_slot=True))
                 return False
             case Verdict.RELEASE:
-                self.give_back(records, tried, now_ms + round(1000 * (settlement.delay_s or 0.0)))
+                self.release(records, tried, now_ms, settlement.delay_s or 0.0)
                 return False
         return self.fail(
             records,
@@ -151,9 +151,8 @@ class Outcomes:
         ticket, longest_s = self._changes.new_ticket(), left_s if left_s > 0 else math.inf
         for offset in range(*records):  # jitter, so that records that fail together do not return together
             wait_s = min(longest_s, listed_s * (0.9 + 0.2 * self._jitter())) if delay_s is None else delay_s
-            entry = Redelivery(
-                ticket, now_ms + round(1000 * wait_s), failures, deaths, reason, first_ms=first_ms
-            )
+            due_ms = stored_due_ms(now_ms + round(1000 * wait_s), now_ms)
+            entry = Redelivery(ticket, due_ms, failures, deaths, reason, first_ms=first_ms)
             self._changes.set_redelivery(Range(offset, offset + 1), entry)
         return False
 
@@ -203,9 +202,14 @@ class Outcomes:
                 entry = Redelivery(changes.new_ticket(), 0, failures, deaths, reason, is_dead=True)
                 changes.set_redelivery(Range(offset, offset + 1), entry)
 
-    def give_back(self, records: Range, tried: AttemptHistory, due_ms: int = 0) -> None:
-        """Schedule records for redelivery, without counting a failure."""
-        self._changes.set_redelivery(records, self._released(records, tried, due_ms))
+    def give_back(self, records: Range, tried: AttemptHistory) -> None:
+        """Let records that no handler has got come again before all others, without counting a failure."""
+        self._changes.set_redelivery(records, self._released(records, tried, 0))
+
+    def release(self, records: Range, tried: AttemptHistory, now_ms: int, delay_s: float = 0.0) -> None:
+        """Let records come again after a delay and behind those that are due, without counting a failure."""
+        entry = self._released(records, tried, now_ms + round(1000 * delay_s))
+        self._changes.set_redelivery(records, entry._replace(due_ms=stored_due_ms(entry.due_ms, now_ms)))
 
     def _released(self, records: Range, tried: AttemptHistory, due_ms: int) -> Redelivery:
         entry = Redelivery(

@@ -16,6 +16,14 @@ from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACT
 from millpond_broker.core.queues.shelf.store import Piece, Row, Shelf
 from millpond_broker.core.queues.waiting import among
 
+AT_ONCE_MS: Final = 1
+"""The due time of a record that comes again without a delay. Every leader's clock is past it (rule Q22)."""
+
+
+def stored_due_ms(due_ms: int, now_ms: int) -> int:
+    """Return the `Redelivery.due_ms` of a record that is due at this time."""
+    return AT_ONCE_MS if due_ms <= now_ms else due_ms
+
 
 class Limit(NamedTuple):
     """At most `slots` records of a group have a slot for this key at the same time (rule Q16)."""
@@ -57,6 +65,14 @@ class Redelivery(NamedTuple):
     has_slot: bool = False
     first_ms: int = 0
     """When the first attempt that failed was delivered; 0 unless the queue had `give_up_after` then."""
+
+    def due_at(self, now: float, now_ms: int) -> float:
+        """Return the monotonic time that orders the record among those that wait.
+
+        One without a delay goes behind those that are due. Otherwise a record that is released again and
+        again would hold them up.
+        """
+        return now if self.due_ms == AT_ONCE_MS else now + (self.due_ms - now_ms) / 1000
 
     @property
     def is_parked(self) -> bool:

@@ -46,7 +46,7 @@ class Placement:
             if entry.limit is not None and entry.is_parked:
                 self._parked.add(offset, entry.limit)
             else:
-                self._waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
+                self._waiting.add(offset, entry.due_at(now, now_ms))
             self._waking.pop(offset, None)
 
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:

@@ -80,7 +80,7 @@ class Shelving(Placement):
             elif self._is_surplus(entry, now_ms):
                 self._shelve(Range(offset, offset + 1), TIME)
             else:
-                self._waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
+                self._waiting.add(offset, entry.due_at(now, now_ms))
 
     def _place_woken(self, row: Row, due_at: float) -> None:
         self._waiting.add(row.offset, due_at)
