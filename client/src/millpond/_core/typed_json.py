@@ -45,10 +45,7 @@ class Json(Generic[T]):
         self._dump: Callable[[Any], bytes]
         self._load: Callable[[bytes], T]
         if is_pydantic(annotation):
-            self._dump, self._load = (
-                partial(_dump_pydantic, annotation),
-                pydantic_adapter(annotation).validate_json,
-            )
+            self._dump, self._load = partial(_dump_pydantic, annotation), _adapter(annotation).validate_json
             return
         self._dump = msgspec.json.Encoder(enc_hook=_encode_nested).encode
         self._load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
@@ -107,7 +104,7 @@ class Json(Generic[T]):
         def of_nested(kind: type) -> dict[str, Any]:
             if kind is object:
                 return {"description": "any value"}  # msgspec refuses an empty schema
-            found: dict[str, Any] = pydantic_adapter(kind).json_schema()
+            found: dict[str, Any] = _adapter(kind).json_schema()
             definitions.update(found.pop("$defs", {}))  # references start at the root of the document
             return found
 
@@ -210,15 +207,14 @@ def is_pydantic(kind: object) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def pydantic_adapter(model: type) -> Any:
-    """Return the `TypeAdapter` of such a class."""
+def _adapter(model: type) -> Any:
     from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it for its model
 
     return TypeAdapter(model)
 
 
 def _dump_pydantic(model: type, value: object) -> bytes:
-    data: bytes = pydantic_adapter(model).dump_json(value, by_alias=True, round_trip=True, warnings="error")
+    data: bytes = _adapter(model).dump_json(value, by_alias=True, round_trip=True, warnings="error")
     return data
 
 
@@ -234,4 +230,4 @@ def _decode_nested(kind: type, parsed: object) -> object:
     import msgspec  # noqa: PLC0415 - as above
 
     # A strict model takes a text for a time only from JSON, not from parsed values.
-    return parsed if kind is object else pydantic_adapter(kind).validate_json(msgspec.json.encode(parsed))
+    return parsed if kind is object else _adapter(kind).validate_json(msgspec.json.encode(parsed))

@@ -7,6 +7,7 @@ all before a validator. So this module describes only the types that it knows, a
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ from msgspec import inspect as types
 from msgspec.structs import replace
 
 from millpond._core.tasks.schemas import ANY, DEFINITIONS, Schema
-from millpond._core.typed_json import is_pydantic, pydantic_adapter
+from millpond._core.typed_json import is_pydantic
 
 _NULL: Final = Schema(("null",))
 _STRING: Final = Schema(("string",))
@@ -47,47 +48,63 @@ _CONSTANTS: Final[dict[type, Schema]] = {
     str: _STRING,
 }
 """By the type of a value of an enum or a `Literal`."""
-_PYDANTIC_SCALARS: Final = frozenset(
-    {"bool", "int", "float", "date", "datetime", "time", "timedelta", "uuid"}
+_PYDANTIC_SCALARS: Final = {"none": _NULL, "bytes": _BYTES} | dict.fromkeys(
+    ("bool", "int", "float", "decimal", "date", "datetime", "time", "timedelta", "uuid"), _SCALAR
 )
-"""Pydantic converts these from other scalars."""
+"""Pydantic converts most of these from other scalars."""
+_COERCES_NUMBERS: Final = "coerce_numbers_to_str"
+_UNKNOWN_CONFIG: Final = {_COERCES_NUMBERS: True}
+"""The most lenient configuration, for a part that several models may share."""
 
 _Node = Mapping[str, Any]
 """A part of the core schema of a Pydantic model."""
+_Fields = Callable[[], dict[str, Schema]]
+"""Describes the fields of a model."""
 
 
 def schema_of(annotations: Mapping[str, Any]) -> Schema:
     """Return the schema of the arguments of a task, given the annotation of each parameter."""
     builder = _Builder()
     parameters = {name: builder.of_annotation(annotation) for name, annotation in annotations.items()}
-    return Schema(properties=_without_open(parameters), definitions=builder.definitions)
+    return Schema(properties=_without_open(parameters), definitions=builder.definitions())
 
 
 class _Builder:
     """Describes annotations, and collects a definition for each model in them."""
 
     def __init__(self) -> None:
-        self.definitions: dict[str, Schema] = {}
         self._names: dict[object, str] = {}
+        self._undefined: deque[tuple[str, _Fields]] = deque()
+        """The models whose fields are not described yet. So a long chain of models needs no deep stack."""
         self._nodes: dict[str, _Node] = {}
         """The parts of core schemas that others refer to."""
-        self._followed: set[str] = set()
-        """The references of core schemas that are being described."""
+        self._described: dict[str, Schema] = {}
+        """The schemas of those parts."""
 
     def of_annotation(self, annotation: Any) -> Schema:
         try:
             if is_pydantic(annotation):
                 return self._of_pydantic(annotation)
             return self._of_msgspec(types.type_info(annotation))
-        except RecursionError:  # a type alias that contains itself, or a very long chain of models
+        except RecursionError:  # a type alias that contains itself
             return ANY
 
-    def _model(self, key: object, name: str, fields: Callable[[], dict[str, Schema]]) -> Schema:
+    def definitions(self) -> dict[str, Schema]:
+        """Describe the models of all annotations, and those in their fields."""
+        found: dict[str, Schema] = {}
+        while self._undefined:
+            name, fields = self._undefined.popleft()
+            try:
+                found[name] = Schema(properties=_without_open(fields()))
+            except RecursionError:  # as above
+                found[name] = ANY
+        return found
+
+    def _model(self, key: object, name: str, fields: _Fields) -> Schema:
         """Return a reference to a model's definition. The fields may refer to the model again."""
         if key not in self._names:
-            self._names[key] = name = f"{name}-{len(self._names)}"  # two models may have one name
-            self.definitions[name] = ANY
-            self.definitions[name] = Schema(properties=_without_open(fields()))
+            self._names[key] = f"{name}-{len(self._names)}"  # two models may have one name
+            self._undefined.append((self._names[key], fields))
         return replace(_OBJECT, ref=DEFINITIONS + self._names[key])
 
     # --- msgspec ------------------------------------------------------------------------------------------
@@ -101,7 +118,7 @@ class _Builder:
             case types.LiteralType():
                 return _of_constants(part.values)
             case types.EnumType():
-                return _of_constants([member.value for member in part.cls.__members__.values()])
+                return _of_constants([member._value_ for member in part.cls.__members__.values()])
             case types.CollectionType():
                 return replace(_ARRAY, items=self._of_msgspec(part.item_type))
             case types.TupleType():
@@ -124,18 +141,16 @@ class _Builder:
 
     # --- Pydantic -----------------------------------------------------------------------------------------
 
-    def _of_pydantic(self, model: type) -> Schema:
-        try:
-            node = dict(pydantic_adapter(model).core_schema)
-        except Exception:  # a model that is not fully defined fails its own jobs, and not the worker's start
+    def _of_pydantic(self, model: Any) -> Schema:
+        if not getattr(model, "__pydantic_complete__", False):  # building it now would freeze it too early
             return ANY
-        return self._of_node(node, takes_numbers=True)
+        return self._of_node(model.__pydantic_core_schema__, _UNKNOWN_CONFIG)
 
-    def _of_node(self, node: _Node, *, takes_numbers: bool) -> Schema:
-        """`takes_numbers`: whether a `str` may take a number, as the model's configuration can allow."""
+    def _of_node(self, node: _Node, config: _Node) -> Schema:
+        """`config`: the configuration of the model that has this part."""
 
         def of_inner(inner: _Node | None) -> Schema:
-            return ANY if inner is None else self._of_node(inner, takes_numbers=takes_numbers)
+            return ANY if inner is None else self._of_node(inner, config)
 
         match node["type"]:
             case "definitions":
@@ -143,59 +158,65 @@ class _Builder:
                 return of_inner(node["schema"])
             case "definition-ref":
                 return self._of_reference(node["schema_ref"])
-            case "model":
+            case "model" | "dataclass" | "typed-dict":
                 return self._of_model(node)
             case "function-after":
                 return of_inner(node["schema"])
+            case "json-or-python":
+                return of_inner(node["json_schema"])
             case "default" if node.get("on_error", "raise") == "raise":
                 return of_inner(node["schema"])
             case "nullable":
                 return _union([_NULL, of_inner(node["schema"])])
             case "union":  # a choice may have a label
                 return _union([of_inner(it[0] if isinstance(it, tuple) else it) for it in node["choices"]])
-            case "list" | "set" | "frozenset":
+            case "list" | "set" | "frozenset" | "deque":
                 return replace(_ARRAY, items=of_inner(node.get("items_schema")))
+            case "tuple" if "variadic_item_index" not in node:
+                return replace(_ARRAY, prefix_items=tuple(map(of_inner, node["items_schema"])))
+            case "tuple" if len(node["items_schema"]) == 1:
+                return replace(_ARRAY, items=of_inner(node["items_schema"][0]))
             case "dict":
-                return replace(_OBJECT, additional_properties=of_inner(node.get("values_schema")))
+                may_omit_items = node.get("keys_schema", {}).get("type") == "default"
+                values = ANY if may_omit_items else of_inner(node.get("values_schema"))
+                return replace(_OBJECT, additional_properties=values)
             case "str":
-                return _STRING_OR_NUMBER if node.get("coerce_numbers_to_str", takes_numbers) else _STRING
-            case "none":
-                return _NULL
+                takes_numbers = node.get(_COERCES_NUMBERS, config.get(_COERCES_NUMBERS, False))
+                return _STRING_OR_NUMBER if takes_numbers else _STRING
             case kind:
-                return _SCALAR if kind in _PYDANTIC_SCALARS else ANY
+                return _PYDANTIC_SCALARS.get(kind, ANY)
 
     def _of_reference(self, reference: str) -> Schema:
-        node = self._nodes.get(reference)
-        if node is None or reference in self._followed:
-            return ANY
-        if node["type"] == "model" and not node.get("root_model"):  # its definition ends a recursion
-            return self._of_model(node)
-        self._followed.add(reference)
-        schema = self._of_node(node, takes_numbers=True)
-        self._followed.remove(reference)
-        return schema
+        if reference not in self._described and reference in self._nodes:
+            self._described[reference] = ANY  # for the places at which it contains itself
+            self._described[reference] = self._of_node(self._nodes[reference], _UNKNOWN_CONFIG)
+        return self._described.get(reference, ANY)
 
     def _of_model(self, node: _Node) -> Schema:
-        config, inner = node.get("config", {}), node["schema"]
-        takes_numbers = config.get("coerce_numbers_to_str", False)
+        """Describe a model, a dataclass or a TypedDict."""
+        config, inner = node.get("config", _UNKNOWN_CONFIG), node.get("schema", node)
         if node.get("custom_init"):  # which may convert anything
             return ANY
         if node.get("root_model"):
-            return self._of_node(inner, takes_numbers=takes_numbers)
-        if inner["type"] != "model-fields":  # a validator comes first
+            return self._of_node(inner, config)
+        if inner["type"] not in ("model-fields", "dataclass-args", "typed-dict"):  # a validator comes first
             return ANY
-        if not config.get("validate_by_alias", True):
+        if "cls" not in node or not config.get("validate_by_alias", True):
             return _OBJECT
 
         def fields() -> dict[str, Schema]:
-            named = ((field.get("validation_alias", name), field) for name, field in inner["fields"].items())
+            given = inner["fields"]
+            by_name = given if isinstance(given, Mapping) else {field["name"]: field for field in given}
+            keyed = ((field.get("validation_alias", name), field) for name, field in by_name.items())
             return {
-                key: self._of_node(field["schema"], takes_numbers=takes_numbers)
-                for key, field in named
-                if isinstance(key, str)  # and not a path, or a choice of names
+                key: self._of_node(field["schema"], config)
+                for key, field in keyed
+                if isinstance(key, str) and field.get("init", True)  # other aliases are paths, or choices
             }
 
-        return self._model(("pydantic", node["cls"]), _name_of(node["cls"]), fields)
+        # A dataclass has other fields for each argument of its type, and the configuration of its model.
+        key = node["cls"] if node["type"] == "model" else id(node)
+        return self._model(("pydantic", key), _name_of(node["cls"]), fields)
 
 
 def _name_of(model: Any) -> str:

@@ -127,7 +127,7 @@ class Worker:
 
     async def __aenter__(self) -> Self:
         app, session, loop = self._app, self._app.session, asyncio.get_running_loop()
-        self._infos = [declaration_of(task) for task in app.tasks.values()]  # a wrong annotation raises here
+        self._infos = [task.info for task in app.tasks.values()]  # a wrong annotation raises here
         async with AsyncExitStack() as stack:
             if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
                 watch_executors(loop)
@@ -289,8 +289,10 @@ class Worker:
                         opening = self._opened(backend, lane, queues(queue_of(lane)), pool)
                         lanes.start(take(*await leases.enter_async_context(opening)), "lane")
 
-            code = _release_of(self._app, encode(self._infos))
-            release = Declarer(backend, code, self._infos, self._queues, _log.warning)
+            # This comes after the lifespans, which may complete the models of arguments.
+            declarations = [declaration_of(self._app.tasks[info.name]) for info in self._infos]
+            code = _release_of(self._app, encode(declarations))
+            release = Declarer(backend, code, declarations, self._queues, _log.warning)
             await release.declare()
             await open_new_lanes()
             self._obstacle = ""

@@ -1,10 +1,12 @@
 """The schema that a worker declares refuses wrong types, and nothing that the worker would take."""
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from unittest.mock import patch
 from uuid import UUID
 
 import attrs
@@ -18,6 +20,7 @@ from millpond._core.tasks.call import encode
 from millpond._core.tasks.schemas import check_types
 from millpond.errors import InvalidArguments
 from millpond.tasks import App
+from millpond.tasks._declared_types import _Builder
 from millpond.tasks.task import declaration_of
 
 T = TypeVar("T")
@@ -125,6 +128,21 @@ class Either(pydantic.BaseModel):
     a: list[Named] | list[list[int]] | Named | dict[str, list[int]] = []
 
 
+class Containers(pydantic.BaseModel):
+    a: Sequence[str] | None = None
+    b: dict[pydantic.OnErrorOmit[int], tuple[str, ...]] = {}
+
+
+class Holder(pydantic.BaseModel):
+    a: Typed | bytes = b""
+    b: Tree | tuple[str, Decimal] | None = None
+
+
+@pydantic.dataclasses.dataclass
+class Validated:
+    a: tuple[str, ...] = ()
+
+
 class Undefined(pydantic.BaseModel):
     a: "Missing"  # noqa: F821 - that is the point
 
@@ -135,6 +153,7 @@ ANNOTATIONS = [
     *(list, dict, list[str], set[int], tuple[int, ...], tuple[str], dict[int, float], list[int] | Tree),
     *(Tree, Renamed, Cat | Dog, Row, Pair, Typed, Box[str], Box[list[int]] | None),
     *(Model, Named, Coercing, Aliased, ByName, Converting, Wrapping, Checked, Initialised, Nested, Either),
+    *(Containers, Holder, Validated),
     *(list[Model], Named | None, dict[str, Wrapping], list[Undefined]),
 ]
 SCALARS = [None, True, 1, 1.5, "1", "one", "", "2026-01-01", "PT1S", str(UUID(int=1))]
@@ -187,7 +206,10 @@ def test_what_a_caller_refuses_the_worker_refuses_too_and_so_does_a_validator_of
         (Model, {"b": [{"b": {}}]}, "expected array or null, got object - at `$.b[0].b`"),
         (list[Named], [{"a": 1}], "expected string, got integer - at `$[0].a`"),
         (Aliased, {"b": "1"}, "expected array, got string - at `$.b`"),
-        (Checked, {"a": []}, "expected string, got array - at `$.a`"),
+        (Checked, {"b": {"a": []}}, "expected string, got array - at `$.b.a`"),
+        (Containers, {"a": "1"}, "expected array or null, got string - at `$.a`"),
+        (Holder, {"b": {"b": None}}, "expected array, got null - at `$.b.b`"),
+        (Validated, {"a": [1]}, "expected string, got integer - at `$.a[0]`"),
     ],
 )
 def test_a_wrong_type_is_refused_with_its_place(annotation, value, reason):
@@ -203,3 +225,21 @@ def test_what_the_next_release_may_add_is_not_refused(annotation, value):
     check_types(declaration_of(task), arguments)
     with pytest.raises(InvalidArguments):
         task.signature.decode(arguments, is_strict=True)
+
+
+def test_a_deferred_model_is_not_built_by_its_declaration():
+    class Deferred(pydantic.BaseModel, defer_build=True):
+        a: int
+
+    declaration_of(task_of(Deferred))
+    assert not Deferred.__pydantic_complete__
+
+
+def test_each_of_many_models_that_refer_to_each_other_is_visited_once():
+    names, models = [f"Root{number}" for number in range(7)], {"pydantic": pydantic, "__name__": __name__}
+    for name in names:
+        exec(f"class {name}(pydantic.RootModel):\n root: 'int | list[{' | '.join(names)}]'", models)
+    models["Root0"].model_rebuild(_types_namespace=models)
+    with patch.object(_Builder, "_of_model", autospec=True, side_effect=_Builder._of_model) as visit:
+        declaration_of(task_of(models["Root0"]))
+    assert visit.call_count == len(names)
