@@ -33,10 +33,11 @@ func (m *mismatch) Error() string {
 	return fmt.Sprintf("%.300q must be %s, not %s", strings.TrimPrefix(m.path, "."), expected, m.found)
 }
 
-// fitToSchemas returns the arguments for the first of the schemas that takes their types, or else the
-// complaint of the first. Go encodes a nil slice or map as null, so a null becomes empty where it has to.
+// fitToSchemas returns the arguments unchanged if one of the schemas takes their types. Go encodes a nil slice
+// or map as null, so it otherwise tries empty values in place of nulls. Its error is from the first schema.
 func fitToSchemas(arguments []byte, schemas []json.RawMessage) ([]byte, error) {
 	var complaint error
+	var filled any
 	for _, encoded := range schemas {
 		var root schema
 		var values any
@@ -48,13 +49,16 @@ func fitToSchemas(arguments []byte, schemas []json.RawMessage) ([]byte, error) {
 		fitter := fitter{definitions: root.Definitions}
 		values, wrong := fitter.fit(values, &root)
 		switch {
-		case wrong == nil && fitter.hasFilled:
-			return encodeJSON(values)
-		case wrong == nil:
+		case wrong == nil && !fitter.hasFilled:
 			return arguments, nil
-		case complaint == nil:
+		case wrong == nil && filled == nil:
+			filled = values
+		case wrong != nil && complaint == nil:
 			complaint = wrong
 		}
+	}
+	if filled != nil {
+		return encodeJSON(filled)
 	}
 	return arguments, complaint
 }
