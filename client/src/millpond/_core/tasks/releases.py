@@ -71,6 +71,8 @@ class Declarer:
         self._served = [task for task in tasks if queues is None or task.queue in queues]
         self._warn = warn
         self._has_declared = False
+        self._has_listed_earlier = False
+        """Whether workers of feature level 10 were running when this one last listed the tasks."""
         self._unchecked: set[str] = set()
         """The tasks whose lack of a schema this worker has warned of."""
 
@@ -97,9 +99,14 @@ class Declarer:
         release = known.releases[name]
         is_checking = any(plan.unchecked_ms for plan in known.decided_by(name).values())
         is_due = port.now_ms() - release.applied_ms >= (BEAT_MS if is_checking else AGAIN_MS)
-        if self._worker in release.speakers and (is_start or is_due or release.applied != known.revision):
-            await self._publish_tasks(keeps_all=earlier.has_workers(port.now_ms()))
-            await self._apply(known)
+        is_outdated = is_start or is_due or release.applied != known.revision
+        has_earlier = earlier.has_workers(port.now_ms())
+        if self._worker in release.speakers:
+            if is_outdated or has_earlier != self._has_listed_earlier:
+                await self._publish_tasks(keeps_all=has_earlier)
+                self._has_listed_earlier = has_earlier
+            if is_outdated:
+                await self._apply(known)
         self._has_declared = True
 
     def _name_release(self, schedules: list[str]) -> str:

@@ -11,6 +11,7 @@ from msgspec import Raw
 from millpond._core.tasks.call import decode_call, encode
 from millpond._core.tasks.deploys import GONE_MS, SPEAKERS
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import LOOK_MS, Declarer, declared_task, declared_tasks
 from millpond._core.tasks.schemas import LIST_BYTES_MAX, Declaration, Schema, check_types
 from millpond._core.tasks.ticks import enqueue_run
@@ -211,3 +212,10 @@ async def test_a_stalled_worker_does_not_remove_the_types_of_a_release_that_star
     shop.port.get = stalling_get
     await shop.start(typed("bill", "integer"), task("other"))
     assert await shop.takes("bill") == [1, "one"]
+
+
+async def test_no_type_is_refused_once_a_silent_worker_of_level_10_is_heard_again(shop):
+    worker = await shop.start(typed("bill", "integer"))
+    await shop.port.put([Put("releases", encode({"seen_ms": {"old": shop.clock.now_ms}}), None)])
+    await worker.declare()
+    assert await shop.takes("bill") == [1, "one", None]
