@@ -543,6 +543,28 @@ async def test_a_table_shows_its_own_transaction_at_the_offset_of_a_lost_record(
         assert table.get(b"new") == b"value"
 
 
+def test_a_table_shows_its_own_transaction_before_a_log_start_that_was_lost():
+    async def told(world, client):
+        config = {"cleanup_policy": "compact", "unclean_election": True}
+        await client.admin.create_topic("state", partitions=1, replicas=2, min_insync=1, config=config)
+        leader, follower = (world.hosts[each] for each in state_of(world, "state").replicas)
+        follower.kill()
+        async with client.table("state") as table, client.producer(transactional_id="one") as producer:
+            for number in range(5):
+                await table.set(b"lost", b"%d" % number)
+            await client.admin.trim_topic("state", before=4)
+            await table.catch_up()
+            table._consumer.pause()  # so that it hears of the loss late
+            leader.kill()
+            follower.start()
+            await within(60, lambda: state_of(world, "state").leader == follower.broker_id)
+            async with producer.transaction() as transaction:
+                transaction.set(table, b"new", b"value")
+            assert table.get(b"new") == b"value"
+
+    play(told, brokers=5, voters=5)
+
+
 # --- backups ----------------------------------------------------------------------------------------------
 
 

@@ -127,14 +127,20 @@ class TableReader(Consumer[Any, Any]):
         cursor = self._fetcher.cursors.get(key)
         return 0 if cursor is None else cursor.next_offset
 
-    def shown_to_in(self, partition: int, leader_epoch: int) -> int:
-        """As `shown_to`, for comparing with a record of this epoch. 0 if the reader has none of that epoch:
-        its offset may then be that of records that the log has lost (rule 3).
+    def passed_to(self, partition: int, leader_epoch: int) -> int:
+        """Return the offset below which a record of this epoch was shown, or is before the log start.
+
+        What the reader has fetched in an earlier epoch says nothing about such a record: the log may have
+        lost those offsets, and begin earlier again (rule 3).
         """
         cursor = self._fetcher.cursors.get(TopicPartition(self._topic.name, partition))
-        if cursor is None or cursor.has_diverged or (cursor.fetched_epoch or 0) < leader_epoch:
+        log_start = self.log_starts.get(partition, 0)
+        if cursor is None or cursor.has_diverged:
             return 0
-        return self.shown_to(partition)
+        if (cursor.fetched_epoch or 0) >= leader_epoch:
+            return max(self.shown_to(partition), log_start)
+        is_start_newer_than_fetched = log_start > cursor.fetch_offset
+        return log_start if is_start_newer_than_fetched else 0
 
     def has_shown(self, key: TopicPartition, end: int) -> bool:
         """Whether `step` has returned all records below `end`, or those that have replaced them."""

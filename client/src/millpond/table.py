@@ -371,7 +371,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         }
         with self._changing:
             for pending, records in decoded.items():
-                position = self._consumer.shown_to_in(records.partition, pending.acked_epoch)
+                position = self._consumer.passed_to(records.partition, pending.acked_epoch)
                 self._values.apply_own(records, position)
 
     # --- following the topic ----------------------------------------------------------------------------

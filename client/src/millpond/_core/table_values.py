@@ -145,7 +145,6 @@ class TableValues:
         Another producer's open transaction can hold the reader back for long.
         """
         early = self._early.of(batch.partition)
-        position = max(position, self.log_starts.get(batch.partition, 0))
         for index, (key, value, offset) in enumerate(
             zip(batch.keys, batch.values, batch.offsets, strict=True)
         ):
