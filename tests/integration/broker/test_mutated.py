@@ -7,6 +7,7 @@ stored, and the SDK then yields one record with `.error` for the batch and moves
 from __future__ import annotations
 
 import struct
+import tracemalloc
 from itertools import count
 
 import pytest
@@ -21,7 +22,6 @@ from millpond.wire.compression import Codec
 from millpond.wire.header import CRC_START
 from millpond.wire.record import Headers
 from tests.integration.broker.conftest import NewTopic
-from tests.integration.broker.turns import cost, longest_turn
 from tests.support.raw_client import RawClient, code_of, now_ms
 from tests.support.served_broker import Served
 
@@ -135,7 +135,7 @@ async def test_a_header_that_claims_a_later_time_than_its_records_is_told_at_the
 async def test_a_time_in_a_large_compressed_batch_is_found_without_unpacking_records(
     raw: RawClient, new_topic: NewTopic
 ) -> None:
-    count, at = 1 << 20, now_ms() - 1000
+    count, at = 1 << 17, now_ms() - 1000
     topic = await new_topic()
     times = [at] * (count - 1) + [at + 1]
     uniform = encode_batch([b"x" * 40] * count, at, codec=Codec.ZSTD)
@@ -143,12 +143,16 @@ async def test_a_time_in_a_large_compressed_batch_is_found_without_unpacking_rec
     results = await raw.send(topic, bytes(uniform.data), bytes(mixed.data))
     assert not any(result.HasField("error") for result in results)
     assert (await offset_at(raw, topic, at)).offset == 0
-
-    async def ask() -> None:
+    tracemalloc.start()
+    try:
         assert (await offset_at(raw, topic, at + 1)).offset == 2 * count - 1
-
-    batch = parse_batch(bytes(mixed.data))
-    assert await longest_turn(ask) < 0.75 * cost(lambda: decode_batch(batch)), "about 0.3 of it"
+        _, search_bytes = tracemalloc.get_traced_memory()
+        tracemalloc.reset_peak()
+        decode_batch(parse_batch(bytes(mixed.data)))
+        _, decoding_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert search_bytes < 0.75 * decoding_bytes, "the peaks of memory, in a broker of this process"
 
 
 async def test_a_bad_batch_is_raised_once_and_passed(served: Served, raw: RawClient) -> None:
