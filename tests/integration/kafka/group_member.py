@@ -55,6 +55,8 @@ def main(address: str, group: str, topic: str, strategy: str) -> None:
         for message in consumer.consume(50, 0.1):
             if message.error() is None:
                 read.setdefault(message.partition(), []).append(message.offset())
+            else:
+                print(f"member {os.getpid()} was told {message.error()}", file=sys.stderr)
         for partition, offsets in read.items():
             say(f"{partition} {' '.join(map(str, offsets))}")
             done[partition] = offsets[-1] + 1

@@ -51,7 +51,14 @@ class Setting:
             for partition in range(PARTITIONS):
                 acks = [producer.enqueue(self.name, b"x", partition=partition) for _ in range(count)]
                 self.written |= {(partition, ack.result().offset) for ack in acks}
-        block_until(lambda: self.written <= self.read.keys(), "all is read")
+        try:
+            block_until(lambda: self.written <= self.read.keys(), "all is read")
+        except AssertionError as error:
+            unread = Counter(partition for partition, _ in self.written - self.read.keys())
+            error.add_note(f"unread, by partition: {unread}")
+            error.add_note(f"exit statuses: {[member.process.poll() for member in self.members]}")
+            error.add_note(str(self.client.admin.describe_group(self.name)))
+            raise
 
     @property
     def read(self) -> Counter[tuple[int, int]]:
