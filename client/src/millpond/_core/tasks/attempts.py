@@ -142,7 +142,8 @@ class Attempts:
             status, now_ms = known.status or Status(call), self._port.now_ms()
             is_own = status.call.token == call.token
             is_closed = known.status is None or status.phase in ("failing", "failed")
-            if is_own and is_closed and lease.is_redriven and not is_reopened:
+            is_redrive_used = is_reopened or (lacks_retries and _has_failed_since_redrive(status, lease))
+            if is_own and is_closed and lease.is_redriven and not is_redrive_used:
                 if not await jobs.reopen(call, known.version):
                     await lease.reject("an unfinished job has its unique key")
                     return None
@@ -341,6 +342,14 @@ class Attempts:
             await self._jobs.follow_up([status])
             lease.expire() if status.phase == "expired" else lease.ack()
         return status
+
+
+def _has_failed_since_redrive(status: Status, lease: Lease) -> bool:
+    """Whether an earlier attempt of a redriven message has failed, and its worker died before it said so."""
+    if status.phase != "failing" or status.holder is None:
+        return False
+    was_redriven, attempt, _ = status.holder
+    return was_redriven and attempt < lease.attempt
 
 
 def _is_overtaken(ended: Ended, status: Status) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 from msgspec import json
 
@@ -105,3 +107,16 @@ async def test_a_job_that_a_worker_of_an_earlier_millpond_may_have_had_does_not_
     await Declarer(port, "new", [], None, print).declare()  # which forgets the old worker
     await shop.finish()
     assert shop.runs == runs
+
+
+async def test_a_retried_job_does_not_run_again_if_its_worker_dies_after_storing_its_failure(shop):
+    await shop.enqueue()
+    failure = Ending("error", error=("Error", "", ""), started_ms=shop.port.now_ms())
+    await shop.attempts.finish([(await shop.begin())._replace(ending=failure)])
+    await shop.jobs.retry("job")
+    retried = (await shop.begin())._replace(ending=failure)
+    with patch.object(Attempts, "_settle", side_effect=ConnectionError), pytest.raises(ConnectionError):
+        await shop.attempts.finish([retried])
+    retried.lease.nack(0.0, "the worker was lost")
+    assert await shop.begin() is None
+    assert ((await shop.jobs.look("job")).state, shop.runs) == ("failed", [1, 2])
