@@ -198,7 +198,7 @@ def _missed(model: Model, team: Team, entry: Entry) -> str | None:
     log = entry.log
     if entry.at > model.owed_until or (team.starts_at_end and entry.at <= team.began_at):
         return None
-    if entry.has_returned:
+    if any(each.has_returned for each in entry.lineage()):
         return None
     if entry in team.refused and entry.at < model.letters_lost_at:
         return None

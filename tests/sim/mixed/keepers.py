@@ -4,7 +4,7 @@ they do not die: what they have deleted, they bring back.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextvars import Context
 from typing import Final
 
@@ -19,7 +19,7 @@ from millpond.wire.header import Attributes, parse_header
 from millpond.wire.record import Record
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.judge import acknowledged, judge_read, judge_whole
-from tests.sim.mixed.model import Backup, Topic
+from tests.sim.mixed.model import Backup, Log, Topic
 from tests.sim.mixed.stage import Program, Stage
 
 PARTITIONS_MAX: Final = 4
@@ -171,17 +171,20 @@ class Archivist(Keeper):
     async def _back_up(self, client: Client, topic: Topic) -> None:
         began_at = self.model.now()
         promised = {each: acknowledged(each, began_at) for each in self.model.living()}
+        starts = {log: log.start for each in promised for log in each.logs}
         first_version = self.world.image.version
         saved = await back_up(
             client, self._shelf, progress=_Busy(self, self.habit("backup stands still", 0.0, 0.5))
         )
         snapshot = await read_snapshot(self._shelf, saved.id)
         backups = {each.topic: each for each in self._read(snapshot, began_at)}
+        self._note_returned(snapshot, starts)
         is_partial = False
         for each, backup in backups.items():
             each.features.add("backup")
             if not each.is_deleted:
                 down = self._down_and_reported(each, first_version, saved.missing)
+                down |= self._rotten_and_reported(each, saved.missing)
                 is_partial |= bool(down)
                 wanted = [entry for entry in promised.get(each, ()) if entry.log.number not in down]
                 judge_read("backup-lacks", saved.id, wanted, set(backup.entries.values()))
@@ -194,6 +197,24 @@ class Archivist(Keeper):
         wants = "restore" in self.stage.features and self.goes_on and self.chance("restores", 0.6)
         if wants and is_free and topic in backups:
             await self._restore(client, backups[topic])
+
+    def _note_returned(self, snapshot: Snapshot, starts: Mapping[Log, int]) -> None:
+        """A loss can undo a trim. A snapshot then has records that groups have passed with good reason."""
+        for log, start in starts.items():
+            copy = snapshot.topics.get(log.topic.name)
+            if log.was_cut and copy is not None and copy.id == log.topic.id.hex():
+                for offset in log.entries.keys() & range(copy.partitions[log.number].log_start, start):
+                    log.entries[offset].has_returned = True
+
+    def _rotten_and_reported(self, topic: Topic, missing: Sequence[str]) -> set[int]:
+        """The partitions that the backup says are damaged, if rot has struck in this run (rule 25)."""
+        if not self.world.counts.get("rot"):
+            return set()
+        return {
+            log.number
+            for log in topic.logs
+            if any(text.startswith(f"{topic.name}-{log.number} is damaged") for text in missing)
+        }
 
     def _down_and_reported(self, topic: Topic, first_version: int, missing: Sequence[str]) -> set[int]:
         """The partitions that really had no leader, and that the backup says it lacks (rule 25)."""

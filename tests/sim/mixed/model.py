@@ -165,6 +165,8 @@ class Log:
     """By producer id and epoch."""
     lost: list[Entry] = field(default_factory=list)
     """What was committed and then lost. It is no longer in the other fields."""
+    was_cut: bool = False
+    """Whether it has lost anything that was committed, be it only a marker."""
     restored_to: float = inf
     """Where a loss has cut what a restore had written."""
 
@@ -186,6 +188,7 @@ class Log:
 
     def lose_from(self, offset: int, now: float) -> list[Entry]:
         """Forget the records and markers from this offset on. Return the records."""
+        self.was_cut = True
         for entry in self.entries.values():
             part = entry.part
             if part is not None and (entry.offset >= offset or part.marker_offset >= offset):

@@ -150,7 +150,7 @@ class Watch:
             return
         log = topic.logs[partition.key[1]]
         batches = self._appended.get((host.broker_id, stored.directory.name), [])
-        if log.lost:
+        if log.was_cut or log.lost:
             self._take_returned(log, partition, batches[0].header.base_offset if batches else stored.log_end)
         while batches and batches[0].header.next_offset <= partition.high_watermark:
             batch = batches.pop(0)
