@@ -122,6 +122,7 @@ class Disks:
             position = self._random.randrange(stored.position, stored.end_position)
             host.disk.flip_bit(path, 8 * position + self._random.randrange(8))
             taken.append(offsets)
+            self._world.rotted.add(key)
             self._spots.setdefault(key, []).append(_Spot.at(host, path, max(0, position - AROUND_BYTES + 1)))
 
     def _is_rotten(self, key: Key) -> bool:

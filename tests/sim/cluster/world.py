@@ -79,6 +79,8 @@ class World:
         """Between two rounds of the scrubbers of brokers that start from now on; None for the usual."""
         self.config_of: Callable[[int, int | None], Config] = config_of
         """The settings of a broker, by its id and that pause."""
+        self.rotted: set[tuple[bytes, int]] = set()
+        """The partitions, as (topic id, number), that rot has struck."""
         self.is_mended: Callable[[], bool] = lambda: True
         """Whether all damage is gone that the brokers have to find by themselves."""
         self.forgetful: set[tuple[int, tuple[bytes, int]]] = set()

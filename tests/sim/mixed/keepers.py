@@ -207,13 +207,12 @@ class Archivist(Keeper):
                     log.entries[offset].has_returned = True
 
     def _rotten_and_reported(self, topic: Topic, missing: Sequence[str]) -> set[int]:
-        """The partitions that the backup says are damaged, if rot has struck in this run (rule 25)."""
-        if not self.world.counts.get("rot"):
-            return set()
+        """The partitions that rot has really struck, and that the backup says are damaged (rule 25)."""
         return {
             log.number
             for log in topic.logs
-            if any(text.startswith(f"{topic.name}-{log.number} is damaged") for text in missing)
+            if (topic.id, log.number) in self.world.rotted
+            and any(text.startswith(f"{topic.name}-{log.number} is damaged") for text in missing)
         }
 
     def _down_and_reported(self, topic: Topic, first_version: int, missing: Sequence[str]) -> set[int]:
