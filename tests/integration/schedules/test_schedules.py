@@ -10,9 +10,12 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from millpond._transport.producer.scheduling import SCHEDULES, coordinator_of
 from millpond.client import Client
-from millpond.errors import InvalidRequest, QueueFull, UnknownTopic
+from millpond.errors import InvalidRequest, QueueFull, UnknownPartition, UnknownTopic
 from millpond.testing import LocalCluster
+from millpond.v1 import schedules_pb2 as pb
+from millpond.wire.schedules import PARTITIONS, partition_of
 
 WAIT_SECONDS = 60
 
@@ -121,6 +124,24 @@ async def test_a_message_of_another_priority_enters_the_topic_for_it(client: Cli
             await producer.schedule(target, priority.encode(), delay=0, priority=priority)
     assert [record.value for record in await values(client, f"{target}.low", 1)] == [b"low"]
     assert [record.value for record in await values(client, target, 1)] == [b"normal"]
+
+
+async def test_a_list_is_of_the_partitions_that_it_names_or_is_refused(client: Client, target: str):
+    """So a caller whose view is behind asks again, and misses no partition that has moved."""
+    async with client.producer() as producer:
+        await producer.schedule(target, b"", delay=3600, id="one")
+    connection, own = client.connection, partition_of(target, "one")
+    topic_id = connection.view.topics[target].topic_id
+    link = connection.link(coordinator_of(connection, own))
+
+    async def listed(partition: int) -> list[str]:
+        request = pb.ListScheduledRequest(topic_id=topic_id, limit=10, partitions=[partition])
+        return [each.id for each in (await link.call(SCHEDULES, "List", request, WAIT_SECONDS)).messages]
+
+    assert await listed(own) == ["one"]
+    assert await listed((own + 1) % PARTITIONS) == []
+    with pytest.raises(UnknownPartition):
+        await listed(PARTITIONS)
 
 
 def test_a_program_without_asyncio_schedules_too(millpond_cluster: LocalCluster, millpond_topic: str):

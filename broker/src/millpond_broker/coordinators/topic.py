@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from typing import Final, Generic, Protocol, TypeVar
 
@@ -149,8 +149,12 @@ class Coordinators(Generic[H]):
                 hosted.host.check_serving()
                 yield hosted
 
-    def here(self) -> list[H]:
-        """Return all coordinators on this broker. Raises as `of` if one of them is not serving yet."""
+    def here(self, numbers: Collection[int] = ()) -> list[H]:
+        """Return the coordinators of these partitions, or else all on this broker. Raises as `of` if one of
+        them does not serve here.
+        """
+        if numbers:
+            return [self.at(number) for number in sorted(set(numbers))]
         found = []
         topic = self._metadata.image.topics.get(self._topic.topic_id)
         for number, partition in enumerate(() if topic is None else topic.partitions):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -412,10 +412,10 @@ class Groups:
         for coordinator in self._coordinators.serving():
             yield from coordinator.groups
 
-    async def list(self) -> list[GroupSummary]:
-        """Return the groups that this broker coordinates. Raises CoordinatorLoading."""
+    async def list(self, partitions: Collection[int] = ()) -> list[GroupSummary]:
+        """Return the groups of the coordinators that `Coordinators.here` finds. Raises as that does."""
         return [
             group
-            for coordinator in self._coordinators.here()
+            for coordinator in self._coordinators.here(partitions)
             for group in await coordinator.ask(ListGroups())
         ]

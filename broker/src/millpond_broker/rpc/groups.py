@@ -79,8 +79,9 @@ class GroupService:
 
     # --- administrators -------------------------------------------------------------------------------
 
-    async def _list(self, _request: pb.ListGroupsRequest) -> pb.ListGroupsResponse:
-        groups = [each for each in await self._broker.groups().list() if sees_group(each.group)]
+    async def _list(self, request: pb.ListGroupsRequest) -> pb.ListGroupsResponse:
+        found = await self._broker.groups().list(request.partitions)
+        groups = [each for each in found if sees_group(each.group)]
         return pb.ListGroupsResponse(groups=map(_group_listing, groups))
 
     async def _describe(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:

@@ -105,7 +105,7 @@ class ScheduleService:
         return pb.CancelScheduledResponse(cancelled=cancelled)
 
     async def _list(self, request: pb.ListScheduledRequest) -> pb.ListScheduledResponse:
-        found = await self._broker.schedules().list(request.topic_id, request.limit)
+        found = await self._broker.schedules().list(request.topic_id, request.limit, request.partitions)
         if request.values and sum(each.message.size_bytes for each in found) > LISTED_BYTES_MAX:
             raise InvalidRequest(reason=f"these messages have over {LISTED_BYTES_MAX} bytes; ask for fewer")
         messages = [_scheduled_message(each, has_value=request.values) for each in found]
@@ -123,7 +123,7 @@ class ScheduleService:
             )
 
         found, has_more = await self._broker.schedules().scan(
-            tuple(request.after) or None, is_wanted, request.limit
+            tuple(request.after) or None, is_wanted, request.limit, request.partitions
         )
         messages = [
             pb.ScannedMessage(

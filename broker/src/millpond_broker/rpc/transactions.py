@@ -186,8 +186,8 @@ class TransactionService:
         found = self._transactions.producers(request.topic_id, request.partition)
         return pb.ListProducersResponse(producers=[pb.ActiveProducer(**each._asdict()) for each in found])
 
-    async def _list(self, _request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:
-        found = await self._transactions.list()
+    async def _list(self, request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:
+        found = await self._transactions.list(request.partitions)
         sees_all, own = sees_cluster(), _owner_name()
         return pb.ListTransactionsResponse(
             ids=[_transactional_id_message(each) for each in found if sees_all or each.principal == own],

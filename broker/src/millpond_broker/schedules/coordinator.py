@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -553,18 +553,22 @@ class Schedules:
             raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
         return await self._coordinator_at(partition).find(topic_id, message_id)
 
-    async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
-        """Return a topic's `limit` earliest scheduled messages, of those that this broker coordinates."""
+    async def list(self, topic_id: bytes, limit: int, partitions: Collection[int] = ()) -> list[Listed]:
+        """Return a topic's `limit` earliest messages at the coordinators that `Coordinators.here` finds."""
         topic_of(self._metadata, topic_id)
         if not 1 <= limit <= LIST_MAX:
             raise InvalidRequest(reason=f"the limit must be from 1 to {LIST_MAX}, not {limit}")
         found: list[Listed] = []
-        for coordinator in self._coordinators.here():
+        for coordinator in self._coordinators.here(partitions):
             found += await coordinator.list(topic_id, limit)
         return sorted(found, key=lambda each: (each.message.due_ms, each.id))[:limit]
 
     async def scan(
-        self, after: Position | None, is_wanted: Callable[[bytes], bool], limit: int
+        self,
+        after: Position | None,
+        is_wanted: Callable[[bytes], bool],
+        limit: int,
+        partitions: Collection[int] = (),
     ) -> tuple[dict[Position, Listed], bool]:
         """Return this broker's next messages for the wanted topics, and whether it has more."""
         if not 1 <= limit <= SCAN_MAX or (after is not None and len(after) != 4):
@@ -576,7 +580,7 @@ class Schedules:
         while True:  # until a message is found, since a position is all that tells where to go on
             entries = {
                 position: (coordinator, entry)
-                for coordinator in self._coordinators.here()
+                for coordinator in self._coordinators.here(partitions)
                 for position, entry in (await coordinator.entries_after(after, is_wanted, limit + 1)).items()
             }
             for position in sorted(entries)[: limit + 1]:

@@ -7,7 +7,7 @@ that it assigns have the same remainder, so a broker that finds a transaction kn
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -511,9 +511,10 @@ class Transactions:
             )
         return await self._coordinators.at(number).hold_commits(holder, seconds, topic_ids)
 
-    async def list(self) -> list[r.Listed]:
-        """Return the transactional ids that this broker coordinates. Raises CoordinatorLoading."""
-        return [listed for coordinator in self._coordinators.here() for listed in await coordinator.list()]
+    async def list(self, partitions: Collection[int] = ()) -> list[r.Listed]:
+        """Return the ids of the coordinators that `Coordinators.here` finds. Raises as that does."""
+        coordinators = self._coordinators.here(partitions)
+        return [listed for coordinator in coordinators for listed in await coordinator.list()]
 
     async def acknowledged(
         self, topic_id: bytes, number: int, transaction: Transaction, records: int

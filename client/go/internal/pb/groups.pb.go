@@ -1181,7 +1181,10 @@ func (*LeaveGroup) Descriptor() ([]byte, []int) {
 }
 
 type ListGroupsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The partitions of `__groups` to answer for. A broker that does not lead one of them refuses, so that no
+	// list lacks a partition that has just moved. Empty: all that it leads.
+	Partitions    []uint32 `protobuf:"varint,1,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1214,6 +1217,13 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
 	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ListGroupsRequest) GetPartitions() []uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
 }
 
 type ListGroupsResponse struct {
@@ -1825,8 +1835,11 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\fGroupOffsets\x122\n" +
 	"\aoffsets\x18\x01 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\"\f\n" +
 	"\n" +
-	"LeaveGroup\"\x13\n" +
-	"\x11ListGroupsRequest\"G\n" +
+	"LeaveGroup\"3\n" +
+	"\x11ListGroupsRequest\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x01 \x03(\rR\n" +
+	"partitions\"G\n" +
 	"\x12ListGroupsResponse\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.millpond.v1.GroupListingR\x06groups\"h\n" +
 	"\fGroupListing\x12\x14\n" +

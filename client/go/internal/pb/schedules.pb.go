@@ -817,7 +817,10 @@ type ListScheduledRequest struct {
 	// At most 10,000.
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Include values and headers.
-	Values        bool `protobuf:"varint,3,opt,name=values,proto3" json:"values,omitempty"`
+	Values bool `protobuf:"varint,3,opt,name=values,proto3" json:"values,omitempty"`
+	// The partitions of `__scheduled` to answer for. A broker that does not lead one of them refuses, so that no
+	// list lacks a partition that has just moved. Empty: all that it leads.
+	Partitions    []uint32 `protobuf:"varint,4,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -873,6 +876,13 @@ func (x *ListScheduledRequest) GetValues() bool {
 	return false
 }
 
+func (x *ListScheduledRequest) GetPartitions() []uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
 type ListScheduledResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The messages that are due soonest, in order of due time.
@@ -925,8 +935,10 @@ type ScanScheduledRequest struct {
 	// The position of the last message that was read. Empty: from the beginning.
 	After []uint64 `protobuf:"varint,2,rep,packed,name=after,proto3" json:"after,omitempty"`
 	// At most 1,000.
-	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	Values        bool   `protobuf:"varint,4,opt,name=values,proto3" json:"values,omitempty"`
+	Limit  uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Values bool   `protobuf:"varint,4,opt,name=values,proto3" json:"values,omitempty"`
+	// As in ListScheduledRequest.
+	Partitions    []uint32 `protobuf:"varint,5,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -987,6 +999,13 @@ func (x *ScanScheduledRequest) GetValues() bool {
 		return x.Values
 	}
 	return false
+}
+
+func (x *ScanScheduledRequest) GetPartitions() []uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
 }
 
 type ScanScheduledResponse struct {
@@ -1279,18 +1298,24 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\"P\n" +
 	"\x15FindScheduledResponse\x127\n" +
-	"\amessage\x18\x01 \x01(\v2\x1d.millpond.v1.ScheduledMessageR\amessage\"_\n" +
+	"\amessage\x18\x01 \x01(\v2\x1d.millpond.v1.ScheduledMessageR\amessage\"\x7f\n" +
 	"\x14ListScheduledRequest\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x16\n" +
-	"\x06values\x18\x03 \x01(\bR\x06values\"R\n" +
+	"\x06values\x18\x03 \x01(\bR\x06values\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x04 \x03(\rR\n" +
+	"partitions\"R\n" +
 	"\x15ListScheduledResponse\x129\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1d.millpond.v1.ScheduledMessageR\bmessages\"u\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1d.millpond.v1.ScheduledMessageR\bmessages\"\x95\x01\n" +
 	"\x14ScanScheduledRequest\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x14\n" +
 	"\x05after\x18\x02 \x03(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x16\n" +
-	"\x06values\x18\x04 \x01(\bR\x06values\"k\n" +
+	"\x06values\x18\x04 \x01(\bR\x06values\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x05 \x03(\rR\n" +
+	"partitions\"k\n" +
 	"\x15ScanScheduledResponse\x127\n" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.millpond.v1.ScannedMessageR\bmessages\x12\x19\n" +
 	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"\x80\x01\n" +

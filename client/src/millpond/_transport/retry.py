@@ -60,6 +60,14 @@ def leader_of(view: ClusterView, partition: TopicPartition) -> int:
     return leader.id
 
 
+def coordinated_by(view: ClusterView, topic: str, broker: int) -> list[int]:
+    """Return the partitions of an internal topic that a broker leads. A request for a list names them, so
+    that the broker refuses it if one of them has moved.
+    """
+    known = view.topics.get(topic)
+    return [] if known is None else [each.partition for each in known.partitions if each.leader == broker]
+
+
 def find_coordinator(view: ClusterView, topic: str, key: str | int) -> int | None:
     """Return the id of the broker that leads a partition of an internal topic, or None if there is none now.
 

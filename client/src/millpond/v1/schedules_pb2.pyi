@@ -128,14 +128,16 @@ class FindScheduledResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[ScheduledMessage, _Mapping]] = ...) -> None: ...
 
 class ListScheduledRequest(_message.Message):
-    __slots__ = ("topic_id", "limit", "values")
+    __slots__ = ("topic_id", "limit", "values", "partitions")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     limit: int
     values: bool
-    def __init__(self, topic_id: _Optional[bytes] = ..., limit: _Optional[int] = ..., values: bool = ...) -> None: ...
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic_id: _Optional[bytes] = ..., limit: _Optional[int] = ..., values: bool = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListScheduledResponse(_message.Message):
     __slots__ = ("messages",)
@@ -144,16 +146,18 @@ class ListScheduledResponse(_message.Message):
     def __init__(self, messages: _Optional[_Iterable[_Union[ScheduledMessage, _Mapping]]] = ...) -> None: ...
 
 class ScanScheduledRequest(_message.Message):
-    __slots__ = ("topic_id", "after", "limit", "values")
+    __slots__ = ("topic_id", "after", "limit", "values", "partitions")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     after: _containers.RepeatedScalarFieldContainer[int]
     limit: int
     values: bool
-    def __init__(self, topic_id: _Optional[bytes] = ..., after: _Optional[_Iterable[int]] = ..., limit: _Optional[int] = ..., values: bool = ...) -> None: ...
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic_id: _Optional[bytes] = ..., after: _Optional[_Iterable[int]] = ..., limit: _Optional[int] = ..., values: bool = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ScanScheduledResponse(_message.Message):
     __slots__ = ("messages", "has_more")

@@ -165,8 +165,10 @@ class EndTransactionResponse(_message.Message):
     def __init__(self, next: _Optional[_Union[TransactionName, _Mapping]] = ...) -> None: ...
 
 class ListTransactionsRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("partitions",)
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ListTransactionsResponse(_message.Message):
     __slots__ = ("ids", "open")

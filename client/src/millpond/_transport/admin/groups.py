@@ -12,7 +12,7 @@ from millpond._core.consumer.member import Position
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS, GROUPS_TOPIC, coordinator_of
-from millpond._transport.retry import Retry
+from millpond._transport.retry import Retry, coordinated_by
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
 
@@ -59,7 +59,7 @@ async def list_groups(
     found: dict[str, groups_pb2.GroupListing] = {}
     asked: set[int] = set()
     heard: set[Leadership] = set()
-    retry, request = Retry(connection, deadline), groups_pb2.ListGroupsRequest()
+    retry = Retry(connection, deadline)
     while True:
         running = {broker.id for broker in connection.view.brokers.values() if broker.state == "running"}
         led = _leaderships(connection.view)
@@ -69,8 +69,15 @@ async def list_groups(
                 return [found[name] for name in sorted(found)]
             await retry.pause(BrokerNotReady(reason=NO_COORDINATOR))
             continue
+        requests = {
+            broker: groups_pb2.ListGroupsRequest(
+                partitions=coordinated_by(connection.view, GROUPS_TOPIC, broker)
+            )
+            for broker in waiting
+        }
         answers = await asyncio.gather(
-            *(retry.call(broker, GROUPS, "ListGroups", request) for broker in waiting), return_exceptions=True
+            *(retry.call(broker, GROUPS, "ListGroups", requests[broker]) for broker in waiting),
+            return_exceptions=True,
         )
         error: MillpondError | None = None
         for broker, answer in zip(waiting, answers, strict=True):

@@ -7,8 +7,8 @@ import asyncio
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.producer.ending import TRANSACTIONS
-from millpond._transport.producer.transactional import coordinator_of
-from millpond._transport.retry import Retry
+from millpond._transport.producer.transactional import TRANSACTIONS_TOPIC, coordinator_of
+from millpond._transport.retry import Retry, coordinated_by
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import MillpondError
 
@@ -28,9 +28,15 @@ async def list_once(
 ) -> tuple[dict[int, pb.ListTransactionsResponse], list[MillpondError]]:
     """Ask each running broker once. Returns the answers by broker id, and the errors of the others."""
     running = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
-    request = pb.ListTransactionsRequest()
+    requests = {
+        broker: pb.ListTransactionsRequest(
+            partitions=coordinated_by(connection.view, TRANSACTIONS_TOPIC, broker)
+        )
+        for broker in running
+    }
     results = await asyncio.gather(
-        *(retry.call(broker, TRANSACTIONS, "List", request) for broker in running), return_exceptions=True
+        *(retry.call(broker, TRANSACTIONS, "List", requests[broker]) for broker in running),
+        return_exceptions=True,
     )
     answers: dict[int, pb.ListTransactionsResponse] = {}
     errors: list[MillpondError] = []

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
@@ -18,7 +20,7 @@ from millpond._core.schedule_times import When
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer import pipeline
-from millpond._transport.retry import ATTEMPT_SECONDS, Retry, find_coordinator, is_transient
+from millpond._transport.retry import ATTEMPT_SECONDS, Retry, coordinated_by, find_coordinator, is_transient
 from millpond._transport.watch import RETRY
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.companions import PRIORITIES
@@ -291,7 +293,7 @@ async def list_scheduled(
     connection: Connection, topic_id: bytes, limit: int, deadline: Deadline, *, values: bool = False
 ) -> list[pb.ScheduledMessage]:
     """List the messages that are due first, from all coordinators, waiting for failovers."""
-    request = pb.ListScheduledRequest(topic_id=topic_id, limit=limit, values=values)
+    request = partial(pb.ListScheduledRequest, topic_id=topic_id, limit=limit, values=values)
     answers = await _ask_coordinators(connection, "List", request, deadline)
     found = [message for answer in answers for message in answer.messages]
     return sorted(found, key=lambda message: (message.due_ms, message.id))[:limit]
@@ -307,7 +309,7 @@ async def scan(
     values: bool,
 ) -> tuple[list[pb.ScannedMessage], bool]:
     """Return the next messages after a position, from all coordinators, and whether there are more."""
-    request = pb.ScanScheduledRequest(topic_id=topic_id, after=after, limit=limit, values=values)
+    request = partial(pb.ScanScheduledRequest, topic_id=topic_id, after=after, limit=limit, values=values)
     answers = await _ask_coordinators(connection, "Scan", request, deadline)
     found = sorted((it for answer in answers for it in answer.messages), key=lambda it: tuple(it.position))
     if ends := [tuple(answer.messages[-1].position) for answer in answers if answer.has_more]:
@@ -316,14 +318,19 @@ async def scan(
 
 
 async def _ask_coordinators(
-    connection: Connection, method: str, request: Any, deadline: Deadline
+    connection: Connection, method: str, request: Callable[..., Any], deadline: Deadline
 ) -> list[Any]:
+    """Return the answers of all coordinators. `request` makes the request for one broker's partitions."""
     retry = Retry(connection, deadline)
     while SCHEDULED_TOPIC in connection.view.topics:
         try:
             brokers = sorted({coordinator_of(connection, number) for number in range(PARTITIONS)})
+            requests = {
+                broker: request(partitions=coordinated_by(connection.view, SCHEDULED_TOPIC, broker))
+                for broker in brokers
+            }
             answers = await asyncio.gather(
-                *(retry.call(broker, SCHEDULES, method, request) for broker in brokers),
+                *(retry.call(broker, SCHEDULES, method, requests[broker]) for broker in brokers),
                 return_exceptions=True,
             )
             for answer in answers:
