@@ -179,8 +179,7 @@ class Watch:
             self._model.letters_lost_at = now
             return
         log = topic.logs[partition.key[1]]
-        if not topic.image.config.restoring:
-            log.restored_to = min(log.restored_to, offset)
+        log.restored_to = min(log.restored_to, offset)
         # After a second loss, the log may have records again that were lost in the first.
         later = (
             stored._segments.batches_from(max(offset, stored.log_start)) if offset < stored.log_end else ()
@@ -256,6 +255,8 @@ class Watch:
     def _trace_back(self, entry: Entry) -> None:
         log, backup = entry.log, entry.log.topic.restored_from
         has_copy = backup is not None and log.number < len(backup.ends)
+        if has_copy and log.topic.image.config.restoring:  # the restore may write again what was lost
+            log.restored_to = max(log.restored_to, entry.offset + 1)
         if not has_copy or entry.offset >= min(backup.ends[log.number], log.restored_to):
             entry.write.entries.append(entry)
             if entry.write.is_scheduled:
