@@ -10,12 +10,15 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from millpond._transport.backup import restoring
 from millpond._transport.producer.scheduling import SCHEDULES, coordinator_of
+from millpond._transport.retry import Retry
 from millpond.client import Client
 from millpond.errors import InvalidRequest, QueueFull, UnknownPartition, UnknownTopic
 from millpond.testing import LocalCluster
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.schedules import PARTITIONS, partition_of
+from millpond_broker.rpc.convert import error_detail
 
 WAIT_SECONDS = 60
 
@@ -142,6 +145,26 @@ async def test_a_list_is_of_the_partitions_that_it_names_or_is_refused(client: C
     assert await listed((own + 1) % PARTITIONS) == []
     with pytest.raises(UnknownPartition):
         await listed(PARTITIONS)
+
+
+async def test_a_restore_waits_for_a_coordinator_that_has_not_heard_of_its_topic(
+    client: Client, target: str, monkeypatch: pytest.MonkeyPatch
+):
+    connection, call_routed = client.connection, Retry.call_routed
+    unknown = pb.ScheduleResponse(refused=0, error=error_detail(UnknownTopic(topic=target)))
+    answers = [unknown]
+
+    async def behind_at_first(*given):
+        return answers.pop() if answers else await call_routed(*given)
+
+    monkeypatch.setattr(Retry, "call_routed", behind_at_first)
+    topic_id = connection.view.topics[target].topic_id
+    messages = [
+        pb.MessageToSchedule(topic_id=each, value=b"", delay_ms=3_600_000) for each in (topic_id, bytes(16))
+    ]
+    (refusal,) = await restoring.schedule(connection, 0, messages, target.encode())
+    assert bytes(16).hex() in refusal, "a topic that nobody knows is not waited for"
+    assert len(await client.admin.list_scheduled(target)) == 1
 
 
 def test_a_program_without_asyncio_schedules_too(millpond_cluster: LocalCluster, millpond_topic: str):

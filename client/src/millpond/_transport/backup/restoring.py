@@ -23,7 +23,7 @@ from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
@@ -196,9 +196,23 @@ async def _send_schedule_request(
     connection: Connection, partition: int, request: schedules_pb2.ScheduleRequest
 ) -> Any:
     retry = Retry(connection, connection.deadline(None), timeout_of="scheduling")
-    return await retry.call_routed(
-        lambda _: coordinator_of(connection, partition), SCHEDULES, "Schedule", request
-    )
+    while True:
+        answer = await retry.call_routed(
+            lambda _: coordinator_of(connection, partition), SCHEDULES, "Schedule", request
+        )
+        if not _is_coordinator_behind(connection, request, answer):
+            return answer
+        await retry.pause(BrokerNotReady(reason="the coordinator has not heard of a restored topic yet"))
+
+
+def _is_coordinator_behind(
+    connection: Connection, request: schedules_pb2.ScheduleRequest, answer: Any
+) -> bool:
+    """Whether a request was refused for a topic that the coordinator does not know, but this client does."""
+    if not answer.HasField("refused") or not isinstance(error_of(answer.error), UnknownTopic):
+        return False
+    topic_id = request.messages[answer.refused].topic_id
+    return any(topic.topic_id == topic_id for topic in connection.view.topics.values())
 
 
 # --- everything else -----------------------------------------------------------------------------------
