@@ -138,6 +138,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.keys": Unit("keys", 10),
         "millpond_broker.queues": Unit("queues", 10),
         "millpond_broker.serving": Unit("serving", 11),
+        "millpond_broker.jobs": Unit("jobs", 11),
         "millpond_broker.options": _BROKER,
         "millpond_broker.features": _BROKER,
         "millpond_broker.broker": _BROKER,
@@ -173,6 +174,30 @@ class Crossing(NamedTuple):
 
 CROSSINGS: Final = (
     Crossing("millpond_broker.app", "millpond.__version__", lazy=False, reason="one build has one version"),
+    Crossing(
+        "millpond_broker.jobs",
+        "millpond._core.tasks",
+        lazy=False,
+        reason="the rules of jobs are the SDK's, since the test fixture runs them without the server",
+    ),
+    Crossing(
+        "millpond_broker.jobs",
+        "millpond._runtime",
+        lazy=False,
+        reason="a broker and a directory run the owner of jobs with the same code",
+    ),
+    Crossing(
+        "millpond_broker.jobs.service",
+        "millpond._core.queue_topics",
+        lazy=False,
+        reason="an owner reads the headers of a dead letter as a client does",
+    ),
+    Crossing(
+        "millpond_broker.storage.job_records",
+        "millpond._core.tasks.owner.change",
+        lazy=False,
+        reason="it is the partition that the owner of jobs reads and writes",
+    ),
     Crossing(
         "millpond.embedded",
         "millpond_broker.core",
@@ -308,6 +333,7 @@ FENCES: Final = (
             "millpond._core.tasks",
             "millpond.tasks",
             "millpond.django",
+            "millpond_broker.jobs",
             "millpond_gateway.http",
             "millpond_gateway.mqtt.queues",
             "millpond_gateway.shared.queue_settings",

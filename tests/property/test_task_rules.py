@@ -1,4 +1,4 @@
-"""The simulation of tasks is clean, repeats itself, and finds each planted bug."""
+"""The simulation of tasks is clean, repeats itself, and finds each planted bug (rules J1 to J7)."""
 
 from __future__ import annotations
 

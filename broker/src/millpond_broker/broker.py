@@ -38,6 +38,7 @@ from millpond_broker.core.metadata.incarnations import new_incarnation
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.groups.member_stream import MemberStream
+from millpond_broker.jobs.service import JobOwners
 from millpond_broker.keys.stream import KeySession
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.log import MetadataLog
@@ -497,6 +498,10 @@ class Broker:
     def member_stream(self) -> AbstractAsyncContextManager[MemberStream]:
         """Open a new stream for a member of a consumer group. Raises BrokerNotReady."""
         return self.stream(lambda: self.groups().stream())
+
+    def job_owners(self) -> JobOwners:
+        """Raises BrokerNotReady."""
+        return self._require_running(self._features).job_owners
 
     def key_stream(self) -> AbstractAsyncContextManager[KeySession]:
         """Open a new stream for reads and writes of keys. Raises BrokerNotReady."""

@@ -7,11 +7,19 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.groups.coordinator import Groups
+from millpond_broker.jobs.service import JobOwners
 from millpond_broker.keys.service import Keys
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.options import BrokerOptions
-from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply, SchemaQuery, Transact
+from millpond_broker.peers.control_messages import (
+    AskAboutJobs,
+    Coordinate,
+    FeatureQuestion,
+    Reply,
+    SchemaQuery,
+    Transact,
+)
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.queues.service import WorkQueues
@@ -25,7 +33,7 @@ from millpond_broker.transactions.coordinator import Transactions
 
 
 class Features:
-    """The consumer groups, keys, scheduled messages, schemas, transactions and work queues of one broker."""
+    """The groups, jobs, keys, scheduled messages, schemas, transactions and work queues of one broker."""
 
     def __init__(
         self,
@@ -83,6 +91,17 @@ class Features:
             ask_transactions=self.transactions.ask_coordinators,
             webhook_networks=options.webhook_networks,
         )
+        self.job_owners = JobOwners(
+            metadata,
+            partitions,
+            self.keys,
+            self.queues,
+            poster=poster,
+            others=others,
+            clock=clock,
+            broker_id=broker_id,
+            new_id=new_id,
+        )
         self.activity = Activity(
             lambda: metadata.image,
             partitions,
@@ -102,17 +121,20 @@ class Features:
                 tasks.create_task(self.schemas.run(), name="schemas")
                 tasks.create_task(self.transactions.run(), name="transactions")
                 tasks.create_task(self.queues.run(), name="queues")
+                tasks.create_task(self.job_owners.run(), name="jobs")
                 tasks.create_task(chore(self._clock, self.keys.run), name="keys")
         finally:
             await self.record_checks.close()
             await self._others.close()
 
-    def answer(self, question: Coordinate | PostBatch | SchemaQuery | Transact) -> Awaitable[Reply]:
+    def answer(self, question: FeatureQuestion) -> Awaitable[Reply]:
         """Pass another broker's request to the feature that answers it."""
         if isinstance(question, Transact):
             return self.transactions.answer(question)
         if isinstance(question, Coordinate):
             return self.queues.answer(question)
+        if isinstance(question, AskAboutJobs):
+            return self.job_owners.answer(question)
         if isinstance(question, SchemaQuery):
             return self.schemas.answer(question)
         return self._poster.answer(question)

@@ -182,20 +182,23 @@ class LazyTable(Openable, Generic[K, V]):
             raise result
         return result
 
-    async def _set_both(self, first: Write[K, V], second: Write[K, V]) -> list[int | VersionConflict]:
-        """As `set_many`, but the second write is a conflict unless the first is written in the same step."""
-        return outcomes_of(await self._write([first, second], self._connection.deadline(None), is_pair=True))
+    async def _ask(self, commands: Iterable[tuple[str, bytes]]) -> list[bytes]:
+        """Send commands about jobs, each to the leader of the key beside it. Returns the answers."""
+        deadline = self._connection.deadline(None)
+        topic = await self._topic(deadline)
+        calls = [Call(key.encode(), command=command) for key, command in commands]
+        await self._streams.run(topic, calls, deadline, "a command about a job")
+        for call in calls:
+            if call.result.error is not None:
+                raise call.result.error
+        return [call.result.value for call in calls]
 
-    async def _write(
-        self, writes: list[Write[K, V]], deadline: Deadline, *, is_pair: bool = False
-    ) -> list[int | MillpondError]:
+    async def _write(self, writes: list[Write[K, V]], deadline: Deadline) -> list[int | MillpondError]:
         topic = await self._topic(deadline)
         bytes_max, partition_of = topic.record_bytes_max, topic.partition_for
         calls = [
             Call(each.key, None, each) for each in [self._coding.write(write, bytes_max) for write in writes]
         ]
-        if is_pair:
-            calls[1].after = calls[0]
         await self._streams.run(topic, calls, deadline, "writing a key")
         return [
             self._coding.outcome(write, call.key, call.result, partition_of)

@@ -482,27 +482,3 @@ async def test_an_update_that_gets_no_turn_writes_nothing_and_holds_up_nobody(ne
     with pytest.raises(ZeroDivisionError):
         await table.update(b"key", lambda _: 1 / 0)
     assert await table.update(b"key", lambda old: old or b"first") == b"first"
-
-
-@pytest.mark.parametrize("apart", ["not", "in two rounds", "in two partitions", "at an older broker"])
-async def test_the_second_write_of_a_pair_never_happens_without_the_first(new_table, monkeypatch, apart):
-    """Rule K3. Other writes that succeed stand before and between them."""
-    table = await new_table(2)
-    keys = [key for number in range(99) if not partition_for(key := b"%d" % number, 2)]
-    seconds = keys[10:18]
-    if apart == "in two rounds":
-        monkeypatch.setattr("millpond._core.keys.router.ROUND_WRITES_MAX", 1)
-    elif apart == "in two partitions":
-        seconds = [key for number in range(99) if partition_for(key := b"%d" % number, 2)][:8]
-    elif apart == "at an older broker":
-        decode = rpc_keys._decode_write
-        monkeypatch.setattr(
-            rpc_keys, "_decode_write", lambda it: decode(it)._replace(if_version_after_write=None)
-        )
-    pairs = [
-        table._set_both(Write(keys[at // 2], b"%d" % at, ABSENT), Write(seconds[at], b"v", ABSENT))
-        for at in range(8)
-    ]
-    found = [[isinstance(each, int) for each in pair] for pair in await asyncio.gather(*pairs)]
-    assert found == [[True, apart == "not"], [False, False]] * 4
-    assert [entry is not None for entry in await table.get_many(seconds)] == [pair[1] for pair in found]

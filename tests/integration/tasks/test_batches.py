@@ -156,13 +156,6 @@ def test_waiting_jobs_of_a_batch_are_cancelled_together(world, batch_id, monkeyp
 
 
 @in_memory
-def test_a_job_of_a_batch_with_an_id_begins_without_a_write(world, monkeypatch):
-    batch = shop(world)[0].using(id="january").enqueue_many(FIVE)
-    monkeypatch.setattr(Jobs, "write", None)
-    assert batch.results() == [0, 1, 2, 3, 4]
-
-
-@in_memory
 def test_other_jobs_under_the_id_of_a_batch_are_not_dropped_in_silence(world, caplog):
     named = shop(world)[0].using(id="january")
     named.enqueue_many(FIVE)

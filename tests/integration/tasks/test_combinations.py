@@ -143,9 +143,7 @@ async def test_a_batch_that_collects_errors_continues_after_a_purge(real, millpo
     topic = f"tasks.{real.app.name}.queue-default"
     batch = await member.aenqueue_many([(), ()], then=after.later(), errors="collect")
     async with await connect(millpond_cluster.bootstrap) as client:
-        for job in batch:  # one by one, which spares the watch on a slow machine
-            found = await client.admin.find_message(topic, topic, key=job.id.encode())
-            assert await client.admin.purge(topic, topic, id=found.id) == 1
+        assert await client.admin.purge(topic, topic, state="ready") == 2
     async with real.app.running():
         assert await batch.then.aresult(WAIT) == ["expired", "expired"]
 

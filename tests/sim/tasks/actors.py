@@ -5,21 +5,26 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from millpond._core.tasks import batches, schedules
+from millpond._core.tasks import batches as todays_batches
+from millpond._core.tasks import schedules
 from millpond._core.tasks.port import Repeated
-from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
+from millpond.errors import Forbidden, InvalidRequest, OperationTimeout, UnknownJob
 from millpond.tasks.task import declaration_of
-from tests.sim.tasks.programs import app_of, rules_of
+from tests.sim.tasks.programs import LEVEL_10, app_of, rules_of
 from tests.sim.tasks.world import Process, Sleep
 
 
 class Program(Process):
-    def __init__(self, world, judge, release, *, is_earlier):
+    def __init__(self, world, judge, release, *, earlier):
+        """`earlier`: the commit of its millpond, if that is a released one."""
+        is_earlier, self.is_level_10 = bool(earlier), earlier == LEVEL_10
         world.counts["processes"] += 1
         super().__init__(world, f"{release}{'-earlier' * is_earlier}-{world.counts['processes']}")
         self.judge, self.release, self.is_earlier, self.random = judge, release, is_earlier, world.random
-        self.app, self.rules = app_of(release), rules_of(is_earlier=is_earlier)
+        self.app, self.rules = app_of(release), rules_of(earlier)
         self.jobs = self.rules.jobs.Jobs(self)
+        self.errors = (OperationTimeout, Forbidden) if earlier else (OperationTimeout,)
+        """Owners refuse a released SDK's writes to their jobs."""
 
 
 class Worker(Program):
@@ -36,7 +41,7 @@ class Worker(Program):
         tasks = [task.info if self.is_earlier else declaration_of(task) for task in self.app.tasks.values()]
         own = (
             None
-            if self.is_earlier
+            if self.is_level_10
             else releases.Declarer(self, self.release, tasks, [self.queue], self.world.note)
         )
         is_start = True
@@ -48,13 +53,13 @@ class Worker(Program):
                 )
                 await self.judge.declared(self, began_ms)
                 is_start = False
-            except OperationTimeout:
+            except self.errors:
                 is_start = True
             await Sleep(15_000)
             if not self.declares:
                 return
         if own:
-            with suppress(OperationTimeout):
+            with suppress(*self.errors):
                 await own.leave()
         self.die()
 
@@ -73,15 +78,17 @@ class Worker(Program):
             ended = await self.rules.handling.attempt(
                 self.app, attempts, call, lease, run=run, report=None, now_ms=self.now_ms
             )
-        except OperationTimeout:
+        except self.errors:
             lease.release(1.0)
             return
         while ended is not None and lease.outcome is None:
-            with suppress(OperationTimeout):
+            with suppress(*self.errors):
                 await attempts.finish([ended])
                 assert lease.outcome is not None, "an ending has left its message unsettled"
+            await Sleep(0 if lease.outcome else 1000)
 
-    async def _body(self, lease, status, _task, _job, call):
+    async def _body(self, lease, status, _task, job, _admission):
+        call = job.message
         if lease.is_cancelled:
             return self.rules.attempts.Ending("cancelled")
         started_ms = self.now_ms()
@@ -98,7 +105,7 @@ class Caller(Program):
     """Each makes one call."""
 
     async def act(self, what):
-        with suppress(OperationTimeout):
+        with suppress(*self.errors):
             await getattr(self, what)()
             self.world.counts[what] += 1
 
@@ -128,13 +135,13 @@ class Caller(Program):
         deleted = []
 
         async def once(relay):
-            with suppress(OperationTimeout):
+            with suppress(*self.errors):
                 await send(relay.jobs)
                 await relay.pause()
                 deleted.append(True)
 
         while not deleted:
-            relay = Program(self.world, self.judge, self.release, is_earlier=False)
+            relay = Program(self.world, self.judge, self.release, earlier=None)
             self.world.start(once(relay), relay, self.random.randrange(3000))
             await Sleep(10_000)
 
@@ -146,21 +153,22 @@ class Caller(Program):
         self.judge.end_edit(task, version)
 
     async def batch(self):
-        name = self.random.choice(["", "", "plain", "unique", "brief"]) * (not self.is_earlier)
+        name = self.random.choice(["", "", "plain", "unique", "brief"]) * (not self.is_level_10)
         task = name or self.random.choice(["plain", "unique", "brief"])
         collects = name == "unique" if name else self.random.random() < 0.5
         calls = [self.call(task, key) for key in range(3 if name else self.random.choice([0, 1, 3, 4]))]
         then = self.call("then", 0)
-        if self.is_earlier:
+        if self.is_level_10:
             self.judge.unguarded.add(then.id)
             found = await self.jobs.enqueue_batch(calls, then, collects=collects)
             self.judge.enqueued_batch(then.id, [it.id for it in found], collects=collects)
             return
+        batches = self.rules.batches
         planned = batches.plan(
             calls, then, name=name, collects=collects, token=self.new_id(), now_ms=self.now_ms()
         )
         self.judge.records.append(planned.record)
-        if self.random.random() < 0.25:
+        if self.random.random() < 0.25 and not self.is_earlier:
             for part in [[it] for it in planned.calls] or [[]]:
                 self.world.start(self._relay(partial(batches.relay_part, part=planned._replace(calls=part))))
             found = planned.calls if task != "unique" else None
@@ -174,18 +182,22 @@ class Caller(Program):
     async def cancel_batch(self):
         for planned in self.judge.records[-1:]:
             with suppress(UnknownJob):
-                record = await batches.find_batch(self, planned.name or planned.id)
+                record = await todays_batches.find_batch(self, planned.name or planned.id)
                 self.judge.cancelled.add(record.id)
-                await batches.cancel_batch(self.jobs, record)
+                await todays_batches.cancel_batch(self.jobs, record)
 
-    async def ask(self):
+    async def meddle(self):
         if (
             known := self.judge.told[-4:]
             + [it for ids, _ in self.judge.batches.values() for it in ids or ()][-3:]
         ):
-            job, what = self.random.choice(known), self.random.choice(["look", "cancel", "retry"])
-            if what == "retry":
+            job, what = self.random.choice(known), self.random.choice(["look", "cancel", "retry", "redrive"])
+            if what in ("retry", "redrive"):
                 self.judge.retried.add(job)
+            if what == "redrive":
+                if (status := self.judge.statuses.get(job)) is not None:
+                    await self.redrive(status.call.lane, status.call.message_key)
+                return
             with suppress(UnknownJob, InvalidRequest):
                 await getattr(self.jobs, what)(job)
 

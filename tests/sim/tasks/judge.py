@@ -16,6 +16,7 @@ from millpond._core.tasks.status import JOB, decode_status
 from millpond._core.tasks.ticks import RECENT_MS
 from millpond.errors import InvalidArguments, UnknownJob, UnknownTask
 from tests.sim.tasks.programs import EVERY, LIMIT, NOTES
+from tests.sim.tasks.world import Process
 
 ENDS = "every job ends"
 ONE_END = "a job has one final state"
@@ -71,13 +72,18 @@ class Judge:
                 self._schedules[name] = [*(self._schedules.get(name) or ()), (now_ms, schedule["when"][1])]
         if not key.startswith(JOB):
             return
+        if value is None:  # another job stands for its call
+            self.statuses.pop(key.removeprefix(JOB), None)
+            return
         new = decode_status(value)
         job, old = new.call.id, self.statuses.get(new.call.id)
         self.statuses[job] = new
-        if old is not None and old.is_final:
+        is_same_end = old is not None and (old.phase, old.finished_ms) == (new.phase, new.finished_ms)
+        if old is not None and old.is_final and not (is_same_end and new.owned is not None):
             is_retry = job in self.retried and old.phase != "done"
-            is_revived = (old.phase, new.phase) == ("expired", "held") and job.startswith("b")
-            is_another = new.call.token != old.call.token and (new.call.is_debounced or not new.call.keep_ms)
+            is_revived = (old.phase, new.phase) == ("expired", "held") and new.call.task == "then"
+            is_next_run = new.call.enqueued_ms != old.call.enqueued_ms or new.call.token != old.call.token
+            is_another = is_next_run and (new.call.is_debounced or not new.call.keep_ms)
             invariant = THEN if new.call.task == "then" else ONE_END
             require(
                 not new.is_final and (is_retry or is_revived or is_another),
@@ -88,22 +94,18 @@ class Judge:
             )
         if new.call.task == "once":
             self._check_loss(new)
-        if new.is_final:
+        if new.is_final and not is_same_end:
             self._ends[job].add(new.phase)
             self._world.counts[new.phase] += 1
         if new.phase == "done" and new.call.keep_ms:
             require(job in self._ran, ENDS, job, "is done, and never ran")
         if new.phase == "expired" and new.call.task != "then":
             require(new.call.expires_ms or self.is_purged, ENDS, job, "was lost")
-        if new.call.task == "then" and new.call.token:
-            self._tokens[job].add(new.call.token)
-            require(len(self._tokens[job]) == 1, THEN, job, "has two messages")
+        if new.call.task == "then" and not (new.is_final or new.awaits_batch):
             self._continued.setdefault(job, {it: set(ends) for it, ends in self._ends.items()})
-        if new.call.is_unique and not new.is_final:
+        if new.call.is_unique and _has_key(new):
             others = [
-                it
-                for it, each in self.statuses.items()
-                if each.call.key == new.call.key and not each.is_final
+                it for it, each in self.statuses.items() if each.call.key == new.call.key and _has_key(each)
             ]
             require(others == [job], UNIQUE, others, "are unfinished")
 
@@ -151,7 +153,12 @@ class Judge:
             )
         if not (call.is_debounced or call.id in self.retried):
             self._tokens[call.id].add(call.token)
-            require(len(self._tokens[call.id]) == 1, ONE_END, call.id, "runs from two messages")
+            require(
+                len(self._tokens[call.id]) == 1,
+                THEN if call.task == "then" else ONE_END,
+                call.id,
+                "runs from two messages",
+            )
         beside = [it for it, key, lease in self._bodies if lease.is_valid and key == arguments.get("key")]
         if call.task in ("limited", "renamed"):
             require(sum(it.task in ("limited", "renamed") for it in beside) < LIMIT, LIMITS, call.id)
@@ -230,8 +237,8 @@ class Judge:
                 require(not is_due or then in self.unguarded, THEN, then, "is not enqueued")
         for job in dict.fromkeys([*self.told, *self.statuses]):
             try:
-                status = (await Jobs(self._world.port).look(job)).status
-                require(status.is_final or status.phase == "held", ENDS, job, status.phase)
+                status = (await Jobs(Process(self._world, "judge")).look(job)).status
+                require(status.is_final or status.awaits_batch, ENDS, job, status.phase)
             except UnknownJob:
                 require(job in self.statuses or self.is_purged, ENDS, job, "is unknown")
         for task, edits in self._edits.items() if not self.is_purged else ():
@@ -246,6 +253,10 @@ class Judge:
             require(status.phase != "held" or job in self.unguarded, ENDS, job, "is held for ever")
         for (_, key), message in self._world.port.messages.items():
             require(message.place in ("dead", "settled"), ENDS, key, "never goes", message.sent.value)
+
+
+def _has_key(status):
+    return not status.is_final and (status.owned is None or status.owned.application is None)
 
 
 def _runs(every, after_ms, until_ms):

@@ -7,10 +7,8 @@ import textwrap
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from millpond._core.tasks import attempts, schedules, schemas, ticks
-from millpond._core.tasks.guards import Guards
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Journal
+from millpond._core.tasks import schedules, schemas, ticks
+from millpond._core.tasks.owner import batches, ending, records, running, starting, unique
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
 from tests.sim.tasks import judge, steps, troubles
@@ -40,52 +38,64 @@ def _code_replaced(function, code):
 
 MUTANTS = {
     "a dead caller is never given up": Mutant(
-        judge.ENDS, Guards._check, "await self._give_up(record)", "False"
+        judge.ENDS, batches.member_missing, "_expire(change, status, _UNSENT)", "pass"
     ),
-    "an ending overwrites a final state": Mutant(judge.ONE_END, Jobs.change, "status.is_final or ", ""),
-    "a stored id is not looked for in the queues": Mutant(
-        judge.ONE_END, Jobs._own, "and is_named", "and False"
+    "an ending overwrites a final state": Mutant(
+        judge.ONE_END, running.finish, "if status.is_final:\n        return described(status)", "pass"
+    ),
+    "a stored call makes a second job": Mutant(
+        judge.ONE_END, starting._stands_for, "return not is_over or", "return False and"
     ),
     "a renamed task has another limit": Mutant(judge.LIMITS, Task.slot_of, "self.name)[0]", "self.name)[-1]"),
-    "a claim does not need its key": Mutant(judge.UNIQUE, Jobs.claim, "if has_key", "if True"),
-    "a lost lease ends its job": Mutant(judge.UNIQUE, attempts._is_overtaken, "return ", "return False and "),
-    "a continuation is sent again": Mutant(
-        judge.THEN, Jobs._continue, 'status.phase != "held"', "status.is_final"
+    "a key is taken from its holder": Mutant(judge.UNIQUE, unique.take, "and not is_replaced", "and False"),
+    "a continuation does not wait for its last member": Mutant(
+        judge.THEN, batches.hold, "group.counted == group.size", "group.counted >= group.size - 1"
     ),
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
     "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
     "only the newest release's types count": Mutant(
         judge.TYPES, schemas.with_earlier_schemas, "task.schemas + others", "task.schemas"
     ),
-    "an outdated edit runs": Mutant(judge.EDITS, Jobs.enqueue_edit, ".outdates(order)", " is None"),
+    "an edit of a running job is dropped": Mutant(
+        judge.EDITS, starting._debounce, "save(change, with_owned(status, edit_ms=call.enqueued_ms))", "pass"
+    ),
     "a stored start is overlooked": Mutant(
-        judge.ONE_ATTEMPT, attempts.Attempts._has_never_begun, "status.holder is not None or ", ""
+        judge.ONE_ATTEMPT, running._without_unbegun_attempts, "status.holder is not None or ", ""
     ),
     "a job that never began is lost": Mutant(
-        judge.NOT_LOST, attempts.Attempts._begun, "and lost", "and False"
+        judge.NOT_LOST, running._without_unbegun_attempts, "if since_ms is None or", "if True or"
     ),
 }
 STEP_MUTANTS = {
-    "a job is suspended without a last look": Mutant(
-        steps.ENDS, Jobs.suspend, "for slot, _ in slots", "for slot, _ in ()"
+    "a job sleeps although a signal came during its pass": Mutant(
+        steps.ENDS, running.suspend, "head.wakes > pause.seen", "False"
     ),
-    "a job that runs is not told of a signal": Mutant(
-        steps.ENDS, Jobs.wake, "(await self.write(status, version)).status == status", "True"
+    "a job that runs is woken": Mutant(
+        steps.OVERLAP, records.woken, "not status.is_suspended", "status.is_final"
     ),
-    "a job that runs is woken": Mutant(steps.OVERLAP, Jobs.wake, "status.is_suspended", "status.call.pause"),
-    "a successor takes no slot": Mutant(steps.ONCE, Pass._take_over, "if self.needs_fence", "if False"),
-    "a successor stores at once": Mutant(steps.ONCE, Pass._until_alone, "> 0", "> 10**12"),
-    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> self._fresh_ms", "> 10**12"),
-    "a signal overrides its timeout": Mutant(
-        steps.SIGNALS, Journal.takes, ' and (known is None or known.state != "timed_out")', ""
+    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> FRESH_MS <<", "> 10**12 <<"),
+    "a second signal counts": Mutant(
+        steps.SIGNALS, running.signal, "Signalled(known.digest == digest_of(value))", "Signalled(True)"
+    ),
+    "a deadline needs a worker": Mutant(
+        steps.DEADLINE, running.signal, "status.is_final or is_late", "status.is_final"
+    ),
+    "each pass makes new children": Mutant(
+        steps.CHILDREN, Pass._enqueue_children, "id_of_named_batch(entry.batch)", "jobs.port.new_id()"
     ),
 }
 TROUBLE_MUTANTS = {
-    "a job is taken to know every signal": Mutant(troubles.WOKEN, Jobs.wake, ">= slots", ">= 0"),
-    "no worker completes a cancellation": Mutant(
-        troubles.CANCELS, Jobs.handle_wake, "await self._withdraw(status.call, known)", "pass"
+    "a signal wakes no job": Mutant(
+        troubles.WOKEN,
+        running.signal,
+        "woken(change, _appended(",
+        "(lambda _, same: same)(change, _appended(",
     ),
-    "children outlive a cancelled job": Mutant(
-        troubles.ORPHANS, Jobs._close_journal, '== "cancelled"', "is None"
+    "a job without a message is only marked as cancelled": Mutant(
+        troubles.CANCELS,
+        ending._cancelling,
+        "else end(change, ended)",
+        "else save(change, replace(status, cancel_ms=1))",
     ),
+    "children outlive a cancelled job": Mutant(troubles.ORPHANS, ending.end, '== "cancelled"', "is None"),
 }

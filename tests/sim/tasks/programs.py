@@ -1,4 +1,4 @@
-"""The releases of one app, and the two versions of millpond's rules that run them."""
+"""The releases of one app, and the versions of millpond's rules that run them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from millpond.tasks import App
 from millpond.tasks.app import apps
 from tests.support.history import extract_source
 
-EARLIER = "6b4fd346"
-"""The last release whose rules and stored statuses differ from today's."""
-MODULES = ("attempts", "call", "jobs", "members", "releases")
+LEVEL_10, LEVEL_11 = "6b4fd346", "dcfd3290"
+"""The releases whose rules and stored statuses differ from today's. Only the second has steps."""
 EVERY = {"steady": 70, "dropped": 100, "added": 110, "sweep": 90}
 LIMIT = 1
 NOTES = {"one": 1, "two": "two", "images": 1}
@@ -52,22 +51,24 @@ def app_of(release):
 
 
 @cache
-def rules_of(*, is_earlier):
-    """Today's modules, or those of `EARLIER`, loaded from git under another name. Raises NoHistory."""
-    if not is_earlier:
-        modules = {name: import_module(f"millpond._core.tasks.{name}") for name in MODULES}
-        return SimpleNamespace(handling=import_module("millpond.tasks.handling"), **modules)
+def rules_of(earlier):
+    """Today's modules, or those of an `earlier` commit, loaded from git. Raises NoHistory."""
+    names = ["attempts", "call", "jobs", "releases", *(["batches", "passes"] if earlier != LEVEL_10 else [])]
+    if not earlier:
+        modules = {name: import_module(f"millpond._core.tasks.{name}") for name in names}
+        members = import_module("millpond._core.tasks.released.members")
+        return SimpleNamespace(handling=import_module("millpond.tasks.handling"), members=members, **modules)
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
-        extract_source(EARLIER, root)
-        source, package = root / "client/src/millpond", root / "earlier_rules"
+        extract_source(earlier, root)
+        source, package = root / "client/src/millpond", root / f"rules_{earlier}"
         package.mkdir()
         for path in (*source.glob("_core/tasks/*.py"), source / "tasks/handling.py"):
             (package / path.name).write_text(path.read_text().replace("millpond._core.tasks", package.name))
         sys.path.append(directory)
         try:
             return SimpleNamespace(
-                **{it: import_module(f"{package.name}.{it}") for it in (*MODULES, "handling")}
+                **{it: import_module(f"{package.name}.{it}") for it in (*names, "members", "handling")}
             )
         finally:
             sys.path.remove(directory)

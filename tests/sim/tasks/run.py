@@ -7,16 +7,17 @@ from contextlib import closing
 from typing import NamedTuple
 from unittest.mock import patch
 
-from millpond._core.tasks import batches, members, releases, schedules
+from millpond._core.tasks import batches, describing, releases, schedules
+from millpond._core.tasks.owner import steps
 from tests.sim.tasks.actors import Caller, Worker
 from tests.sim.tasks.judge import Broken, Judge
-from tests.sim.tasks.programs import EVERY, app_of, rules_of
+from tests.sim.tasks.programs import EVERY, LEVEL_10, LEVEL_11, app_of, rules_of
 from tests.sim.tasks.world import Lease, Sleep, World
 
 FAULTS_MS = 150_000
 CALM_MS = 330_000
-ACTS = ["enqueue", "enqueue", "enqueue", "ask", "store", "edit", "batch", "batch"]
-EARLIER_ACTS = ("enqueue", "ask", "batch")
+ACTS = ["enqueue", "enqueue", "enqueue", "meddle", "store", "edit", "batch", "batch"]
+EARLIER_ACTS = {LEVEL_10: ("enqueue", "meddle", "batch"), LEVEL_11: ("enqueue", "meddle", "batch", "edit")}
 
 
 class Report(NamedTuple):
@@ -29,17 +30,17 @@ class Report(NamedTuple):
 class Run:
     def __init__(self, world):
         self.world, self.random, self.judge = world, world.random, Judge(world)
-        self.has_earlier = self.random.random() < 0.25
-        """Whether release "one" runs on the last released millpond, until the faults end."""
-        self.judge.has_had_earlier = self.has_earlier
+        self.earlier = self.random.choice([None, None, None, LEVEL_10, LEVEL_11, LEVEL_11])
+        """The released millpond on which release "one" runs until the faults end, if any."""
+        self.judge.has_had_earlier = self.earlier is not None
         self.declares = self.random.random() < 0.35
         """Whether there are schedules. Runs without them are shorter, and have more calls."""
         self.acts = self.random.sample(ACTS, self.random.choice([1, 2, 3, 8])) + ["schedule"] * self.declares
         self.release, self.workers = "one", []
 
     def _start(self, kind, release, *, may_be_earlier=True):
-        is_earlier = self.has_earlier and release == "one" and may_be_earlier
-        return kind(self.world, self.judge, release, is_earlier=is_earlier)
+        is_earlier = release == "one" and may_be_earlier
+        return kind(self.world, self.judge, release, earlier=self.earlier if is_earlier else None)
 
     async def hand_out(self):
         world = self.world
@@ -66,8 +67,8 @@ class Run:
                     if self.declares:
                         self.world.start(worker.live(), worker)
             for worker in self.workers:
-                is_outdated = (
-                    worker.release not in (self.release, "images") or worker.is_earlier > self.has_earlier
+                is_outdated = worker.release not in (self.release, "images") or worker.is_earlier > bool(
+                    self.earlier
                 )
                 if is_outdated and (self.random.random() < 0.3 or not self.world.fault_rate):
                     worker.is_stopping = True
@@ -81,7 +82,9 @@ class Run:
             what, draw = self.random.choice(self.acts), self.random.random()
             what = "cancel_batch" if what == "batch" and draw > 0.85 else what
             caller = self._start(
-                Caller, self.random.choice(["one", "two"]), may_be_earlier=what in EARLIER_ACTS
+                Caller,
+                self.random.choice(["one", "two"]),
+                may_be_earlier=what in EARLIER_ACTS.get(self.earlier, ()),
             )
             world.start(caller.act(what), caller)
             if draw < 0.1:
@@ -89,9 +92,9 @@ class Run:
                 world.counts["deploys" if self.release == "two" else "rollbacks"] += 1
             elif draw < 0.2 and purges:
                 self.judge.is_purged = True
-                world.note("purge")
-                for message in world.port.messages.values():
-                    message.place = "settled" if message.place in ("ready", "waiting") else message.place
+                world.purge()
+            elif draw < 0.3:
+                world.lose_a_message()
             longest_ms = (30_000 if self.declares else 8000) * (3 if what == "batch" else 1)
             await Sleep(self.random.randrange(self.random.choice([50, 3000, longest_ms])))
 
@@ -111,7 +114,7 @@ class Run:
         for work in (self.supervise(), self.hand_out(), self.use()):
             world.start(work)
         world.run(FAULTS_MS if self.declares else FAULTS_MS // 3)
-        world.fault_rate, self.has_earlier = 0, False
+        world.fault_rate, self.earlier = 0, None
         world.run(CALM_MS if self.declares else CALM_MS // 2)
         periodic = ["sweep", *(it for it in EVERY if it in app_of(self.release).tasks)]
         if self.declares:
@@ -120,7 +123,10 @@ class Run:
         for worker in self.workers:
             worker.declares = False
         self._leap(1_800_000, 6)
-        self._now(judge.check_jobs())
+        checking = judge.check_jobs()
+        world.start(checking)
+        while checking.cr_frame is not None:
+            world.run(1000)
         for message in world.port.messages.values():  # dead letters go before their statuses do
             message.place = "settled" if message.place == "dead" else message.place
         self._leap(11 * 86_400_000, 7)
@@ -129,8 +135,11 @@ class Run:
 
 def run(seed, trace=None):
     with (
-        patch.object(members, "CHUNK", 2),
-        patch.object(rules_of(is_earlier=True).members, "CHUNK", 2),
+        patch.object(steps, "CHUNK", 2),
+        patch.object(describing, "CHUNK", 2),
+        patch.object(rules_of(None).members, "CHUNK", 2),
+        patch.object(rules_of(LEVEL_10).members, "CHUNK", 2),
+        patch.object(rules_of(LEVEL_11).members, "CHUNK", 2),
         patch.object(batches, "TOGETHER", 2),
         patch.object(schedules, "INDEX_KEYS", 1),
         patch.object(releases, "AGAIN_MS", 100_000),

@@ -1,6 +1,7 @@
 """Orders with steps, among deaths between any two calls of the backend, stalls, errors and deploys.
 
-The bodies drive the real `Pass`, as `tasks._steps` does, and all else is a worker's real code.
+The bodies drive the real `Pass`, as `tasks._steps` does, and all else is a worker's real code. In some runs,
+workers and callers begin with the last released millpond, and are upgraded one by one.
 """
 
 from __future__ import annotations
@@ -10,26 +11,25 @@ from functools import cache, partial
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.attempts import Attempts, Ending
-from millpond._core.tasks.call import Options, call_of, decode_call
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, Overtaken
-from millpond._core.tasks.passes import Pass
+from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.journal import Entry, Journal, run_of
+from millpond._core.tasks.passes import Overtaken, Pass
 from millpond._core.tasks.status import JOB, decode_status
-from millpond.errors import InvalidRequest, OperationTimeout
+from millpond.errors import Forbidden, InvalidRequest, OperationTimeout
 from millpond.tasks import App
 from millpond.tasks.app import apps
-from millpond.tasks.handling import attempt
 from tests.sim.tasks.judge import Broken
+from tests.sim.tasks.programs import LEVEL_11, rules_of
 from tests.sim.tasks.run import Report
 from tests.sim.tasks.world import Lease, Process, Sleep, World
 
 FAULTS_MS = 60_000
-CALM_MS = 900_000
-"""Far less than the longest pause, so that a lost wake-up shows."""
+CALM_MS = 300_000
+HEARD_MS = 1000
 ENDS = "all jobs end"
 ONCE = "no stored step runs again"
 SIGNALS = "a signal counts if, and only if, its sender is told so"
+DEADLINE = "no signal counts after its deadline"
 OVERLAP = "passes overlap only after a lost lease"
 CHILDREN = "no child is doubled"
 RELEASES = (
@@ -59,73 +59,117 @@ class Run:
         self.world, self.random, world.watch = world, world.random, self.watch
         self.workers, self.jobs, self.statuses = [], [], {}
         self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
-        self.computing, self.superseded = {}, set()
-        """By step, the passes that have begun its function, and when; and those that must lose."""
+        self.journals = {}
+        """What the owner has stored, by run."""
+        self.released_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
+        self.has_released = self.released_until_ms > world.clock.now_ms
 
-    def process(self):
+    def process(self, *, is_worker=False):
+        """Workers are upgraded before callers, as the manual says."""
         self.world.counts["processes"] += 1
-        return Process(self.world, f"p{self.world.counts['processes']}")
+        process = Process(self.world, f"p{self.world.counts['processes']}")
+        left_ms = self.released_until_ms - self.world.clock.now_ms
+        if is_worker:
+            process.is_released = self.random.randrange(10_000) < left_ms
+        else:
+            process.is_released = any(it.is_released and not it.is_dead for it in self.workers) or left_ms > 0
+        process.rules = rules_of(LEVEL_11 if process.is_released else None)
+        process.jobs = process.rules.jobs.Jobs(process)
+        process.errors = (OperationTimeout, Forbidden) if process.is_released else (OperationTimeout,)
+        return process
+
+    def journal(self, call):
+        return self.journals.setdefault(run_of(call), Journal(call))
 
     def call(self, port, task, key=0):
         info = the_app().find_task(task).info
-        return call_of(info, b'{"key":%d}' % key, Options(), port.new_id(), port.now_ms())
+        rules = port.rules.call
+        call = rules.call_of(info, b'{"key":%d}' % key, rules.Options(), port.new_id(), port.now_ms())
+        if task != "child":
+            self.journal(call)
+        return call
 
     def watch(self, key, value):
-        if key.startswith(JOB):
+        kind, run = key.split(":")[:2]
+        if kind == "job" and value is None:
+            self.statuses.pop(key.removeprefix(JOB), None)
+        elif kind == "job":
             self.statuses[key.removeprefix(JOB)] = decode_status(value)
-        elif key.startswith("step:"):
-            done = (it["name"] for it in json.decode(value)["entries"] if it["state"] == "done")
-            for name in done:
-                self.stored.add((key.split(":")[1], name))
+        elif kind == "step":  # a slot of the released SDK
+            self.stored |= {
+                (run, it["name"]) for it in json.decode(value)["entries"] if it["state"] == "done"
+            }
+        elif kind == "slot" and value is not None:
+            self._check_deadlines(self.journals[run], entries := json.decode(value, type=list[Entry]))
+            self.journals[run].apply_slots([value])
+            self.stored |= {(run, it.name) for it in entries if it.state == "done"}
+
+    def _check_deadlines(self, journal, entries):
+        for entry in entries if not self.has_released else ():
+            wait = journal.steps.get(entry.name)
+            if (
+                entry.state == "sent"
+                and wait is not None
+                and (wait.until_ms or entry.at_ms + 1) <= entry.at_ms
+            ):
+                raise Broken(DEADLINE, entry.name)
 
     # --- workers ----------------------------------------------------------------------------------------
 
     async def hand_out(self):
         world = self.world
         while True:
+            for worker in self.workers:
+                if worker.is_released and world.clock.now_ms > self.released_until_ms and not worker.is_dead:
+                    worker.die()
             self.workers = [it for it in self.workers if not it.is_dead]
-            if sum(it.is_awake for it in self.workers) < 2:
-                self.workers.append(worker := self.process())
+            if world.fault_rate and self.random.random() < 0.05:
+                world.lose_a_message()
+            if sum(
+                it.is_awake for it in self.workers
+            ) < 2 or self.random.random() < 0.02 * self.has_released * bool(world.fault_rate):
+                self.workers.append(worker := self.process(is_worker=True))
                 worker.release = self.random.choice(RELEASES)
             while (message := world.port.take()) is not None:
                 if message.failures:  # no body fails here
-                    self.lost.add(decode_call(message.sent.value).id)
+                    self.lost.add(json.decode(message.sent.value)["id"])
                 worker = self.random.choice([it for it in self.workers if it.is_awake])
                 world.start(self.handle(worker, Lease(worker, message)), worker)
             await Sleep(self.random.randrange(200 if world.fault_rate else 4000))
 
     async def handle(self, worker, lease):
-        call, jobs = decode_call(lease.message.sent.value), Jobs(worker)
-        attempts = Attempts(jobs, worker.name)
+        call, jobs = worker.rules.call.decode_call(lease.message.sent.value), worker.jobs
+        attempts = worker.rules.attempts.Attempts(jobs, worker.name)
 
-        async def run(_task, job, _call):
-            return await self.body(jobs, lease, job) if call.task != "child" else self.child(job)
+        async def run(_task, job, admission):
+            return await self.body(jobs, lease, job, admission) if call.task != "child" else self.child(job)
 
         try:
             if call.kind != "job":
                 await attempts.handle_other(call, lease, call.due_ms or 0)
                 return
-            ended = await attempt(
+            ended = await worker.rules.handling.attempt(
                 the_app(), attempts, call, lease, run=run, report=None, now_ms=worker.now_ms
             )
-        except OperationTimeout:
+        except worker.errors:
             lease.release(1.0)
             return
         while ended is not None and lease.outcome is None:
-            with suppress(OperationTimeout):
+            with suppress(*worker.errors):
                 await attempts.finish([ended])
+            await Sleep(0 if lease.outcome else 1000)
 
     def child(self, _job):
         return Ending("done", b"1")
 
-    async def body(self, jobs, lease, job):
-        port, leases = jobs.port, self.passing.setdefault(job.id, [])
-        rules = Pass(job.message, job.attempt, port.new_id(), has_rival=job.delivery > 0)
-        if any(it.is_valid for it in leases) and job.id not in self.lost:
-            raise Broken(OVERLAP, job.id)
-        leases.append(lease)
-        began_ms = self.world.clock.now_ms
-        self.world.counts["passes"] += 1
+    async def body(self, jobs, lease, job, admission):
+        """One pass of the story, with the real `Pass` of the worker's millpond."""
+        port, has_rival = jobs.port, job.delivery > 0
+        if port.is_released:
+            rules = port.rules.passes.Pass(job.message, job.attempt, port.new_id(), has_rival=has_rival)
+        else:
+            rules = Pass(admission, job.attempt, has_rival=has_rival)
+        self.world.counts["released passes" if port.is_released else "passes"] += 1
 
         async def patiently(work, *given):
             while True:
@@ -134,24 +178,44 @@ class Run:
 
         try:
             await patiently(rules.load)
-            for name in port.release:
-                await self.step(rules, patiently, name, lease, began_ms)
-            signal = rules.journal.signals.get("approved")
-            ending = Ending("done", b"null" if signal is None else bytes(signal.value))
-        except Stopped:
-            ending = Ending("snooze", pause=rules.pause())
-        except Overtaken:
+            ending = await self.story(rules, patiently, lease, job)
+            if port.is_released:
+                await patiently(partial(rules.finish, suspends=ending.pause is not None))
+                return ending._replace(has_steps=True)
+        except (Overtaken, port.rules.passes.Overtaken, Forbidden):
             self.world.counts["overtaken"] += 1
             return Ending("snooze")
+        rules.end_failures()
+        return ending._replace(has_steps=True, entries=tuple(rules.pending))
+
+    def pause_of(self, rules, port):
+        return rules.pause() if port.is_released else rules.pause(port.now_ms())
+
+    async def story(self, rules, patiently, lease, job):
+        port, leases = lease.process, self.passing.setdefault(job.id, [])
+        if any(it.is_valid for it in leases) and job.id not in self.lost:
+            raise Broken(OVERLAP, job.id)
+        leases.append(lease)
+        try:
+            for name in port.release:
+                await self.step(rules, patiently, name, lease)
+        except Stopped:
+            return Ending("snooze", pause=self.pause_of(rules, port))
         finally:
             leases.remove(lease)
-        try:
-            await patiently(partial(rules.finish, suspends=ending.pause is not None))
-        except Overtaken:
-            return Ending("snooze")
-        return ending._replace(has_steps=True)
+        signal = rules.journal.signals.get("approved")
+        return Ending("done", b"null" if signal is None else bytes(signal.value))
 
-    async def step(self, rules, patiently, name, lease, began_ms):
+    def check_unstored(self, rules, lease, name, *, is_stored):
+        """A pass that has lost its lease may still begin a step within a second of its last word with the
+        owner. Released passes are judged by their own release.
+        """
+        if is_stored and not lease.process.is_released:
+            has_heard = lease.process.now_ms() - rules._heard_ms <= HEARD_MS
+            if lease.is_valid or not has_heard:
+                raise Broken(ONCE, name)
+
+    async def step(self, rules, patiently, name, lease):
         port = lease.process
         kind = {"nap": "sleep", "approved": "signal", "last": "signal", "children": "jobs"}.get(name, "step")
         if (known := rules.begin(name, kind)) is not None and known.is_outcome:
@@ -160,21 +224,14 @@ class Run:
             await Sleep(self.random.choice([0, 0, 900]))  # the body's own code
             if port.world.random.random() < 4 * port.world.fault_rate:  # as when a proxy cuts its stream
                 lease.end("nack", 0.0, "lost")
-                await Sleep(self.random.randrange(900))
+                await Sleep(self.random.randrange(self.random.choice([900, 5000])))
             await patiently(rules.fence)
             if name not in rules.journal.steps:
-                is_successor = lease.is_valid and lease.attempt > 1
-                if (rules.journal.run, name) in self.stored:
-                    raise Broken(ONCE, name)
-                others = self.computing.setdefault((rules.journal.run, name), {})
-                self.superseded |= {(it, name) for it, ms in others.items() if is_successor and ms < began_ms}
-                others[rules] = self.world.clock.now_ms
+                self.check_unstored(rules, lease, name, is_stored=(rules.journal.run, name) in self.stored)
                 await port.pause(may_raise=False)
                 await Sleep(self.random.choice([10, 10, 3000]))
                 rules.pending.append(Entry(name, "done", port.now_ms(), value=Raw(b"1")))
                 await patiently(rules.flush)
-                if (rules, name) in self.superseded:  # it was stored while its successor ran it
-                    raise Broken(ONCE, name)
             return
         if kind == "jobs":
             outcome = await patiently(rules.call, name, [self.call(port, "child") for _ in range(2)])
@@ -212,8 +269,8 @@ class Run:
         answered = []
 
         async def once(caller):
-            with suppress(OperationTimeout):
-                await work(Jobs(caller), *given)
+            with suppress(*caller.errors):
+                await work(caller.jobs, *given)
                 answered.append(True)
 
         while not answered:

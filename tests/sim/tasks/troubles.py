@@ -5,21 +5,17 @@ purge. When the faults are over, a person retries what has not been done, and gi
 from __future__ import annotations
 
 from contextlib import closing, suppress
-from functools import partial
 
-from msgspec import Raw, json
+from msgspec import Raw
 
 from millpond._core.tasks.attempts import Ending
 from millpond._core.tasks.ids import id_of_named_batch
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, Journal, Overtaken, Raised, Slot, run_of
-from millpond._core.tasks.passes import Pass
-from millpond._core.tasks.port import ABSENT
+from millpond._core.tasks.journal import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken
 from tests.sim.tasks.run import Report
-from tests.sim.tasks.steps import CHILDREN, ENDS, FAULTS_MS, ONCE, SIGNALS
+from tests.sim.tasks.steps import CHILDREN, ENDS, FAULTS_MS, SIGNALS
 from tests.sim.tasks.world import Sleep, World
 
 WOKEN = "no job waits for a signal that it has"
@@ -31,19 +27,8 @@ SIGNAL_NAMES = ("approved", "last")
 class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
-        self.journals = {}
-        self.is_purged = self.is_mended = False
-
-    def journal(self, call):
-        return self.journals.setdefault(run_of(call), Journal(call))
-
-    def watch(self, key, value):
-        if not key.startswith("step:"):
-            super().watch(key, value)
-            return
-        _, run, number, _ = key.split(":")
-        if (journal := self.journals.get(run)) is not None and int(number) == len(journal.slots):
-            journal._apply(json.decode(value, type=Slot), ABSENT, "")
+        self.released_until_ms, self.has_released = 0, False
+        self.is_mended = False
 
     # --- bodies -----------------------------------------------------------------------------------------
 
@@ -52,23 +37,7 @@ class Run(steps.Run):
             return Ending("snooze", seconds=30)
         return Ending("fail", error=("Error", "", "")) if self.random.random() < 0.2 else Ending("done", b"1")
 
-    async def body(self, jobs, lease, job):
-        rules = Pass(job.message, job.attempt, jobs.port.new_id(), has_rival=job.delivery > 0)
-
-        async def patiently(work, *given):
-            while True:
-                with suppress(OperationTimeout):
-                    return await work(jobs, *given)
-
-        try:
-            await patiently(rules.load)
-            ending = await self.story(rules, patiently, lease)
-            await patiently(partial(rules.finish, suspends=ending.pause is not None))
-        except Overtaken:
-            return Ending("snooze")
-        return ending._replace(has_steps=True)
-
-    async def story(self, rules, patiently, lease):
+    async def story(self, rules, patiently, lease, _job):
         port = lease.process
         if not await self.compute(rules, patiently, lease, "charge"):
             await self.compute(rules, patiently, lease, "apologize", may_fail=False)
@@ -76,12 +45,12 @@ class Run(steps.Run):
             rules.bind(list(rules.failures))
             with suppress(steps.Stopped):
                 if not lease.is_cancelled:
-                    await self.step(rules, patiently, name, lease, 0)
+                    await self.step(rules, patiently, name, lease)
             if name == "nap" and not await self.compute(rules, patiently, lease, "ship"):
                 kind = "fail" if "ship" not in rules.failures else self.random.choice(["error", "fail"])
                 return Ending(kind, error=("Error", "", ""), started_ms=port.now_ms())
         if rules.waits or lease.is_cancelled:
-            return Ending("snooze", pause=None if lease.is_cancelled else rules.pause())
+            return Ending("snooze", pause=None if lease.is_cancelled else rules.pause(port.now_ms()))
         signal = rules.journal.signals.get("approved")
         return Ending("done", b"null" if signal is None else bytes(signal.value))
 
@@ -93,8 +62,8 @@ class Run(steps.Run):
             known = rules.journal.steps.get(name)
         if known is not None and known.is_outcome:
             return known.error is None
-        if (stored := self.journal(rules._call).steps.get(name)) is not None and stored.is_outcome:
-            raise Broken(ONCE, name)
+        stored = self.journal(rules._call).steps.get(name)
+        self.check_unstored(rules, lease, name, is_stored=stored is not None and stored.is_outcome)
         await port.pause(may_raise=False)
         await Sleep(self.random.choice([10, 10, 3000]))
         if may_fail and self.world.fault_rate and self.random.random() < 0.4:
@@ -107,44 +76,32 @@ class Run(steps.Run):
 
     # --- people -----------------------------------------------------------------------------------------
 
-    def call(self, port, task, key=0):
-        call = super().call(port, task, key)
-        if task != "child":
-            self.journal(call)
-        return call
-
     async def meddle(self):
         world, purges = self.world, self.random.random() < 0.2
-        while world.fault_rate:
+        until_ms = world.clock.now_ms + self.random.choice([5000, FAULTS_MS, FAULTS_MS])
+        while world.clock.now_ms < until_ms:
             if purges and self.random.random() < 0.15:
-                self.is_purged = True
-                world.note("purge")
-                for message in world.port.messages.values():
-                    message.place = "settled" if message.place in ("ready", "waiting") else message.place
+                world.purge()
             elif self.jobs:
                 world.start(self.act(person := self.process(), self.random.choice(self.jobs)), person)
             await Sleep(self.random.randrange(self.random.choice([100, 5000])))
 
     async def act(self, person, job):
-        jobs, steps_back = Jobs(person), self.random.choice([None, "charge", "ship", "children", "approved"])
+        jobs, steps_back = person.jobs, self.random.choice([None, "charge", "ship", "children", "approved"])
         with suppress(OperationTimeout, InvalidRequest, UnknownJob):
             if self.random.random() < 0.35:
                 await jobs.cancel(job)
                 self.world.counts["cancels"] += 1
             if self.random.random() < 0.7:
-                await jobs.retry_from(job, step=steps_back)
+                await jobs.retry(job, step=steps_back)
                 self.world.counts["retries from a step" if steps_back else "retries"] += 1
 
-    async def look(self):
-        for job in self.jobs:
-            await Jobs(self.process()).look(job)
-
     async def mend(self):
-        jobs = Jobs(self.process())
+        jobs = self.process().jobs
         for job in self.jobs:
             with suppress(InvalidRequest):  # it is done, or a job of a caller that died has its key
                 await jobs.retry(job)
-                if "last" not in self.journal(self.statuses[job].call).signals or self.is_purged:
+                if "last" not in self.journal(self.statuses[job].call).signals:
                     await jobs.signal(job, name="last", value=b"0")
 
     # --- the verdict ------------------------------------------------------------------------------------
@@ -157,14 +114,12 @@ class Run(steps.Run):
         for job in self.jobs:
             status = self.statuses[job]
             journal = self.journal(status.call)
-            if status.cancel_ms is not None and status.call.pause and not (status.is_final or self.is_purged):
+            if status.cancel_ms is not None and not status.is_final:
                 raise Broken(CANCELS, job)
             for step in (it for it in journal.steps.values() if it.state == "waiting"):
-                is_told = any(it[:2] == (job, step.name) for it in self.verdicts) and not journal.generation
-                is_waiting = status.is_suspended and (is_told or not self.is_purged)
-                if is_waiting and step.name in journal.signals:
+                if status.is_suspended and step.name in journal.signals:
                     raise Broken(WOKEN, job, step.name)
-                is_cancelled = status.phase == "cancelled" and step.batch and not self.is_purged
+                is_cancelled = status.phase == "cancelled" and step.batch
                 if is_cancelled and not all(it.is_final for it in self.children_of(step)):
                     raise Broken(ORPHANS, job)
 
@@ -193,17 +148,11 @@ class Run(steps.Run):
         world.run(FAULTS_MS)
         world.fault_rate = 0
         world.run(200_000)
-        world.start(self.look())
-        world.run(60_000)
         self.check_waits()
         self.is_mended = True
-        for _ in range(3):  # a job looks at its children each hour
+        for _ in range(3):
             world.start(self.mend())
-            world.run(60_000)
-            while world.leases:
-                world.run(1000)
-            world.clock.now_ms += 3_600_000
-            world.run(60_000)
+            world.run(120_000)
         self.check_ends()
 
 

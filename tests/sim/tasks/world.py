@@ -9,25 +9,20 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 
+from millpond._core.tasks.call import encode
+from millpond._core.tasks.owner.commands import decode_client_command
 from millpond._core.tasks.port import ABSENT, Port, peeked_page
 from millpond.errors import LeaseLost, OperationTimeout
 from millpond.tasks.backends.memory import Clock, MemoryPort
+from tests.sim.tasks.owner import Owners, Sleep
 
 START_MS = 1_800_000_000_000
 LEASE_MS = 10_000
 CALLS = [
     name
     for name, it in vars(Port).items()
-    if inspect.iscoroutinefunction(it) and name not in ("sleep", "together", "page", "put_both", "outlook")
+    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "outlook", "ask")
 ]
-
-
-class Sleep:
-    def __init__(self, ms):
-        self.ms = ms
-
-    def __await__(self):
-        yield self.ms
 
 
 class World:
@@ -46,6 +41,33 @@ class World:
         self.watch = None
         self.trace = trace
         self._due, self._numbers = [], count()
+        self.port.new_id = self.new_id
+        self.port.owner = Owners(self)
+
+    def new_id(self):
+        return f"1{self.random.getrandbits(124):031x}"
+
+    def redrive(self, lane, key):
+        """Hand out a dead letter again, as an operator or a released SDK does."""
+        message = self.port.messages.get((lane, key))
+        if is_dead := message is not None and message.place == "dead":
+            message.failures, message.is_redriven = 0, True
+            self.port.move(message, "ready")
+            self.redrives[key] += 1
+        return is_dead
+
+    def purge(self):
+        self.note("purge")
+        for message in self.port.messages.values():
+            message.place = "settled" if message.place in ("ready", "waiting") else message.place
+
+    def lose_a_message(self):
+        """Forget a waiting message of an owner, as a restore can."""
+        owned = [name for name, it in self.port.messages.items() if b'"token":"*' in it.sent.value]
+        if waiting := [it for it in owned if self.port.messages[it].place == "ready"]:
+            message = self.port.messages.pop(self.random.choice(waiting))
+            self.note("lost", message.sent.key)
+            self.counts["lost messages"] += 1
 
     def note(self, *words):
         if self.trace is not None:
@@ -100,10 +122,29 @@ class Process:
         return self.world.clock.now_ms + self._skew_ms
 
     def new_id(self):
-        return f"1{self.world.random.getrandbits(124):031x}"
+        return self.world.new_id()
+
+    def trace(self):
+        return None
+
+    async def ask(self, commands):
+        await self.pause()
+        answers = [
+            encode(await self.world.port.owner.answer(decode_client_command(it))) for _, it in commands
+        ]
+        await self.pause()
+        return answers
 
     async def sleep(self, seconds):
+        """This and the next two are calls of released SDKs."""
         await Sleep(round(1000 * seconds))
+
+    async def put_both(self, first, _second):
+        return [*await self.put([first]), ABSENT]
+
+    async def redrive(self, lane, key):
+        await self.pause()
+        return self.world.redrive(lane, key)
 
     async def together(self, works):
         order = self.world.random.sample(range(len(works)), len(works))
@@ -113,25 +154,24 @@ class Process:
     async def page(self, lane, place, _cursor):
         return await peeked_page(self, lane, place)
 
-    async def put_both(self, first, second):
-        if self.world.random.random() < 0.5:  # an older broker, or keys of two partitions
-            return [*await self.put([first]), ABSENT]
-        return await self._call("put_both", first, second)
-
     async def _call(self, name, *given):
         world = self.world
         await self.pause()
-        writes = given[0] if name == "put" else given if name == "put_both" else ()
-        before = await world.port.get([it.key for it in writes])
-        result = await getattr(world.port, name)(*given)
+        if name == "put":  # each on its own, so that a refusal comes after the writes before it
+            result = [self._put(write) for write in given[0]]
+        else:
+            result = await getattr(world.port, name)(*given)
         world.note(self.name, name, *given, "->", result)
-        if name == "redrive" and result:
-            world.redrives[given[1]] += 1
-        for at, old in enumerate(before):
-            if result[at].version != old.version:
-                world.watch(writes[at].key, result[at].value)
         await self.pause()
         return result
+
+    def _put(self, write):
+        keys = self.world.port.owner.keys
+        version = keys.version
+        keys.put(write)
+        if keys.version != version:
+            self.world.watch(write.key, write.value)
+        return keys.get(write.key)
 
     def pause(self, *, may_raise=True):
         world, draw = self.world, self.world.random.random()

@@ -16,22 +16,19 @@ from millpond_broker.peers.control_messages import (
     BootstrapQuery,
     BootstrapReply,
     Borrow,
-    Coordinate,
     Failed,
+    FeatureQuestion,
     HandOver,
     HeartbeatRequest,
     LagQuery,
     LagReply,
     Ping,
     Pong,
-    PostBatch,
     Propose,
     Proposed,
     Question,
     ReadyToVote,
     Reply,
-    SchemaQuery,
-    Transact,
     TunnelNotice,
 )
 from millpond_broker.peers.port import Peer, PeerStream
@@ -74,9 +71,7 @@ class PeerRequests:
         self._voter_role = voter_role
         self._metadata: Metadata | None = None
         self._controller: Controller | None = None
-        self._serve_features: (
-            Callable[[Coordinate | PostBatch | SchemaQuery | Transact], Awaitable[Reply]] | None
-        ) = None
+        self._serve_features: Callable[[FeatureQuestion], Awaitable[Reply]] | None = None
         self._lag_reader: LagReader | None = None
         self._partitions: ReplicaManager | None = None
         self._has_left = False
@@ -88,9 +83,7 @@ class PeerRequests:
         self._metadata, self._controller, self._partitions = metadata, controller, partitions
         self._lag_reader = None if partitions is None else LagReader(partitions)
 
-    def serve_features(
-        self, answer: Callable[[Coordinate | PostBatch | SchemaQuery | Transact], Awaitable[Reply]]
-    ) -> None:
+    def serve_features(self, answer: Callable[[FeatureQuestion], Awaitable[Reply]]) -> None:
         """Answer other brokers about work queues, schemas and transactions."""
         self._serve_features = answer
 
@@ -157,7 +150,7 @@ class PeerRequests:
             return Failed("a broker without metadata can only send bootstrap queries")
         if isinstance(question, ReadyToVote | HandOver):
             return self._change_seat(question)
-        if isinstance(question, Coordinate | PostBatch | SchemaQuery | Transact):
+        if isinstance(question, FeatureQuestion):
             return (
                 Failed("it has no queues") if self._serve_features is None else self._serve_features(question)
             )

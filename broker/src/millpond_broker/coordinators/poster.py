@@ -52,21 +52,22 @@ class Poster:
         if leader is None:
             raise BrokerNotReady(reason=f"{topic.name}-{partition} has no leader now")
         if leader == self._broker_id:
-            await self._append(topic_id, partition, batch)
+            await self.append(topic_id, partition, batch)
         else:
             await self._others.ask(leader, PostBatch(topic_id, batch, partition))
 
     async def answer(self, question: PostBatch) -> Reply:
         """Append a batch for another broker."""
         try:
-            await self._append(question.topic_id, question.partition, question.batch)
+            await self.append(question.topic_id, question.partition, question.batch)
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
         except TimeoutError:  # the other broker posts it again
             return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
         return Coordinated(b"")
 
-    async def _append(self, topic_id: bytes, partition: int, batch: bytes) -> None:
+    async def append(self, topic_id: bytes, partition: int, batch: bytes) -> None:
+        """As `post`, for a partition that this broker leads."""
         done: asyncio.Future[MillpondError | None] = asyncio.get_running_loop().create_future()
         replica = self._partitions.find(topic_id, partition)
         try:

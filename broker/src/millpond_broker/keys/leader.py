@@ -8,7 +8,7 @@ K2 and K3). Everything runs on the event loop, and nothing awaits.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from typing import Final, Protocol
 
@@ -20,7 +20,7 @@ from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.keys.writes import Round, batch_of, current, decide, tombstones
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.partition import Partition, WaitingCaller
 from millpond_broker.replication.warmth import Wake
 from millpond_broker.storage.keys import OVERFLOW, catch_up, expiring_keys, is_current, lifetimes
 from millpond_broker.storage.log import Log
@@ -68,20 +68,18 @@ def failed(results: Iterable[KeyResult], error: MillpondError) -> list[KeyResult
     return [KeyResult(each.id, KeyOutcome.FAILED, more=each.more, error=error) for each in results]
 
 
-class _HeldResults:
-    """Results that wait for a commit, a confirmation, or both. Implements `AckReceiver`."""
+class _Hold:
+    """Calls a function once, after a commit, a confirmation, or both. Implements `AckReceiver`."""
 
-    def __init__(self, client: Client, keys: PartitionKeys, results: list[KeyResult]) -> None:
+    def __init__(self, release: Callable[[MillpondError | None], None]) -> None:
         self.awaited = 1
-        self._client = client
-        self._keys = keys
-        self._results = results
+        self._release: Callable[[MillpondError | None], None] | None = release
 
     def settle(self, error: MillpondError | None) -> None:
         self.awaited -= 1
-        if self._results and (error is not None or not self.awaited):
-            results, self._results = self._results, []
-            self._client.deliver(self._keys, results if error is None else failed(results, error))
+        if self._release is not None and (error is not None or not self.awaited):
+            release, self._release = self._release, None
+            release(error)
 
 
 class PartitionKeys:
@@ -153,11 +151,20 @@ class PartitionKeys:
         return log, rules
 
     def _hold(self, client: Client, results: list[KeyResult], end: int, arrived_at: int) -> None:
-        """Deliver results once the log is committed up to `end`, and the followers have answered something
+        """Deliver results when `_when_true` says so."""
+
+        def deliver(error: MillpondError | None) -> None:
+            if results:
+                client.deliver(self, results if error is None else failed(results, error))
+
+        self._when_true(deliver, end, arrived_at)
+
+    def _when_true(self, release: Callable[[MillpondError | None], None], end: int, arrived_at: int) -> None:
+        """Call `release` once the log is committed up to `end`, and the followers have answered something
         that was sent after the request had arrived, when the log ended at `arrived_at` (rule K2).
         """
         _, leader = self.partition.leading()
-        held = _HeldResults(client, self, results)
+        held = _Hold(release)
         try:
             if end <= arrived_at:
                 held.awaited += 1
@@ -327,6 +334,20 @@ class PartitionKeys:
         if (fence := its.fence(log.producers)) is not None:
             self.partition.append_keys(fence)
         self._hold(client, list(its.results(log.producers, first_id, count)), log.log_end, arrived_at)
+
+    # --- for the owner of jobs --------------------------------------------------------------------------
+
+    def current_end(self) -> int:
+        """Return the end of the log, at which the index stands. Raises what a request would get."""
+        return self._ready()[0].log_end
+
+    def committed(self, arrived_at: int) -> asyncio.Future[None]:
+        """Return when all is true that was decided since the log ended at `arrived_at`."""
+        waiting = WaitingCaller(self._loop.create_future())
+        self._when_true(waiting.settle, self._log_end, arrived_at)
+        if self.index.changed:
+            self._look_at_changes()
+        return waiting.done
 
     # --- in the background ------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -33,6 +33,8 @@ class Keys:
     def __init__(self, partitions: ReplicaManager, clock: ClusterClock) -> None:
         self.waiting = 0
         """The weight of the reads that wait, on all streams."""
+        self.on_index: Callable[[PartitionKeys], None] = lambda _: None
+        """Called for each index of a new leadership."""
         self._partitions = partitions
         self._clock = clock
         self._led: dict[Partition, PartitionKeys] = {}
@@ -51,6 +53,7 @@ class Keys:
             partition, partition.keys, self._clock, arrivals, self._added.set
         )
         self._added.set()
+        self.on_index(self._led[partition])
 
     def find(self, topic_id: bytes, number: int) -> PartitionKeys:
         """Raises as `ReplicaManager.find` and `Partition.leading`, and InvalidConfig without an index."""

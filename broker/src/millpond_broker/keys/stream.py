@@ -30,6 +30,8 @@ WAITS_MAX: Final = 200_000
 """How many reads may wait, on one stream and on all. Each takes up to a kilobyte. Others are refused, and
 clients repeat them after a pause.
 """
+ANSWER_BYTES_MAX: Final = 16 << 20
+"""How much of the answers to commands about jobs may be unsent on one stream."""
 _WAIT_BYTES: Final = 256
 """A waiting read counts once more for so many bytes of its key."""
 _MESSAGE_RESULTS_MAX: Final = 2000
@@ -62,6 +64,7 @@ class KeySession:
         self._cold: set[PartitionKeys] = set()  # those of them whose next value is on its way from the disk
         # The reads and writes whose results are not sent yet, including the waiting ones.
         self._unanswered = 0
+        self._answer_bytes = 0
         self._waiting: dict[int, Read] = {}
         self._waiting_weight = 0
         # The calls of the last message that await a check of their schemas, or records from the disk.
@@ -130,6 +133,23 @@ class KeySession:
     def _write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
         if error := self._serve(calls, lambda keys: keys.write(self, calls.first_id, its, writes)):
             self.count_refusal(calls.topic_id, error)
+
+    def command(self, calls: Calls, submit: Callable[[Callable[[KeyResult], None]], None]) -> None:
+        """Serve commands about jobs. `submit` gets what takes their results, and may raise for all."""
+        try:
+            self._unanswered += calls.size
+            submit(self._deliver_answer)
+        except MillpondError as error:
+            self._unanswered -= calls.size
+            self.refuse(calls, error)
+
+    def _deliver_answer(self, result: KeyResult) -> None:
+        """An answer is not in the log. If too many are unsent, the client repeats its command."""
+        if self._answer_bytes >= ANSWER_BYTES_MAX:
+            result = KeyResult(result.id, KeyOutcome.AGAIN)
+        self._answer_bytes += len(result.value)
+        self._results.setdefault(None, deque()).append(result)
+        self.wake()
 
     def resolve(self, calls: Calls, its: Round) -> None:
         """Report the results of a round once more."""
@@ -244,6 +264,7 @@ class KeySession:
             results, reader = self._results.pop(keys), None if keys is None else RecordReader(keys.read_log)
             while (
                 results
+                and left_bytes > 0
                 and len(taken) < _MESSAGE_RESULTS_MAX
                 and not (reader and reader.cost_bytes >= left_bytes)
             ):
@@ -256,6 +277,9 @@ class KeySession:
                     self._cold.add(keys)
                     break
                 taken.append(results.popleft() if reader is None else _with_value(results.popleft(), reader))
+                if reader is None:
+                    left_bytes -= len(taken[-1].value)
+                    self._answer_bytes -= len(taken[-1].value)
             left_bytes -= reader.cost_bytes if reader else 0
             if results:
                 self._results[keys] = results

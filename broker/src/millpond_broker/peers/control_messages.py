@@ -147,6 +147,17 @@ class Transact:
 
 
 @dataclass(frozen=True, slots=True)
+class AskAboutJobs:
+    """A request of an owner of jobs to the leader of another partition (`jobs/requests.py`)."""
+
+    request: bytes
+
+
+FeatureQuestion = Coordinate | PostBatch | SchemaQuery | Transact | AskAboutJobs
+"""The questions that `Features` answers."""
+
+
+@dataclass(frozen=True, slots=True)
 class Borrow:
     """Asks another replica for its undamaged batches from an offset on (`core/storage/mending.py`)."""
 
@@ -173,7 +184,7 @@ class TunnelNotice:
 
 @dataclass(frozen=True, slots=True)
 class Coordinated:
-    """Answers `Coordinate`, `PostBatch`, `SchemaQuery`, `Transact` and `Borrow`: the result, or the
+    """Answers a `FeatureQuestion` and `Borrow`: the result, or the
     refusal.
     """
 
@@ -213,6 +224,7 @@ Question = (
     | HandOver
     | Coordinate
     | PostBatch
+    | AskAboutJobs
     | Transact
     | LagQuery
     | SchemaQuery

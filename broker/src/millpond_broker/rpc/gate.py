@@ -119,6 +119,13 @@ class Gate:
         if caller.meter is not None and operation is Operation.WRITE:
             caller.meter.check_stored_bytes(self._broker.metadata())
 
+    def admit_names(self, name: str, on_topic: Operation, on_group: Operation | None = None) -> None:
+        """Raise Forbidden unless the caller has these rights for the topic and the group of this name."""
+        caller, method, image = self.caller, self._context.method, self._broker.metadata()
+        caller.check(*permission_for_name(image, on_topic, name), method)
+        if on_group is not None:
+            caller.check(on_group, Resource(Kind.GROUP, name), method)
+
     def may_dead_letter(self, topic_id: bytes, is_needed: bool) -> bool:
         """Whether the caller may dead-letter messages of a topic, which needs the right to write to the topic
         or to its dead-letter topic. A refusal is logged if the right `is_needed` now.

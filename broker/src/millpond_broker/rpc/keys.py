@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import Operation
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.schedules.requests import TTL_MS_MAX
+from millpond_broker.jobs.commands import Right, submit
 from millpond_broker.keys.stream import Calls, KeySession
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, Context, bidi
 from millpond_broker.rpc.convert import error_detail
@@ -41,7 +43,7 @@ class KeyService:
 
     async def _use(self, context: Context) -> None:
         async with self._broker.key_stream() as session:
-            take, responses = partial(_take, session, gate()), _responses(session, gate())
+            take, responses = partial(_take, self._broker, session, gate()), _responses(session, gate())
             await Stream(
                 context,
                 session,
@@ -54,7 +56,7 @@ class KeyService:
             ).serve()
 
 
-def _take(session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) -> float | None:
+def _take(broker: Broker, session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) -> float | None:
     """Serve a request. Return for how long the caller's quotas hold back the next one."""
     _check_limits(request)
     session.cancel(request.cancel)
@@ -64,6 +66,12 @@ def _take(session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) ->
         calls = Calls(group.topic_id, group.partition, group.first_id, len(group.reads))
         if its_gate is None or _admit(session, its_gate, calls, group.ByteSize(), Operation.VIEW):
             session.read(calls, map(_decode_read, group.reads))
+    for commands in request.commands:
+        calls = Calls(commands.topic_id, commands.partition, commands.first_id, len(commands.commands))
+        if its_gate is None or _admit(
+            session, its_gate, calls, commands.ByteSize(), Operation.VIEW, rate=WRITE_RATE
+        ):
+            session.command(calls, partial(_submit, broker, its_gate, commands))
     for round_ in request.writes:
         writes = [_decode_write(each) for each in round_.writes]
         calls = Calls(round_.topic_id, round_.partition, round_.first_id, len(writes) or round_.lost)
@@ -79,37 +87,78 @@ def _take(session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) ->
             session.resolve(calls, Round(round_.writer_id, round_.round))
     if its_gate is None or (meter := its_gate.caller.meter) is None:
         return None
-    used = [rate for rate, calls in ((READ_RATE, request.reads), (WRITE_RATE, request.writes)) if calls]
+    kinds = (READ_RATE, request.reads), (WRITE_RATE, request.writes), (WRITE_RATE, request.commands)
+    used = [rate for rate, calls in kinds if calls]
     seconds = max(map(meter.wait_seconds, used), default=0.0)
     return seconds if seconds <= DELAY_SECONDS_MAX else None  # beyond that, it is refused and told why
 
 
+def _submit(
+    broker: Broker, its_gate: Gate | None, commands: pb.JobCommands, deliver: Callable[[KeyResult], None]
+) -> None:
+    jobs = broker.job_owners().find(commands.topic_id, commands.partition)
+    caller = None if its_gate is None else _JobRights(its_gate)
+    for call_id, command in enumerate(commands.commands, commands.first_id):
+        submit(jobs, call_id, command, caller, deliver)
+
+
+class _JobRights:
+    """A command needs the rights that the same act needs without an owner (rule J8). Implements `Caller`."""
+
+    def __init__(self, its_gate: Gate) -> None:
+        self._gate = its_gate
+
+    def check_state(self, topic_id: bytes) -> None:
+        self._gate.admit_topic(topic_id, Operation.WRITE)
+        self._gate.admit_topic(topic_id, Operation.READ)
+
+    def check_queue(self, right: Right, name: str) -> None:
+        if right in ("start", "send"):
+            self._gate.admit_names(name, Operation.WRITE)
+        else:
+            self._gate.admit_names(
+                name, Operation.READ, Operation.READ if right == "consume" else Operation.ADMINISTER
+            )
+
+
 def _check_limits(request: pb.KeyRequest) -> None:
-    reads = [len(group.reads) for group in request.reads]
+    reads = [len(group.reads) for group in request.reads] + [len(each.commands) for each in request.commands]
     writes = [len(each.writes) + each.lost for each in request.writes]
     if max(sum(reads) + sum(writes), len(request.cancel)) > MESSAGE_CALLS_MAX:
         raise InvalidRequest(reason=f"a message may have up to {MESSAGE_CALLS_MAX} reads and writes")
     if 0 in reads or not all(0 < count <= ROUND_WRITES_MAX for count in writes):
         raise InvalidRequest(reason=f"a partition needs at least one read, or 1 to {ROUND_WRITES_MAX} writes")
-    if any(each.first_id >= KEYED_ID_MIN for calls in (request.reads, request.writes) for each in calls):
+    if any(
+        each.first_id >= KEYED_ID_MIN
+        for calls in (request.reads, request.writes, request.commands)
+        for each in calls
+    ):
         raise InvalidRequest(reason="the id of a read or write must be below 2**62")
     for each in request.writes:
         if each.writer_id >= KEYED_ID_MIN or each.round >= ROUNDS_MAX or (each.lost and each.writes):
             raise InvalidRequest(reason=f"round {each.round} of writer {each.writer_id} is not valid")
 
 
-def _admit(session: KeySession, its_gate: Gate, calls: Calls, size_bytes: int, *needs: Operation) -> bool:
+def _admit(
+    session: KeySession,
+    its_gate: Gate,
+    calls: Calls,
+    size_bytes: int,
+    *needs: Operation,
+    rate: str | None = None,
+) -> bool:
     """Return whether the caller may make these calls now, and refuse them if not. The first of the `needs`
-    says which quota they count against.
+    says which quota they count against, unless `rate` does.
     """
     try:
         for operation in needs:
             its_gate.admit_topic(calls.topic_id, operation)
         if (meter := its_gate.caller.meter) is not None:
             rates = [WRITE_RATE if operation is Operation.WRITE else READ_RATE for operation in needs]
-            for rate in rates:
-                if meter.wait_seconds(rate) > DELAY_SECONDS_MAX:
-                    raise BrokerNotReady(reason=meter.why_held_back(rate))
+            rates = rates if rate is None else [rate]
+            for each in rates:
+                if meter.wait_seconds(each) > DELAY_SECONDS_MAX:
+                    raise BrokerNotReady(reason=meter.why_held_back(each))
             meter.take(rates[0], size_bytes + CALL_BYTES * calls.size)
     except MillpondError as error:
         session.refuse(calls, error)

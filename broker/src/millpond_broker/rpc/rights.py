@@ -69,7 +69,11 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ProduceService/Produce": MethodRights(each=_WRITE),
         "ProducerService/InitProducer": MethodRights(),
         "FetchService/Fetch": MethodRights(each=_VIEW),
-        "KeyService/Use": MethodRights(each=_VIEW, note="to write: write to it; with a condition: read too"),
+        "KeyService/Use": MethodRights(
+            each=_VIEW,
+            note="to write: write to it; with a condition: read too; "
+            "to change a job: both, and rights for its queue",
+        ),
         "MetadataService/Describe": MethodRights(note=_FILTERED_NOTE),
         "MetadataService/Watch": MethodRights(note=_FILTERED_NOTE),
         "MetadataService/Tunnel": MethodRights(note="the broker at its end checks each call inside"),

@@ -21,7 +21,7 @@ CONTROL_HEARD_IGNORED: ControlHeard
 CONTROL_HEARD_STRANGER: ControlHeard
 
 class ControlMessage(_message.Message):
-    __slots__ = ("number", "propose", "beat", "who", "found", "ready_to_vote", "hand_over", "coordinate", "post_batch", "lag_query", "schema_query", "transact", "borrow", "tunnel_notice", "proposed", "beaten", "here", "founded", "failed", "ready", "coordinated", "lags")
+    __slots__ = ("number", "propose", "beat", "who", "found", "ready_to_vote", "hand_over", "coordinate", "post_batch", "lag_query", "schema_query", "transact", "about_jobs", "borrow", "tunnel_notice", "proposed", "beaten", "here", "founded", "failed", "ready", "coordinated", "lags")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PROPOSE_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +34,7 @@ class ControlMessage(_message.Message):
     LAG_QUERY_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_QUERY_FIELD_NUMBER: _ClassVar[int]
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
+    ABOUT_JOBS_FIELD_NUMBER: _ClassVar[int]
     BORROW_FIELD_NUMBER: _ClassVar[int]
     TUNNEL_NOTICE_FIELD_NUMBER: _ClassVar[int]
     PROPOSED_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +57,7 @@ class ControlMessage(_message.Message):
     lag_query: ControlLagQuery
     schema_query: ControlSchemaQuery
     transact: ControlTransact
+    about_jobs: ControlAboutJobs
     borrow: ControlBorrow
     tunnel_notice: ControlTunnelNotice
     proposed: ControlProposed
@@ -66,7 +68,7 @@ class ControlMessage(_message.Message):
     ready: ControlReady
     coordinated: ControlCoordinated
     lags: ControlLags
-    def __init__(self, number: _Optional[int] = ..., propose: _Optional[_Union[ControlPropose, _Mapping]] = ..., beat: _Optional[_Union[ControlBeat, _Mapping]] = ..., who: _Optional[_Union[ControlWho, _Mapping]] = ..., found: _Optional[_Union[ControlFound, _Mapping]] = ..., ready_to_vote: _Optional[_Union[ControlReadyToVote, _Mapping]] = ..., hand_over: _Optional[_Union[ControlHandOver, _Mapping]] = ..., coordinate: _Optional[_Union[ControlCoordinate, _Mapping]] = ..., post_batch: _Optional[_Union[ControlPostBatch, _Mapping]] = ..., lag_query: _Optional[_Union[ControlLagQuery, _Mapping]] = ..., schema_query: _Optional[_Union[ControlSchemaQuery, _Mapping]] = ..., transact: _Optional[_Union[ControlTransact, _Mapping]] = ..., borrow: _Optional[_Union[ControlBorrow, _Mapping]] = ..., tunnel_notice: _Optional[_Union[ControlTunnelNotice, _Mapping]] = ..., proposed: _Optional[_Union[ControlProposed, _Mapping]] = ..., beaten: _Optional[_Union[ControlBeaten, _Mapping]] = ..., here: _Optional[_Union[ControlHere, _Mapping]] = ..., founded: _Optional[_Union[ControlFounded, _Mapping]] = ..., failed: _Optional[_Union[ControlFailed, _Mapping]] = ..., ready: _Optional[_Union[ControlReady, _Mapping]] = ..., coordinated: _Optional[_Union[ControlCoordinated, _Mapping]] = ..., lags: _Optional[_Union[ControlLags, _Mapping]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., propose: _Optional[_Union[ControlPropose, _Mapping]] = ..., beat: _Optional[_Union[ControlBeat, _Mapping]] = ..., who: _Optional[_Union[ControlWho, _Mapping]] = ..., found: _Optional[_Union[ControlFound, _Mapping]] = ..., ready_to_vote: _Optional[_Union[ControlReadyToVote, _Mapping]] = ..., hand_over: _Optional[_Union[ControlHandOver, _Mapping]] = ..., coordinate: _Optional[_Union[ControlCoordinate, _Mapping]] = ..., post_batch: _Optional[_Union[ControlPostBatch, _Mapping]] = ..., lag_query: _Optional[_Union[ControlLagQuery, _Mapping]] = ..., schema_query: _Optional[_Union[ControlSchemaQuery, _Mapping]] = ..., transact: _Optional[_Union[ControlTransact, _Mapping]] = ..., about_jobs: _Optional[_Union[ControlAboutJobs, _Mapping]] = ..., borrow: _Optional[_Union[ControlBorrow, _Mapping]] = ..., tunnel_notice: _Optional[_Union[ControlTunnelNotice, _Mapping]] = ..., proposed: _Optional[_Union[ControlProposed, _Mapping]] = ..., beaten: _Optional[_Union[ControlBeaten, _Mapping]] = ..., here: _Optional[_Union[ControlHere, _Mapping]] = ..., founded: _Optional[_Union[ControlFounded, _Mapping]] = ..., failed: _Optional[_Union[ControlFailed, _Mapping]] = ..., ready: _Optional[_Union[ControlReady, _Mapping]] = ..., coordinated: _Optional[_Union[ControlCoordinated, _Mapping]] = ..., lags: _Optional[_Union[ControlLags, _Mapping]] = ...) -> None: ...
 
 class ControlPropose(_message.Message):
     __slots__ = ("envelope", "timeout_ms")
@@ -385,6 +387,12 @@ class ControlBorrow(_message.Message):
     wants_keys: bool
     wants_producers: bool
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., skips_damage: bool = ..., wants_keys: bool = ..., wants_producers: bool = ...) -> None: ...
+
+class ControlAboutJobs(_message.Message):
+    __slots__ = ("request",)
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    request: bytes
+    def __init__(self, request: _Optional[bytes] = ...) -> None: ...
 
 class ControlTransact(_message.Message):
     __slots__ = ("request",)

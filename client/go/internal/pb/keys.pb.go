@@ -89,7 +89,7 @@ func (KeyOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{0}
 }
 
-// Has up to 2,000 reads and writes.
+// Has up to 2,000 reads, writes and commands.
 type KeyRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Reads  []*KeyReads            `protobuf:"bytes,1,rep,name=reads,proto3" json:"reads,omitempty"`
@@ -97,7 +97,9 @@ type KeyRequest struct {
 	// The ids of reads that are to wait no longer.
 	Cancel []uint64 `protobuf:"varint,3,rep,packed,name=cancel,proto3" json:"cancel,omitempty"`
 	// Asks for a response, even one without results.
-	Ping          bool `protobuf:"varint,4,opt,name=ping,proto3" json:"ping,omitempty"`
+	Ping bool `protobuf:"varint,4,opt,name=ping,proto3" json:"ping,omitempty"`
+	// Needs feature level 15. Older brokers ignore them, and never answer.
+	Commands      []*JobCommands `protobuf:"bytes,5,rep,name=commands,proto3" json:"commands,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -160,6 +162,85 @@ func (x *KeyRequest) GetPing() bool {
 	return false
 }
 
+func (x *KeyRequest) GetCommands() []*JobCommands {
+	if x != nil {
+		return x.Commands
+	}
+	return nil
+}
+
+// Commands to the owner of the jobs in one partition of an app's state topic (rules J1 to J9). A command can be sent
+// again. Its result is READ with the answer as its value, AGAIN while the owner is still at work, or FAILED.
+type JobCommands struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicId   []byte                 `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Partition uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	// As in KeyReads.
+	FirstId uint64 `protobuf:"varint,3,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
+	// JSON, as docs/reference/formats.md describes.
+	Commands      [][]byte `protobuf:"bytes,4,rep,name=commands,proto3" json:"commands,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobCommands) Reset() {
+	*x = JobCommands{}
+	mi := &file_millpond_v1_keys_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobCommands) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobCommands) ProtoMessage() {}
+
+func (x *JobCommands) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_keys_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobCommands.ProtoReflect.Descriptor instead.
+func (*JobCommands) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *JobCommands) GetTopicId() []byte {
+	if x != nil {
+		return x.TopicId
+	}
+	return nil
+}
+
+func (x *JobCommands) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *JobCommands) GetFirstId() uint64 {
+	if x != nil {
+		return x.FirstId
+	}
+	return 0
+}
+
+func (x *JobCommands) GetCommands() [][]byte {
+	if x != nil {
+		return x.Commands
+	}
+	return nil
+}
+
 type KeyReads struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TopicId   []byte                 `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
@@ -173,7 +254,7 @@ type KeyReads struct {
 
 func (x *KeyReads) Reset() {
 	*x = KeyReads{}
-	mi := &file_millpond_v1_keys_proto_msgTypes[1]
+	mi := &file_millpond_v1_keys_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -185,7 +266,7 @@ func (x *KeyReads) String() string {
 func (*KeyReads) ProtoMessage() {}
 
 func (x *KeyReads) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_keys_proto_msgTypes[1]
+	mi := &file_millpond_v1_keys_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -198,7 +279,7 @@ func (x *KeyReads) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyReads.ProtoReflect.Descriptor instead.
 func (*KeyReads) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{1}
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *KeyReads) GetTopicId() []byte {
@@ -240,7 +321,7 @@ type KeyRead struct {
 
 func (x *KeyRead) Reset() {
 	*x = KeyRead{}
-	mi := &file_millpond_v1_keys_proto_msgTypes[2]
+	mi := &file_millpond_v1_keys_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -252,7 +333,7 @@ func (x *KeyRead) String() string {
 func (*KeyRead) ProtoMessage() {}
 
 func (x *KeyRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_keys_proto_msgTypes[2]
+	mi := &file_millpond_v1_keys_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -265,7 +346,7 @@ func (x *KeyRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRead.ProtoReflect.Descriptor instead.
 func (*KeyRead) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{2}
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *KeyRead) GetKey() []byte {
@@ -304,7 +385,7 @@ type KeyWrites struct {
 
 func (x *KeyWrites) Reset() {
 	*x = KeyWrites{}
-	mi := &file_millpond_v1_keys_proto_msgTypes[3]
+	mi := &file_millpond_v1_keys_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -316,7 +397,7 @@ func (x *KeyWrites) String() string {
 func (*KeyWrites) ProtoMessage() {}
 
 func (x *KeyWrites) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_keys_proto_msgTypes[3]
+	mi := &file_millpond_v1_keys_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -329,7 +410,7 @@ func (x *KeyWrites) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyWrites.ProtoReflect.Descriptor instead.
 func (*KeyWrites) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{3}
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyWrites) GetTopicId() []byte {
@@ -400,7 +481,7 @@ type KeyWrite struct {
 
 func (x *KeyWrite) Reset() {
 	*x = KeyWrite{}
-	mi := &file_millpond_v1_keys_proto_msgTypes[4]
+	mi := &file_millpond_v1_keys_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -412,7 +493,7 @@ func (x *KeyWrite) String() string {
 func (*KeyWrite) ProtoMessage() {}
 
 func (x *KeyWrite) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_keys_proto_msgTypes[4]
+	mi := &file_millpond_v1_keys_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -425,7 +506,7 @@ func (x *KeyWrite) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyWrite.ProtoReflect.Descriptor instead.
 func (*KeyWrite) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{4}
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyWrite) GetKey() []byte {
@@ -472,7 +553,7 @@ type KeyResponse struct {
 
 func (x *KeyResponse) Reset() {
 	*x = KeyResponse{}
-	mi := &file_millpond_v1_keys_proto_msgTypes[5]
+	mi := &file_millpond_v1_keys_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -484,7 +565,7 @@ func (x *KeyResponse) String() string {
 func (*KeyResponse) ProtoMessage() {}
 
 func (x *KeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_keys_proto_msgTypes[5]
+	mi := &file_millpond_v1_keys_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -497,7 +578,7 @@ func (x *KeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResponse.ProtoReflect.Descriptor instead.
 func (*KeyResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{5}
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyResponse) GetResults() []*KeyResult {
@@ -524,7 +605,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_millpond_v1_keys_proto_msgTypes[6]
+	mi := &file_millpond_v1_keys_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +617,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_keys_proto_msgTypes[6]
+	mi := &file_millpond_v1_keys_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +630,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{6}
+	return file_millpond_v1_keys_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeyResult) GetId() uint64 {
@@ -605,13 +686,19 @@ var File_millpond_v1_keys_proto protoreflect.FileDescriptor
 
 const file_millpond_v1_keys_proto_rawDesc = "" +
 	"\n" +
-	"\x16millpond/v1/keys.proto\x12\vmillpond.v1\x1a\x18millpond/v1/errors.proto\"\x95\x01\n" +
+	"\x16millpond/v1/keys.proto\x12\vmillpond.v1\x1a\x18millpond/v1/errors.proto\"\xcb\x01\n" +
 	"\n" +
 	"KeyRequest\x12+\n" +
 	"\x05reads\x18\x01 \x03(\v2\x15.millpond.v1.KeyReadsR\x05reads\x12.\n" +
 	"\x06writes\x18\x02 \x03(\v2\x16.millpond.v1.KeyWritesR\x06writes\x12\x16\n" +
 	"\x06cancel\x18\x03 \x03(\x04R\x06cancel\x12\x12\n" +
-	"\x04ping\x18\x04 \x01(\bR\x04ping\"\x8a\x01\n" +
+	"\x04ping\x18\x04 \x01(\bR\x04ping\x124\n" +
+	"\bcommands\x18\x05 \x03(\v2\x18.millpond.v1.JobCommandsR\bcommands\"}\n" +
+	"\vJobCommands\x12\x19\n" +
+	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x19\n" +
+	"\bfirst_id\x18\x03 \x01(\x04R\afirstId\x12\x1a\n" +
+	"\bcommands\x18\x04 \x03(\fR\bcommands\"\x8a\x01\n" +
 	"\bKeyReads\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x19\n" +
@@ -675,33 +762,35 @@ func file_millpond_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_millpond_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millpond_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_millpond_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_millpond_v1_keys_proto_goTypes = []any{
 	(KeyOutcome)(0),     // 0: millpond.v1.KeyOutcome
 	(*KeyRequest)(nil),  // 1: millpond.v1.KeyRequest
-	(*KeyReads)(nil),    // 2: millpond.v1.KeyReads
-	(*KeyRead)(nil),     // 3: millpond.v1.KeyRead
-	(*KeyWrites)(nil),   // 4: millpond.v1.KeyWrites
-	(*KeyWrite)(nil),    // 5: millpond.v1.KeyWrite
-	(*KeyResponse)(nil), // 6: millpond.v1.KeyResponse
-	(*KeyResult)(nil),   // 7: millpond.v1.KeyResult
-	(*ErrorDetail)(nil), // 8: millpond.v1.ErrorDetail
+	(*JobCommands)(nil), // 2: millpond.v1.JobCommands
+	(*KeyReads)(nil),    // 3: millpond.v1.KeyReads
+	(*KeyRead)(nil),     // 4: millpond.v1.KeyRead
+	(*KeyWrites)(nil),   // 5: millpond.v1.KeyWrites
+	(*KeyWrite)(nil),    // 6: millpond.v1.KeyWrite
+	(*KeyResponse)(nil), // 7: millpond.v1.KeyResponse
+	(*KeyResult)(nil),   // 8: millpond.v1.KeyResult
+	(*ErrorDetail)(nil), // 9: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_keys_proto_depIdxs = []int32{
-	2, // 0: millpond.v1.KeyRequest.reads:type_name -> millpond.v1.KeyReads
-	4, // 1: millpond.v1.KeyRequest.writes:type_name -> millpond.v1.KeyWrites
-	3, // 2: millpond.v1.KeyReads.reads:type_name -> millpond.v1.KeyRead
-	5, // 3: millpond.v1.KeyWrites.writes:type_name -> millpond.v1.KeyWrite
-	7, // 4: millpond.v1.KeyResponse.results:type_name -> millpond.v1.KeyResult
-	0, // 5: millpond.v1.KeyResult.outcome:type_name -> millpond.v1.KeyOutcome
-	8, // 6: millpond.v1.KeyResult.error:type_name -> millpond.v1.ErrorDetail
-	1, // 7: millpond.v1.KeyService.Use:input_type -> millpond.v1.KeyRequest
-	6, // 8: millpond.v1.KeyService.Use:output_type -> millpond.v1.KeyResponse
-	8, // [8:9] is the sub-list for method output_type
-	7, // [7:8] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	3, // 0: millpond.v1.KeyRequest.reads:type_name -> millpond.v1.KeyReads
+	5, // 1: millpond.v1.KeyRequest.writes:type_name -> millpond.v1.KeyWrites
+	2, // 2: millpond.v1.KeyRequest.commands:type_name -> millpond.v1.JobCommands
+	4, // 3: millpond.v1.KeyReads.reads:type_name -> millpond.v1.KeyRead
+	6, // 4: millpond.v1.KeyWrites.writes:type_name -> millpond.v1.KeyWrite
+	8, // 5: millpond.v1.KeyResponse.results:type_name -> millpond.v1.KeyResult
+	0, // 6: millpond.v1.KeyResult.outcome:type_name -> millpond.v1.KeyOutcome
+	9, // 7: millpond.v1.KeyResult.error:type_name -> millpond.v1.ErrorDetail
+	1, // 8: millpond.v1.KeyService.Use:input_type -> millpond.v1.KeyRequest
+	7, // 9: millpond.v1.KeyService.Use:output_type -> millpond.v1.KeyResponse
+	9, // [9:10] is the sub-list for method output_type
+	8, // [8:9] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_keys_proto_init() }
@@ -710,15 +799,15 @@ func file_millpond_v1_keys_proto_init() {
 		return
 	}
 	file_millpond_v1_errors_proto_init()
-	file_millpond_v1_keys_proto_msgTypes[2].OneofWrappers = []any{}
-	file_millpond_v1_keys_proto_msgTypes[4].OneofWrappers = []any{}
+	file_millpond_v1_keys_proto_msgTypes[3].OneofWrappers = []any{}
+	file_millpond_v1_keys_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_keys_proto_rawDesc), len(file_millpond_v1_keys_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

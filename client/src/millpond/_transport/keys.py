@@ -216,6 +216,9 @@ def _encode(message: Message) -> bytes:
         add_read = request.reads.add(topic_id=topic_id, partition=partition, first_id=first_id).reads.add
         for call in calls:
             add_read(key=call.key, unless_version=call.unless_version)
+    for topic_id, partition, first_id, calls in message.commands:
+        commands = [call.command for call in calls]
+        request.commands.add(topic_id=topic_id, partition=partition, first_id=first_id, commands=commands)
     for each in message.writes:
         add_write = request.writes.add(
             topic_id=each.topic_id,

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from millpond import _system
 from millpond._core.tasks.call import encode
-from millpond._core.tasks.claims import UNKNOWN
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Status
@@ -95,12 +94,12 @@ class _Attempt:
 
     async def note_start(self, jobs: Jobs) -> Status:
         """Store that the attempt has begun, and return the job's status. The job runs even if that fails."""
-        job, known, limit = self._job, UNKNOWN, self._settings.time_limit
+        job, known, limit = self._job, None, self._settings.time_limit
         with suppress(MillpondError):
             ttl_ms = _START_MS if limit is None else round(limit * 1000) + 1000
             await jobs.port.put([Put(_STARTED + job.id, encode(self._start), None, ttl_ms)])
             known = await jobs.read(job.id) if job.attempt > 1 else known
-        return replace(known.status or Status(job.message), phase="open")
+        return replace(known or Status(job.message), phase="open")
 
     def begin(self, status: Status) -> TaskResult[Any]:
         self._result = result_of(self._task, status, self._start)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond._core.retry import Deadline
+from millpond._core.tasks.owner.change import Write
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend
 from millpond.embedded.shield import Arrivals
@@ -23,6 +24,8 @@ from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.keys.writes import batch_of, current, decide, tombstones
+from millpond_broker.storage.job_records import JobRecords
+from millpond_broker.storage.job_records import batch_of as job_batch_of
 from millpond_broker.storage.keys import OVERFLOW, RecordReader, catch_up, expiring_keys, is_current
 from millpond_broker.storage.scan import StoredBatch
 
@@ -51,6 +54,7 @@ class Keys:
         self._indexes = {each: (each.log.generation, KeyIndex(each.log.log_start)) for each in partitions}
         self._turns: WeakValueDictionary[bytes, threading.Lock] = WeakValueDictionary()
         self._turns_lock = threading.Lock()
+        self._records: JobRecords | None = None
 
     @contextmanager
     def turn(self, key: bytes, deadline: Deadline) -> Iterator[None]:
@@ -199,6 +203,29 @@ class Keys:
             offset = partition.append_locked([batch_of(writes[run.start : run.stop], _now_ms())]).base_offset
             for version, at in enumerate(positions[run.start : run.stop], offset + 1):
                 results[at] = KeyResult(at, KeyOutcome.WRITTEN, version)
+
+    def apply(self, change: Callable[[JobRecords], Sequence[Write]], deadline: Deadline) -> None:
+        """Call a function of the owner of jobs, and append its writes in one step (rule J1). Returns when all
+        that it has read and written is durable. Raises the errors of `Queue.produce`.
+        """
+        (partition,) = self._partitions
+        with self._locked(partition, deadline) as index:
+            if self._records is None or self._records.keys is not index:
+                self._records = JobRecords(
+                    index,
+                    partial(_read, partition),
+                    is_warm=lambda _: True,
+                    is_local=lambda _: True,
+                    no_room=lambda: self._too_many(partition) if index.weight >= self._keys_max else None,
+                )
+            if writes := change(self._records):
+                appended = partition.append_locked([job_batch_of(writes, _now_ms())])
+                self._records.appended(writes, appended.base_offset)
+                while self._step(partition) is None:  # the owner reads the index for its timers
+                    pass
+            tickets = [_all_of(partition)] if partition.log.log_end > partition.readable_end else []
+        for error in self._wait_for_disk(tickets).values():
+            raise error
 
     def work(self, partition: Partition) -> Iterator[None]:
         """Bring a partition's index up to date, and delete the keys that have expired, step by step."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic, Self
 
 from millpond._core.durations import Duration, in_seconds
@@ -11,6 +11,8 @@ from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Key, Value
+from millpond._core.tasks.owner.change import Partition
+from millpond._core.tasks.owner.change import Write as JobWrite
 from millpond.embedded.keys import Keys
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS
@@ -54,6 +56,15 @@ class LazyTable(Generic[Key, Value]):
     def get_many(self, keys: Iterable[Key], *, timeout: Duration | None = None) -> list[Entry[Value] | None]:
         """Return what `get` would for each key, in order."""
         return self._read(keys, _deadline(timeout))
+
+    def _apply(self, change: Callable[[Partition], Sequence[JobWrite]]) -> None:
+        """Decide a change of the owner of jobs, in the state of an app with a directory."""
+
+        def apply() -> list[KeyResult]:
+            self._keys.apply(change, _deadline(None))
+            return []
+
+        self._call(apply)
 
     def _read(self, keys: Iterable[Key], deadline: Deadline) -> list[Entry[Value] | None]:
         coded = [self._coding.key(key, self._record_bytes_max) for key in keys]

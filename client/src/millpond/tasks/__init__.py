@@ -14,8 +14,8 @@ this package loads neither gRPC nor asyncio.
 
 from millpond._core.durations import Backoff
 from millpond._core.tasks.call import Parameter, TaskInfo
-from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.filters import JobFilter, failure_kind
+from millpond._core.tasks.jobs import Enqueued
 from millpond._core.tasks.schedules import ScheduleInfo
 from millpond._core.tasks.status import STATES, JobError, JobEvent, JobInfo, Progress, State, StepInfo
 from millpond.tasks._failure import FailedAttempt

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
-from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.call import Pause
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, Kind, Overtaken
-from millpond._core.tasks.passes import Pass
-from millpond.tasks._raised import leaves_of
-from millpond.tasks.session import Session, Work, new_id
+from millpond._core.tasks.journal import Entry, Kind
+from millpond._core.tasks.passes import Admission, Overtaken, Pass
+from millpond.tasks._raised import Snooze, leaves_of
+from millpond.tasks.session import Session, Work
 from millpond.wire.errors import InvalidArguments, InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
@@ -57,14 +57,14 @@ class Stepper:
     def __init__(
         self,
         session: Session,
-        call: Call,
+        admission: Admission,
         attempt: int,
         delivery: int,
         is_cancelled: Callable[[], bool],
         *,
         limit_s: float,
     ) -> None:
-        self.rules = Pass(call, attempt, new_id(), has_rival=delivery > 0, limit_s=limit_s)
+        self.rules = Pass(admission, attempt, has_rival=delivery > 0)
         logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
         self._patience_s = min(BRANCH_SECONDS, limit_s / 4)
         self.stop: Stop | None = None
@@ -77,7 +77,7 @@ class Stepper:
         self._failed: set[asyncio.Task[Any]] = set()
         """The branches in which they were raised."""
         self._ending: list[BaseException] = []
-        self._id = call.id
+        self._id = admission.delivery.call.id
         self._session = session
         self._is_cancelled = is_cancelled
         self._lock: asyncio.Lock | None = None
@@ -110,10 +110,11 @@ class Stepper:
 
     def suspend(self) -> NoReturn:
         self.check()
-        self.end(Stop("snooze", pause=self.rules.pause()))
+        self.end(Stop("snooze", pause=self.rules.pause(self.now_ms())))
 
-    def snooze(self, seconds: float) -> Pause | None:
-        return self.rules.snooze(self._session.now_ms(), round(1000 * seconds))
+    def now_ms(self) -> int:
+        """Return the time by which waits go."""
+        return self._session.now_ms() + self.rules.skew_ms
 
     def note_failure(self, entry: Entry, error: BaseException) -> None:
         import asyncio  # noqa: PLC0415 - as below
@@ -152,15 +153,22 @@ class Stepper:
         return all(id(it) in decided for it in leaves_of(error))
 
     @property
-    def has_unstored(self) -> bool:
-        """Whether the end of the pass needs a write."""
-        is_writing = self.stop is None or self.stop.pause is not None
-        return is_writing and bool(
-            self.rules.pending or self.rules.failures or (self.stop and self.rules.needs_fence)
-        )
+    def _is_writing(self) -> bool:
+        """Whether the pass may still store something."""
+        return self.stop is None or self.stop.pause is not None
+
+    def end_pass(self) -> bool:
+        """Note that no step runs any more. Returns whether what is not stored needs a command of its own."""
+        self.rules.end_failures()
+        is_snoozing = self.stop is None and any(isinstance(it, Snooze) for it in self._ending)
+        return self._is_writing and (self.rules.is_rest_large or (is_snoozing and bool(self.rules.pending)))
 
     async def finish(self, jobs: Jobs) -> None:
-        await self.rules.finish(jobs, suspends=self.stop is not None)
+        await self.rules.flush(jobs)
+
+    def rest(self) -> tuple[Entry, ...]:
+        """Return the entries that travel with the end of the pass."""
+        return tuple(self.rules.pending) if self._is_writing and not self.rules.is_rest_large else ()
 
     def hides_ending(self) -> bool:
         """Whether the pass is only suspended. If its steps have failed the job, raise that for the hooks."""
@@ -232,6 +240,7 @@ class Stepper:
         now, patience_s = asyncio.get_running_loop().time, self._patience_s
         self._suspending = self._suspending or asyncio.Lock()
         async with self._suspending:  # one branch looks for all
+            await self._show_waits_if_busy()
             begun, until = -1, 0.0
             while self.stop is None and not self.is_over:
                 await self.until_idle()
@@ -248,7 +257,7 @@ class Stepper:
                     break
                 if now() >= until and signal is not None and busy.beside_turns is None:
                     # It may wait for a branch that waits, and else has its turn in a later pass.
-                    self.rules.look_again(signal, self._session.now_ms())
+                    self.rules.look_again(signal, self.now_ms())
                     break
                 if now() >= until:
                     reason = (
@@ -259,6 +268,15 @@ class Stepper:
                     self.end(Stop("error", InvalidRequest(reason=reason)))
                 await asyncio.sleep(POLL_SECONDS)
             self.suspend()
+
+    async def _show_waits_if_busy(self) -> None:
+        """Store the starts of waits now, if another branch's step puts off the end of the pass."""
+        import asyncio  # noqa: PLC0415 - as above
+
+        for _ in range(IDLE_TURNS):
+            await asyncio.sleep(0)
+        if self._active and self.rules.pending and self.stop is None:
+            await self.acall(self.rules.flush)
 
     async def until_idle(self, turns: int = IDLE_TURNS) -> None:
         """Wait until the other branches have finished their steps, and have begun no more."""

@@ -16,11 +16,14 @@ from millpond._core.durations import Duration, delay_ms
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry, Kind
+from millpond._core.tasks.owner.commands import Delivery
+from millpond._core.tasks.passes import Admission
 from millpond._core.timestamps import milliseconds
 from millpond._core.typed_json import Json
 from millpond.tasks._raised import Snooze, running_step
 from millpond.tasks._step_values import converter_of, result_converter, revived, stored_error
 from millpond.tasks._stepper import Stepper, Stop
+from millpond.tasks.session import new_id
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, JobFailed, RecordTooLarge
 
@@ -46,9 +49,12 @@ class Steps:
     name has an outcome returns that at once.
     """
 
-    __slots__ = ("_app", "_call", "attempt", "delivery", "stepper")
+    __slots__ = ("_admission", "_app", "_call", "attempt", "delivery", "stepper")
 
-    def __init__(self, app: App, call: Call, attempt: int, delivery: int) -> None:
+    def __init__(
+        self, app: App, call: Call, attempt: int, delivery: int, admission: Admission | None = None
+    ) -> None:
+        self._admission = admission
         self._app = app
         self._call = call
         self.attempt = attempt
@@ -125,7 +131,7 @@ class Steps:
             limit_s = (task and task.settings.time_limit) or math.inf
             self.stepper = Stepper(
                 self._app.session,
-                self._call,
+                self._admission or Admission(Delivery(new_id(), self._call, self.attempt)),
                 self.attempt,
                 self.delivery,
                 lambda: self.cancelled,
@@ -186,7 +192,7 @@ class Steps:
         steps = self._steps
         self._advanced()
         if self.delivery >= DELIVERIES_MAX:
-            steps.rules.waits[name] = steps.rules.new_message(name, self._app.session.now_ms())
+            steps.rules.waits[name] = steps.rules.new_message(name, steps.now_ms())
             steps.suspend()
         return steps.rules.journal.steps[name]
 
@@ -270,7 +276,7 @@ class Steps:
             if known is None and isinstance(until, datetime):
                 until_ms = milliseconds(until, "until")
             elif known is None and (until is not None or rule == "sleep"):
-                until_ms = self._app.session.now_ms() + delay_ms(until)  # type: ignore[arg-type] # refused
+                until_ms = self._steps.now_ms() + delay_ms(until)  # type: ignore[arg-type] # refused
             return partial(getattr(self._steps.rules, rule), name=name, until_ms=until_ms)
 
         return waiting

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from millpond._core.tasks.batches import Planned, enqueue_batch, read_record, relay_part
-from millpond._core.tasks.enqueueing import Enqueued
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.released.guards import enqueue_members
 from millpond.tasks.job import warn_if_other
 from millpond.tasks.task import Prepared
 
@@ -18,9 +18,10 @@ async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: 
     for (record, then), group in groupby(prepared, lambda each: (each.batch, each.then)):
         part = list(group)
         calls = [each.call for each in part]
+        if record is None and then is not None:
+            found += await enqueue_members(jobs, calls, then)
+            continue
         if record is None:
-            if then is not None:  # stored by an SDK of feature level 10, whose batches have no record
-                await jobs.hold(then)
             found += await jobs.enqueue_many(
                 calls, is_stored=is_stored, named={it.id for it in part if it.is_named}
             )

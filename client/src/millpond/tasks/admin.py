@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments, queue_of
-from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.describing import with_steps
 from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.listing import PEEK_MAX, count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_task, declared_tasks
 from millpond._core.tasks.schedules import (
@@ -71,7 +71,7 @@ class JobCalls:
         """Describe a job when it has ended, or as it is after `timeout`, without `why`. Raises UnknownJob."""
         seconds = Session().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
-        return await self._jobs.with_steps(await wait(self._jobs, id, None, until_ms))
+        return await with_steps(self._jobs.port, await wait(self._jobs, id, None, until_ms))
 
     async def jobs(
         self,
@@ -110,11 +110,11 @@ class JobCalls:
 
     async def cancel(self, id: str) -> State:  # noqa: A002 - as above
         """Cancel a job, as `Job.cancel` does."""
-        return (await self._jobs.cancel(id)).state
+        return await self._jobs.cancel(id)
 
     async def retry(self, id: str, *, from_step: str | None = None) -> State:  # noqa: A002 - as above
         """Run a job again, as `Job.retry` does."""
-        return (await self._jobs.retry_from(id, step=from_step)).state
+        return (await self._jobs.retry(id, step=from_step)).state
 
     async def signal(self, id: str, name: str, value: Any = None) -> bool:  # noqa: A002 - as above
         """Send a signal, as `Job.signal` does."""

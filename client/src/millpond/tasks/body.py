@@ -12,10 +12,12 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
-from msgspec import Raw
+from msgspec import Raw, json
 
 from millpond._core.tasks.attempts import Ending
-from millpond._core.tasks.call import VALUE_BYTES_MAX, decode_call
+from millpond._core.tasks.call import VALUE_BYTES_MAX
+from millpond._core.tasks.owner.commands import Delivery
+from millpond._core.tasks.passes import Admission
 from millpond._runner.job import (
     call_with_hooks,
     end_forked_child,
@@ -127,7 +129,7 @@ class _Passing:
         if (steps := self._job.stepper) is None or _is_interrupt(error):
             return False
         steps.leave(error)
-        if steps.has_unstored:
+        if steps.end_pass():
             with suppress(Suspended):
                 steps.call(steps.finish)
         return steps.hides_ending()
@@ -142,7 +144,7 @@ class _Passing:
         if isinstance(error, asyncio.CancelledError | GeneratorExit) or _is_interrupt(error):
             return False
         await steps.until_idle(0)
-        if steps.has_unstored:
+        if steps.end_pass():
             with suppress(Suspended):
                 await steps.acall(steps.finish)
         return steps.hides_ending()
@@ -158,10 +160,12 @@ def _after_steps(job: Current, ending: Ending) -> Ending:
         return ending
     if (stop := steps.stop) is None:
         is_decided = ending.raised is not None and steps.is_decided(ending.raised[0])
-        pause = steps.snooze(ending.seconds) if ending.kind == "snooze" else None
-        return ending._replace(kind="fail" if is_decided else ending.kind, has_steps=True, pause=pause)
+        return ending._replace(
+            kind="fail" if is_decided else ending.kind, has_steps=True, entries=steps.rest()
+        )
     if stop.error is None:
-        return Ending("snooze", seconds=stop.seconds, pause=stop.pause, has_steps=True)
+        snooze = Ending("snooze", seconds=stop.seconds, pause=stop.pause, has_steps=True)
+        return snooze._replace(progress=ending.progress, entries=steps.rest())
     started_ms = None if stop.kind == "unfit" else ending.started_ms
     return ending_of(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)
 
@@ -249,14 +253,22 @@ def _start_process(
 
 
 def run_in_process(given: tuple[bytes, int, bool, int]) -> Ending:
-    """Run an attempt, given its message, its number, whether it is the last, and its delivery."""
+    """Run an attempt, given its lease, its number, whether it is the last, and its message's count."""
     from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
 
     assert _pool is not None, "the process has started"
-    (app, loop), call = _pool, decode_call(given[0])
+    (app, loop), delivery = _pool, json.decode(given[0], type=Delivery)
+    call = delivery.call
     task = app.find_task(call.task)
     assert task is not None, "its module was imported at the start"
-    job = Current(app, call, *given[1:], lease=None, report=lambda _job, progress: Runner.note(progress))
+    job = Current(
+        app,
+        call,
+        *given[1:],
+        lease=None,
+        report=lambda _job, progress: Runner.note(progress),
+        admission=Admission(delivery),
+    )
     if task.is_async:
         return loop.run(run_async(task, job, call.arguments))._replace(raised=None)
     return run_plain(task, job, call.arguments, loop)._replace(raised=None)

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.durations import is_number
 from millpond._core.tasks.call import Call
-from millpond._core.tasks.members import member_ids
+from millpond._core.tasks.describing import member_ids
+from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
@@ -56,8 +57,9 @@ class Current(Steps):
         *,
         lease: Lease | None,
         report: Callable[[Current, Progress], None],
+        admission: Admission | None = None,
     ) -> None:
-        super().__init__(app, call, attempt, delivery)
+        super().__init__(app, call, attempt, delivery, admission)
         self._lease = lease
         self._report = report
         self.is_last_attempt = is_last_attempt
@@ -106,7 +108,7 @@ class Current(Steps):
         app, call, size = self._app, self._call, self._call.batch_size
         if size is None:
             raise InvalidRequest(reason=f"job {call.id} does not continue a batch")
-        ids = app.session.call(lambda jobs: member_ids(jobs.port, call.id, size), repeats=True)
+        ids = app.session.call(lambda jobs: member_ids(jobs.port, call), repeats=True)
         return Batch(app, [Job(app, each) for each in ids], Job(app, call.id), collects=True, since_ms=0)
 
 

@@ -19,8 +19,9 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.describing import progress_key, start_key
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.looking import progress_key, start_key
+from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import FAILED_MS, Progress, Status
 from millpond._core.worker.messages import Message
@@ -37,7 +38,7 @@ from millpond.tasks._working.failures import claim_telling, failure_of_batch, fa
 from millpond.tasks._working.listeners import Listeners
 from millpond.tasks._working.metrics import Metrics
 from millpond.tasks._working.overruns import Overruns
-from millpond.tasks._working.spans import in_span
+from millpond.tasks._working.spans import in_span, trace_of
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -185,6 +186,7 @@ class Dispatch:
                 report=self._report,
                 now_ms=self._port.now_ms,
                 enter=partial(gate.enter, message, call),
+                trace=trace_of(message),
             )
         except MillpondError as error:  # of the backend and before the body, so no attempt is counted
             self._note_trouble(error)
@@ -202,7 +204,7 @@ class Dispatch:
         if self._logs_jobs or ended.ending.kind == "unfit":
             self._log_ending(ended)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
-            with suppress(MillpondError):  # in which case it writes the status itself
+            with suppress(MillpondError):  # in which case the job's owner ends it
                 await self._finish([ended])
             return
         if message.is_deferred:  # its body still runs
@@ -230,13 +232,14 @@ class Dispatch:
     # --- bodies -----------------------------------------------------------------------------------------
 
     def _run_in_span(
-        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
+        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
     ) -> Awaitable[Ending]:
-        return in_span(message, job, self._run(message, task, job, call))
+        return in_span(message, job, self._run(message, task, job, admission))
 
     async def _run(
-        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
+        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
     ) -> Ending:
+        call = admission.delivery.call
         limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
         job.limit_at = self._loop.time() + (limit_s or math.inf)
         figures = self._metrics.tasks[task.name]
@@ -251,7 +254,7 @@ class Dispatch:
                 if self._pool is None:
                     reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
                     return body.ending_of("unfit", InvalidConfig(key="run_in", reason=reason))
-                given = encode(call), job.attempt, job.is_last_attempt, job.delivery
+                given = encode(admission.delivery), job.attempt, job.is_last_attempt, job.delivery
                 return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
             if not task.is_async:
                 return await self._threads.call((task, job, call), time_limit=limit_s)

@@ -8,10 +8,10 @@ from typing import Any
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
 from millpond._core.tasks.call import Call
-from millpond._core.tasks.claims import UNKNOWN
 from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
-from millpond._core.tasks.status import Progress, Status
+from millpond._core.tasks.status import Progress
 from millpond.tasks._working.abandoned import waits_for_retry
 from millpond.tasks.app import App
 from millpond.tasks.body import ending_of
@@ -20,7 +20,7 @@ from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
 
-RunBody = Callable[[Task[Any, Any], Current, Call], Awaitable[Ending]]
+RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[Ending]]
 
 
 def _take(lease: Lease, slot: KeyLimit) -> bool:
@@ -39,6 +39,7 @@ async def attempt(
     report: Callable[[Current, Progress], None],
     now_ms: Callable[[], int],
     enter: Callable[[bool], Awaitable[bool]] | None = None,
+    trace: tuple[str, str] | None = None,
 ) -> Ended | None:
     """Run a job if it is to run. Returns what is to be stored, or None if its message is settled.
 
@@ -60,30 +61,27 @@ async def attempt(
     if enter is not None and task is not None and not await enter(task.settings.is_in_process):
         return None
     lacks_retries = task is not None and ending is None and not task.settings.waits
-    needs_admission = lacks_retries or needs_status(call, lease)
-    known = await attempts.admit(call, lease, lacks_retries=lacks_retries) if needs_admission else UNKNOWN
-    if known is None:
+    admission: Admission | None = Admission(delivery := attempts.delivery_of(call, lease, trace))
+    if lacks_retries or needs_status(call, lease):
+        admission = await attempts.admit(delivery, lease, lacks_retries=lacks_retries)
+    if admission is None:
         return None
+
     wait_s = None
     if task is not None and ending is None:
         waits = task.settings.waits
-        if known.status is not None and waits_for_retry(known.status, lease, waits, now_ms()):
+        status = admission.status
+        if status is not None and waits_for_retry(status, lease, waits, now_ms()):
             return None
-        status = known.status or Status(call)
         # After a redrive, the queue counts from 1 again.
-        count = tries = max(1, lease.attempt - status.unbegun_attempts)
-        number = max(1, lease.attempt + status.earlier_attempts)
-        if count > 1 and (status.has_steps or lost_ending(waits, count)):
+        count = tries = max(1, lease.attempt - (0 if status is None else status.unbegun_attempts))
+        number = max(1, lease.attempt + (0 if status is None else status.earlier_attempts))
+        if count > 1 and status is not None and status.has_steps:
             count = await attempts.count_of(call, tries, number)
-        delivery = lease.attempt if lease.attempt > 1 or may_have_run else 0
+        deliveries = lease.attempt if lease.attempt > 1 or may_have_run else 0
         is_last = wait_after(waits, count) is None
-        job = Current(app, call, number, is_last, delivery, lease=lease, report=report)
-        ending = lost_ending(waits, count) or await run(task, job, call)
-        if (
-            call.is_replaceable and ending.cause != "error" and not ending.has_steps
-        ):  # its process cannot tell
-            with suppress(MillpondError):
-                ending = ending._replace(has_steps=await attempts.has_journal(call))
+        job = Current(app, call, number, is_last, deliveries, lease=lease, report=report, admission=admission)
+        ending = lost_ending(waits, count) or await run(task, job, admission)
         if count > 1 and ending.kind == "error" and (ending.has_steps or ending.cause != "error"):
             with suppress(MillpondError):  # the failure is stored all the same
                 count = await attempts.count_of(call, tries, number)
@@ -92,9 +90,9 @@ async def attempt(
     if lease.is_cancelled:
         ending = ending._replace(kind="cancelled")
     elif ending.pause is not None:
-        await attempts.suspend(call, lease, known, ending.pause)
+        await attempts.suspend(admission, lease, ending)
         return None
     elif ending.kind == "snooze":
         lease.release(ending.seconds)
         return None
-    return Ended(call, lease, known, ending, wait_s, now_ms())
+    return Ended(call, lease, admission, ending, wait_s, now_ms())

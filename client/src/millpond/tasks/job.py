@@ -12,9 +12,7 @@ from msgspec import json
 from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import Call
-from millpond._core.tasks.edits import key_of_edits, latest_in
-from millpond._core.tasks.enqueueing import Enqueued
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
 from millpond.tasks._step_values import converter_of
@@ -46,9 +44,9 @@ class Job(Generic[R]):
         sent: Call | None = None,
     ) -> None:
         self._sent = sent
-        """The message of a job without a status, so that a signal need not look for it in its queue."""
+        """The message of a job without a status, so that a command need not look for it in its queue."""
         self._edits = edits
-        """For a debounced call: the key that says whether it waits for the end of this job."""
+        """For a debounced call: what it is debounced by. The call may wait for the end of this job."""
         self._app = app
         self._lane = lane
         """Where the job's message is, if this process has sent it."""
@@ -84,7 +82,7 @@ class Job(Generic[R]):
         async def waiting(jobs: Jobs) -> View:
             until_ms = planned_ms if timeout is not None else await self._app.session.skip_sleeps([self.id])
             if self._edits and not self.is_new:
-                if (job := await job_of_edit(jobs, self._edits, self.id, until_ms)) is None:
+                if (job := await job_of_edit(jobs, self.id, until_ms)) is None:
                     raise OperationTimeout(
                         what=f"job {self.id}", timeout=self._app.session.seconds_of(timeout) or 0.0
                     )
@@ -101,8 +99,8 @@ class Job(Generic[R]):
         async def work(jobs: Jobs) -> T:
             job = self.id
             if self._edits and not self.is_new:  # the call may have got a job of its own by now
-                latest = latest_in((await jobs.port.get([self._edits]))[0].value)
-                job = latest.job if latest.job and latest.after == job else job
+                status = await jobs.read(job)
+                job = job if status is None or status.owned is None else status.owned.successor or job
             return await step(jobs, job, self._lane)
 
         return work
@@ -120,10 +118,10 @@ class Job(Generic[R]):
         That is `cancelled`, or the final state that the job already had. It is `running` if the body has not
         stopped within two seconds; the job is then cancelled when it does.
         """
-        return self._app.session.call(self._doing(Jobs.cancel)).state
+        return self._app.session.call(self._doing(partial(Jobs.cancel, sent=self._sent)))
 
     async def acancel(self) -> State:
-        return (await self._app.session.acall(self._doing(Jobs.cancel))).state
+        return await self._app.session.acall(self._doing(partial(Jobs.cancel, sent=self._sent)))
 
     def retry(self, *, from_step: str | None = None) -> State:
         """Run a failed, cancelled or expired job again, with its id and all its retries. Returns its state.
@@ -132,10 +130,10 @@ class Job(Generic[R]):
         is left alone. Raises InvalidRequest if the job is done, or if another unfinished job has its unique
         key.
         """
-        return self._app.session.call(self._doing(partial(Jobs.retry_from, step=from_step))).state
+        return self._app.session.call(self._doing(partial(Jobs.retry, step=from_step))).state
 
     async def aretry(self, *, from_step: str | None = None) -> State:
-        return (await self._app.session.acall(self._doing(partial(Jobs.retry_from, step=from_step)))).state
+        return (await self._app.session.acall(self._doing(partial(Jobs.retry, step=from_step)))).state
 
     def signal(self, name: str, value: Any = None) -> bool:
         """Give a value to the job's `wait` of this name, now or when it gets there. It is on disk when this
@@ -155,7 +153,7 @@ class Job(Generic[R]):
 
 def job_of(app: App, call: Call, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
     """Return the handle of the job that stands for a call."""
-    edits = key_of_edits(call) if call.is_debounced else ""
+    edits = call.key or call.id if call.is_debounced else ""
     sent = call if is_sent and job.is_new and not call.key else None
     return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 

@@ -11,13 +11,23 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn
+from millpond._core.tasks.asking import TOGETHER, call_in
 from millpond._core.tasks.call import Call, queue_of
-from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.describing import described
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.port import Found, Port
-from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, decode_status
+from millpond._core.tasks.status import (
+    JOB,
+    STATES,
+    JobInfo,
+    State,
+    Status,
+    View,
+    concluded,
+    decode_status,
+    status_in,
+)
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
 from millpond.wire.record import Record
@@ -131,8 +141,8 @@ class JobScans:
             for it in step.items
         ]
         views = await self._views(found)
-        described = zip(await self._described(views, state), step.items, strict=True)
-        jobs = [job and ScannedJob(job.info, topic, it.record, it.id) for job, it in described]
+        pairs = zip(await self._described(views, state), step.items, strict=True)
+        jobs = [job and ScannedJob(job.info, topic, it.record, it.id) for job, it in pairs]
         return Scan([*map(self._as_waiting, jobs, views)], step.rest)
 
     def _as_waiting(self, job: ScannedJob | None, view: View | None) -> ScannedJob | None:
@@ -148,7 +158,7 @@ class JobScans:
         keys = [JOB + call.id for call in calls if call is not None]
         stored, now_ms, views = iter(await port.get(keys) if keys else ()), port.now_ms(), list[View | None]()
         for found, call in zip(messages, calls, strict=True):
-            status = None if call is None else known_of(next(stored)).status
+            status = None if call is None else status_in(next(stored))
             if status is None and call is not None and call.claim is None:
                 status = Status(call)
             if call is None or status is None or status.call.token != call.token:
@@ -202,13 +212,13 @@ class JobScans:
             if view is not None and state in (None, view.state) and purpose_of(view.status.call) != "wake"
         }
         jobs: list[ScannedJob | None] = [None] * len(views)
-        for at, info in zip(wanted, await self._jobs.described(list(wanted.values())), strict=True):
+        for at, info in zip(wanted, await described(self._jobs.port, list(wanted.values())), strict=True):
             jobs[at] = ScannedJob(info, self._topic(wanted[at].status.call.lane))
         return jobs
 
     async def locate(self, job: str) -> ScannedJob:
         view = await self._jobs.look(job)
-        (info,), call = await self._jobs.described([view]), view.status.call
+        (info,), call = await described(self._jobs.port, [view]), view.status.call
         topic = self._topic(call.lane)
         with suppress(UnknownTopic):
             if message := await self._admin.find_message(topic, topic, key=call.message_key.encode()):
@@ -275,7 +285,7 @@ class JobScans:
         lane = job.topic.removeprefix(self._topic(""))
         with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
             if action == "cancel":
-                return (await self._jobs.cancel(job.info.id, lane)).state not in ("done", "failed", "expired")
+                return (await self._jobs.cancel(job.info.id, lane)) not in ("done", "failed", "expired")
             await self._jobs.retry(job.info.id, lane)
             return True
         return False

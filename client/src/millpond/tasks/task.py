@@ -16,9 +16,8 @@ from msgspec import Raw, Struct, json, structs
 from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
-from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.ids import beside_key
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.schemas import Declaration
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other

@@ -14,14 +14,15 @@ from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
 from millpond._core.durations import Duration, delay_ms, in_seconds
+from millpond._core.tasks.asking import call_in
 from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.claims import known_of
+from millpond._core.tasks.describing import progress_key
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.looking import call_in, progress_key
+from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
-from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
+from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, status_in, time_of
 from millpond.tasks import body, session
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.failures import (
@@ -32,6 +33,7 @@ from millpond.tasks._working.failures import (
     log_failure,
 )
 from millpond.tasks.app import App, apps
+from millpond.tasks.backends._memory_owner import driven
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -243,7 +245,7 @@ class _MemorySession(Session):
         for job in jobs:
             while True:
                 await self.port.work(partial(self._has_ended, job))
-                status, next_ms = known_of(self.port.stored(JOB + job)).status, self.port.next_timer_ms()
+                status, next_ms = status_in(self.port.stored(JOB + job)), self.port.next_timer_ms()
                 if next_ms is None or (status.is_final if status else not self._has_message(job)):
                     break
                 if status is not None and self._is_asleep(status):
@@ -257,16 +259,19 @@ class _MemorySession(Session):
         return any(key == job and it.place != "settled" for (_, key), it in self.port.messages.items())
 
     def _has_ended(self, job: str) -> bool:
-        status = known_of(self.port.stored(JOB + job)).status
+        status = status_in(self.port.stored(JOB + job))
         return status is not None and status.is_final
 
     def _is_asleep(self, status: Status) -> bool:
         """Whether a job, or a child if it waits for some, waits for a time."""
         pause = status.call.pause if status.is_suspended else None
         if pause is not None and pause.kind == "jobs":
-            calls = (call_in(it.found) for it in self.port.messages.values() if it.place == "scheduled")
-            return any(call.member and call.pause and call.pause.until_ms for call in calls if call)
+            return any(it.call.member and it.call.pause and it.call.pause.until_ms for it in self._held())
         return pause is not None and pause.until_ms is not None
+
+    def _held(self) -> list[Status]:
+        """Return the unfinished jobs that have no message."""
+        return [status for status in self.port.statuses() if status.phase == "held"]
 
     async def declare(self) -> None:
         await declare_alone(self.port, [declaration_of(task) for task in self.app.tasks.values()])
@@ -295,21 +300,31 @@ class _MemorySession(Session):
         for message in self.port.messages.values():
             call = None if message.place in ("dead", "settled") else call_in(message.found)
             if call is not None and self.app.find_task(call.task) is task:
-                status = known_of((await self.port.get([JOB + call.id]))[0]).status or Status(call)
+                status = await self.jobs.read(call.id) or Status(call)
                 calls += [call] if status.call.token == call.token and not status.is_final else []
-        return calls
+        held = [
+            it.call for it in self._held() if not it.awaits_batch and self.app.find_task(it.call.task) is task
+        ]
+        return sorted([*calls, *held], key=lambda call: call.enqueued_ms) if held else calls
 
     async def handle(self, message: MemoryMessage) -> str | None:
         """Handle a message as a worker does. Returns the job's id if an attempt has ended."""
         call = decode_call(message.sent.value)
         if call.kind != "job":
             await self._attempts.handle_other(call, message, 0)
-            if self._expired:
-                await self._tell(*failure_of_batch(self.app.name, self._expired.pop()))
-            return None
-        ended = await attempt(
-            self.app, self._attempts, call, message, run=self._run, report=self._report, now_ms=self.now_ms
-        )
+            ended = None
+        else:
+            ended = await attempt(
+                self.app,
+                self._attempts,
+                call,
+                message,
+                run=self._run,
+                report=self._report,
+                now_ms=self.now_ms,
+            )
+        if self._expired:
+            await self._tell(*failure_of_batch(self.app.name, self._expired.pop()))
         if ended is None:
             return None
         number = message.attempt
@@ -326,7 +341,8 @@ class _MemorySession(Session):
             else:
                 call_plain(hook, failure, self._loop())
 
-    async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
+    async def _run(self, task: Task[Any, Any], job: Current, admission: Admission) -> Ending:
+        call = admission.delivery.call
         if not task.is_async:
             return copy_context().run(body.run_plain, task, job, call.arguments, self._loop())
 
@@ -347,13 +363,9 @@ def _driven(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never waits."""
     token = _is_awaited.set(False)
     try:
-        work.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
+        return driven(work)
     finally:
         _is_awaited.reset(token)
-    raise AssertionError("nothing in memory waits")
 
 
 async def _awaited(work: Coroutine[Any, Any, T]) -> T:

@@ -24,16 +24,30 @@ KEY_OUTCOME_AGAIN: KeyOutcome
 KEY_OUTCOME_LOCKED: KeyOutcome
 
 class KeyRequest(_message.Message):
-    __slots__ = ("reads", "writes", "cancel", "ping")
+    __slots__ = ("reads", "writes", "cancel", "ping", "commands")
     READS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
     PING_FIELD_NUMBER: _ClassVar[int]
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
     reads: _containers.RepeatedCompositeFieldContainer[KeyReads]
     writes: _containers.RepeatedCompositeFieldContainer[KeyWrites]
     cancel: _containers.RepeatedScalarFieldContainer[int]
     ping: bool
-    def __init__(self, reads: _Optional[_Iterable[_Union[KeyReads, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[KeyWrites, _Mapping]]] = ..., cancel: _Optional[_Iterable[int]] = ..., ping: bool = ...) -> None: ...
+    commands: _containers.RepeatedCompositeFieldContainer[JobCommands]
+    def __init__(self, reads: _Optional[_Iterable[_Union[KeyReads, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[KeyWrites, _Mapping]]] = ..., cancel: _Optional[_Iterable[int]] = ..., ping: bool = ..., commands: _Optional[_Iterable[_Union[JobCommands, _Mapping]]] = ...) -> None: ...
+
+class JobCommands(_message.Message):
+    __slots__ = ("topic_id", "partition", "first_id", "commands")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ID_FIELD_NUMBER: _ClassVar[int]
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    first_id: int
+    commands: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., first_id: _Optional[int] = ..., commands: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class KeyReads(_message.Message):
     __slots__ = ("topic_id", "partition", "first_id", "reads")

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.owner.steps import Steps
 from millpond.tasks import App, JobFailed, current
+from millpond.wire.jobs import NEVER_MS
 
 
 @pytest.fixture
@@ -43,9 +44,9 @@ def test_dbos_steps_that_begin_in_another_order_get_their_own_results(app):
 def test_dbos_an_id_that_is_used_again_gets_none_of_the_outcomes_that_were_left(
     app, millpond_tasks, monkeypatch
 ):
-    async def forgets(*_given, **_options): ...
-
-    monkeypatch.setattr(Journal, "keep", forgets)
+    monkeypatch.setattr(
+        Steps, "remove_some", lambda steps: (setattr(steps.head, "remove_ms", NEVER_MS), steps.save())
+    )
 
     @app.task(keep=1)
     def order(cents: int) -> int:
@@ -112,12 +113,13 @@ def test_temporal_a_failure_does_not_drop_the_results_of_its_siblings(app):
 
 def test_temporal_a_cancellation_while_a_child_is_started_ends_both(app, millpond_tasks, monkeypatch):
     ran, port = [], app.session.port
-    child, append = app.task(name="child")(lambda: ran.append("child")), port.append
+    child, ask = app.task(name="child")(lambda: ran.append("child")), port.ask
 
-    async def cancelling(messages):
-        await append(messages)
-        if b'"task":"child"' in messages[0].value:
+    async def cancelling(commands):
+        answers = await ask(commands)
+        if b'"task":"child"' in commands[0][1]:
             await job.acancel()
+        return answers
 
     @app.task
     def parent() -> None:
@@ -126,7 +128,7 @@ def test_temporal_a_cancellation_while_a_child_is_started_ends_both(app, millpon
         current().step("after", ran.append, "after")
 
     job = parent.enqueue()
-    monkeypatch.setattr(port, "append", cancelling)
+    monkeypatch.setattr(port, "ask", cancelling)
     millpond_tasks.drain()
     assert ([it.state for it in app.jobs()], ran) == (["cancelled"] * 2, [])
 

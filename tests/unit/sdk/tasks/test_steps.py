@@ -9,8 +9,8 @@ from datetime import timedelta
 
 import pytest
 
-from millpond._core.tasks import waking
-from millpond._core.tasks.status import JOB, decode_status
+from millpond._core.tasks.owner import running
+from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, _stepper, current
 
@@ -28,7 +28,20 @@ def app(millpond_tasks):
 
 def stored_slots(app):
     port = app.session.port
-    return [key for key in port._keys if key.startswith("step:") and port.stored(key).value]
+    return [key for key in port.owner.keys.names() if key.startswith("slot:") and port.stored(key).value]
+
+
+def before_command(port, name, work):
+    """Run a coroutine function once, just before the next command of this name reaches its owner."""
+
+    async def ask(commands):
+        if not any(b'"command":"%s"' % name.encode() in command for _, command in commands):
+            return await real(commands)
+        del port.ask
+        await work()
+        return await real(commands)
+
+    real, port.ask = port.ask, ask
 
 
 def test_the_clock_skips_sleeps_and_timeouts_and_the_steps_go_with_the_job(app, millpond_tasks):
@@ -52,6 +65,7 @@ def test_the_clock_skips_sleeps_and_timeouts_and_the_steps_go_with_the_job(app, 
     assert (millpond_tasks.now - began).days == 1004
     assert stored_slots(app)
     millpond_tasks.advance(days=31)
+    millpond_tasks.drain()
     assert not stored_slots(app)
 
 
@@ -198,7 +212,7 @@ def test_a_mistake_or_a_bound_fails_the_job_at_once_however_it_is_caught(app, bo
 
 
 def test_signals_have_a_bound_and_only_an_ended_job_goes_back(app, monkeypatch):
-    monkeypatch.setattr(waking, "STEPS_MAX", 2)
+    monkeypatch.setattr(running, "STEPS_MAX", 2)
     job = app.task(coroutine).enqueue()
     assert all(job.signal(name) for name in "aba")
     with pytest.raises(InvalidRequest, match="as many signals"):
@@ -249,21 +263,21 @@ def test_a_childs_failure_is_an_outcome_and_its_result_outlasts_its_keep(app, mi
     assert job.result() == [1, 70]
 
 
-def test_a_step_is_one_write_and_a_task_without_steps_has_none(app, monkeypatch):
+def test_a_step_is_one_command_and_a_task_without_steps_has_none(app, monkeypatch):
     @app.task
     def work(steps: int) -> None:
         for at in range(steps):
             current().step(str(at), int)
 
-    port, puts = app.session.port, []
-    real = port.put
-    monkeypatch.setattr(port, "put", lambda writes: (puts.append(writes), real(writes))[1])
+    port, asked = app.session.port, []
+    real = port.ask
+    monkeypatch.setattr(port, "ask", lambda commands: (asked.append(commands), real(commands))[1])
     counts = []
     for steps in (0, 10, 11):
-        puts.clear()
+        asked.clear()
         work.enqueue(steps).result()
-        counts.append(len(puts))
-    assert counts == [1, 12, 13]
+        counts.append(len(asked))
+    assert counts == [0, 12, 13]
 
 
 @pytest.mark.parametrize("sibling", ["sleep", "step", "signal"])
@@ -348,13 +362,7 @@ def test_of_two_retries_from_a_step_at_once_the_second_is_refused(app):
     with pytest.raises(JobFailed):
         job.result()
 
-    async def put(writes):
-        del port.put
-        await job.aretry(from_step="broken")
-        return await port.put(writes)
-
-    port = app.session.port
-    port.put = put
+    before_command(app.session.port, "retry", lambda: job.aretry(from_step="broken"))
     with pytest.raises(InvalidRequest, match="somebody else"):
         job.retry(from_step="broken")
 
@@ -372,17 +380,6 @@ def test_a_step_that_snoozes_does_not_fill_the_journal(app, millpond_tasks):
     assert (polls, len(stored_slots(app)) < 25) == (list(range(0, 200, 2)), True)
 
 
-def test_the_debounce_of_the_last_release_does_not_replace_a_job_that_sleeps(app, millpond_tasks):
-    @app.task
-    def index() -> None:
-        current().sleep("nap", 60)
-
-    job = index.using(debounce=1).enqueue()
-    millpond_tasks.advance(1)
-    millpond_tasks.drain()
-    assert decode_status(app.session.port.stored(JOB + job.id).value).has_begun
-
-
 def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpond_tasks):
     ran = []
     child = app.task(name="child")(lambda: ran.append("child"))
@@ -397,11 +394,11 @@ def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpo
 
     job = parent.enqueue()
     millpond_tasks.drain()
-    assert (job.info().state, job.info().steps[0].name, ran) == ("cancelled", "child", [])
+    assert (job.info().state, job.info().steps, ran) == ("cancelled", (), [])
 
 
 @pytest.mark.parametrize("has_waited", [False, True])
-def test_a_worker_completes_the_cancellation_of_a_caller_that_died(app, millpond_tasks, has_waited):
+def test_a_cancellation_reaches_the_children_without_a_worker(app, millpond_tasks, has_waited):
     child = app.task(name="child")(lambda: current().wait("never"))
 
     @app.task(retries=[3600])
@@ -413,35 +410,10 @@ def test_a_worker_completes_the_cancellation_of_a_caller_that_died(app, millpond
                 current().stepper.stop = None
                 raise OSError  # as another branch may
 
-    async def dies(*_given):
-        del port.unschedule, port.withdraw
-        raise SystemError
-
-    job, port = parent.enqueue(), app.session.port
+    job = parent.enqueue()
     millpond_tasks.drain()
-    port.unschedule = port.withdraw = dies
-    with pytest.raises(SystemError):
-        job.cancel()
-    millpond_tasks.advance(60)
-    millpond_tasks.drain()
+    job.cancel()
     assert [it.info().state for it in (*app.batch(job.info().steps[0].batch), job)] == ["cancelled"] * 2
-
-
-def test_a_worker_cancels_for_a_caller_that_stalls_and_then_dies(app, millpond_tasks):
-    job, port = app.task(lambda: current().wait("never")).enqueue(), app.session.port
-    millpond_tasks.drain()
-
-    async def stalls_and_dies(writes):
-        del port.put
-        port.clock.now_ms += 60_000
-        await port.work(lambda: False)
-        await port.put(writes)
-        raise SystemError
-
-    port.put = stalls_and_dies
-    with pytest.raises(SystemError):
-        job.cancel()
-    assert job.info().state == "cancelled"
 
 
 def test_a_child_that_is_sent_after_its_parent_was_cancelled_runs_only_if_it_is_retried(app, millpond_tasks):
@@ -449,16 +421,11 @@ def test_a_child_that_is_sent_after_its_parent_was_cancelled_runs_only_if_it_is_
     child = app.task(name="child")(lambda: ran.append("child"))
     job = app.task(lambda: current().call("child", child.later())).enqueue()
 
-    async def append(messages):
-        if b'"task":"child"' not in messages[0].value:
-            return await real(messages)
-        del port.append
+    async def cancel():
         port.messages["default", job.id].nack(0, "its lease is over")
         assert await job.acancel() == "cancelled"
-        await real(messages)
-        raise SystemError  # the worker dies
 
-    real, port.append = port.append, append
+    before_command(port, "enqueue", cancel)
     millpond_tasks.drain()
     (sent,) = app.batch(job.info().steps[0].batch)
     assert (sent.info().state, ran) == ("cancelled", [])
@@ -519,15 +486,12 @@ def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond
     job = app.task(lambda: current().wait("number")).enqueue()
     millpond_tasks.drain()
 
-    async def put(writes):  # the sender is paused between its errand and its write
-        del port.put
+    async def go_back():
         await job.acancel()
         await job.aretry(from_step="number")
         await port.work(lambda: False)
-        return await port.put(writes)
 
-    port = app.session.port
-    port.put = put
+    before_command(port := app.session.port, "signal", go_back)
     assert (job.signal("number", 7), job.result(timeout=60)) == (True, 7)
 
 
@@ -548,26 +512,6 @@ def test_a_purge_expires_a_signalled_job_as_any_that_is_queued_and_a_retry_has_t
     assert (job.info().state, job.retry(), job.result(timeout=60)) == ("expired", "queued", 7)
 
 
-@pytest.mark.parametrize("is_purged", [False, True])
-def test_a_job_wakes_if_the_sender_of_its_signal_dies(app, millpond_tasks, is_purged):
-    job, port = app.task(lambda: current().wait("number")).enqueue(), app.session.port
-    millpond_tasks.drain()
-
-    async def dies(writes):
-        del port.put
-        await port.put(writes)
-        raise SystemError
-
-    port.put = dies
-    with pytest.raises(SystemError):
-        job.signal("number", 7)
-    if is_purged:  # the sender has had no answer, so it comes again
-        millpond_tasks.advance(60)
-        purge(app)
-        assert job.signal("number", 7)
-    assert job.result(timeout=60) == 7
-
-
 def test_a_signal_costs_one_pass_and_no_search_and_leaves_no_timer(app, millpond_tasks, monkeypatch):
     passes, port = [], app.session.port
     job = app.task(lambda: (passes.append(1), current().wait("first"), current().wait("second"))).enqueue()
@@ -578,7 +522,7 @@ def test_a_signal_costs_one_pass_and_no_search_and_leaves_no_timer(app, millpond
         millpond_tasks.drain()
         millpond_tasks.advance(60)
         millpond_tasks.drain()
-    assert (len(passes), sum(it.place == "scheduled" for it in port.messages.values())) == (2, 1)
+    assert (len(passes), sum(it.place == "scheduled" for it in port.messages.values())) == (2, 0)
 
 
 def test_a_slow_retry_from_a_step_drops_nothing_of_a_job_that_has_gone_on(app, millpond_tasks):
@@ -587,16 +531,12 @@ def test_a_slow_retry_from_a_step_drops_nothing_of_a_job_that_has_gone_on(app, m
     millpond_tasks.drain()
     job.cancel()
 
-    async def get(keys):
-        if keys[0].startswith("step:"):
-            del port.get
-            await job.aretry()
-            await port.work(lambda: False)
-        return await real(keys)
+    async def go_on():
+        await job.aretry()
+        await port.work(lambda: False)
 
-    port = app.session.port
-    real, port.get = port.get, get
-    with pytest.raises(InvalidRequest, match="is scheduled"):
+    before_command(port := app.session.port, "retry", go_on)
+    with pytest.raises(InvalidRequest, match="somebody else"):
         job.retry(from_step="charge")
     job.signal("go")
     job.result()
@@ -763,15 +703,15 @@ def test_a_failure_is_final_if_its_compensation_ends_after_the_body(app):
     assert ran == ["charge", "refund"]
 
 
-def test_a_parent_finds_out_that_its_children_and_their_guards_are_gone(app, millpond_tasks):
+def test_a_parent_finds_out_that_its_children_were_purged(app, millpond_tasks):
+    """Rules J6 and J7. Nobody looks at the children."""
     child = app.task(name="child")(coroutine)
     job = app.task(lambda: current().call_many("both", [child.using(delay=60).later()] * 2)).enqueue()
     millpond_tasks.drain()
-    for message in app.session.port.messages.values():
-        if b'"pause"' not in message.sent.value:
-            message.place = "settled"
-    with pytest.raises(JobFailed, match="expired"):
-        job.result(timeout=7200)
+    millpond_tasks.advance(60)
+    purge(app)
+    with pytest.raises(JobFailed, match=r"child.*expired"):
+        job.result(timeout=60)
 
 
 def test_a_continuation_has_the_results_of_its_batch_however_long_it_sleeps(app, millpond_tasks):
@@ -788,7 +728,9 @@ def test_a_continuation_has_the_results_of_its_batch_however_long_it_sleeps(app,
     assert double.enqueue_many([(1,)] * 130, then=total.later()).then.result() == 260
     millpond_tasks.advance(days=31)
     assert not [
-        key for key in app.session.port._keys if key.startswith(JOB) and app.session.port.stored(key).value
+        key
+        for key in app.session.port.owner.keys.names()
+        if key.startswith(JOB) and app.session.port.stored(key).value
     ]
 
 
@@ -810,20 +752,9 @@ def test_asyncio_logs_no_suspension_of_a_branch_that_nobody_awaits(app, caplog):
     assert {it.exc_info[0] for it in caplog.records if it.name == "asyncio"} == {KeyError}
 
 
-@pytest.mark.parametrize(("time_limit", "seconds"), [(0.8, 0.2), (60, 1)])
-def test_a_later_delivery_waits_for_an_earlier_one_within_its_time_limit(
-    app, monkeypatch, time_limit, seconds
-):
-    waits = []
-
-    async def sleep(_port, seconds):
-        waits.append(seconds)
-
-    @app.task(time_limit=time_limit, retries=[0])
-    def order() -> None:
-        assert current().attempt > 1
-        current().step("charge", int)
-
-    monkeypatch.setattr(type(app.session.port), "sleep", sleep)
-    order.enqueue().result()
-    assert waits == [seconds]
+def test_a_signal_after_its_deadline_is_refused_although_no_worker_has_looked(app, millpond_tasks):
+    job = app.task(lambda: current().wait("go", timeout=60)).enqueue()
+    millpond_tasks.drain()
+    millpond_tasks.advance(60)
+    with pytest.raises(InvalidRequest, match="timed out"):
+        job.signal("go")

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import Batch
 from millpond.wire.errors import InvalidRecord, TooManyKeys
+from millpond.wire.jobs import MARK, owned_job_error
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.positions import positions_text
 from millpond.wire.record import TopicPartition
@@ -54,12 +55,18 @@ class KeyRules(NamedTuple):
         return TooManyKeys(topic=name.topic, partition=name.partition, limit=self.keys_max)
 
     def check(self, batch: Batch, index: KeyIndex, name: TopicPartition) -> None:
-        """Check a producer's batch. Raises InvalidRecord, TooManyKeys and CorruptBatch."""
+        """Check a producer's batch. Raises InvalidRecord, Forbidden, TooManyKeys and CorruptBatch."""
         if (count := batch.header.record_count) > BATCH_RECORDS_MAX:
             limit = f"a topic with a key index takes up to {BATCH_RECORDS_MAX}"
             raise InvalidRecord(reason=f"{count} records in a batch; {limit}")
         records = Slices(batch)
         keys = [key or b"" for key in records.keys()]  # noqa: SIM118 - not a dictionary
+        if records.header(MARK.encode()):
+            raise InvalidRecord(reason=f"only brokers write the header {MARK} in a topic with a key index")
+        if index.jobs.count and any(
+            index.jobs.is_protected(index.slots.get(digest_of(key))[0]) for key in keys
+        ):
+            raise owned_job_error()
         # A key that came here before the topic had an index can still be deleted.
         self.check_placed(
             keys, name, lambda at: at in records.valueless and index.slots.get(digest_of(keys[at]))[0] > 0

@@ -17,6 +17,8 @@ from millpond.wire.batch import Batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes, BatchHeader
+from millpond.wire.job_index import JobIndex
+from millpond.wire.jobs import MARK, mark_in
 from millpond.wire.slices import Slices
 from millpond_broker.core.keys.slots import DIGEST_BYTES, NEVER, Slots
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, is_commit_marker
@@ -30,10 +32,11 @@ _LOCKED_WEIGHT: Final = 8
 _DELETED: Final = -1
 """Stands for the expiry of a tombstone."""
 _EXPIRES: Final = EXPIRES.encode()
+_MARK: Final = MARK.encode()
 _EXPIRY_DIGITS_MAX: Final = 18
 
-_Change = tuple[bytes, int, int]
-"""The digest of a record's key, its version, and its expiry."""
+_Change = tuple[bytes, int, int, bytes | None]
+"""The digest of a record's key, its version, its expiry, and its mark if the owner of jobs has written it."""
 
 
 def digest_of(key: bytes) -> bytes:
@@ -50,6 +53,8 @@ class KeyIndex:
         self.deleted_end = 0
         """The end of the latest tombstone. That a key is absent is certain once this is committed."""
         self.slots: Final = Slots()
+        self.jobs: Final = JobIndex()
+        """The marks of the current records, in an app's state topic (rule J1)."""
         self.watched: Collection[bytes] = ()
         """The digests whose changes are noted in `changed`."""
         self.changed: dict[bytes, None] = {}
@@ -108,9 +113,9 @@ class KeyIndex:
                 if header.attributes & Attributes.TRANSACTIONAL and name in transactions.open:
                     undecided = self._undecided.setdefault(name, {})
             done += _BATCH_RECORDS
-            for digest, version, expires_ms in changes:
+            for digest, version, expires_ms, mark in changes:
                 if undecided is None:
-                    self._change(digest, version, expires_ms)
+                    self._change(digest, version, expires_ms, mark)
                 else:
                     undecided[digest] = version, expires_ms
                 if (done := done + 1) >= STEP_RECORDS:
@@ -121,11 +126,15 @@ class KeyIndex:
     def _changes_at_marker(self, header: BatchHeader) -> Iterator[_Change]:
         records = self._undecided.pop(Transaction(header.producer_id, header.producer_epoch), {})
         if is_commit_marker(header):
-            return ((digest, *record) for digest, record in records.items())
+            return ((digest, *record, None) for digest, record in records.items())
         self.changed |= {digest: None for digest in records if digest in self.watched}
         return iter(())
 
-    def _change(self, digest: bytes, version: int, expires_ms: int) -> None:
+    def _change(self, digest: bytes, version: int, expires_ms: int, header: bytes | None) -> None:
+        if self.jobs.count and (replaced := self.slots.get(digest)[0]):
+            self.jobs.remove(replaced)
+        if header is not None and expires_ms != _DELETED and (mark := mark_in(header)) is not None:
+            self.jobs.add(version, mark)
         if expires_ms == _DELETED:
             self.slots.remove(digest)
             self.deleted_end = max(self.deleted_end, version)
@@ -147,7 +156,7 @@ def _changes_of(batch: Batch) -> Iterator[_Change]:
         offsets = records.offsets()
     except (CorruptBatch, UnsupportedFormat):
         return
-    expiries, valueless = records.header(_EXPIRES), records.valueless
+    expiries, marks, valueless = records.header(_EXPIRES), records.header(_MARK), records.valueless
     for position, key in enumerate(records.keys()):
         if key is None:
             continue
@@ -156,4 +165,4 @@ def _changes_of(batch: Batch) -> Iterator[_Change]:
             expires_ms = _DELETED
         elif (text := expiries.get(position)) and text.isdigit() and len(text) <= _EXPIRY_DIGITS_MAX:
             expires_ms = int(text)
-        yield digest_of(key), offsets[position] + 1, expires_ms
+        yield digest_of(key), offsets[position] + 1, expires_ms, marks.get(position)

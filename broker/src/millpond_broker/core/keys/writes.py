@@ -16,6 +16,7 @@ from millpond.wire.companions import EXPIRES
 from millpond.wire.compression import Codec
 from millpond.wire.errors import MillpondError, RecordTooLarge
 from millpond.wire.header import BatchHeader
+from millpond.wire.jobs import OWNED_VERSION, owned_job_error
 from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.record import NO_HEADERS, Headers
 from millpond_broker.core.keys.index import KeyIndex, digest_of
@@ -81,6 +82,10 @@ def decide(
         if size_bytes > record_bytes_max:
             too_large = RecordTooLarge(size_bytes=size_bytes, limit_bytes=record_bytes_max)
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_large))
+        elif if_version == OWNED_VERSION or (
+            if_version in (None, slot[0]) and index.jobs.is_protected(slot[0])
+        ):
+            others.append(KeyResult(result_id, KeyOutcome.FAILED, error=owned_job_error()))
         elif digest in deferred or (if_version is not None and is_repeated):  # the version is not known yet
             deferred.add(digest)
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))

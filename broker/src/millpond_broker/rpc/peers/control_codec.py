@@ -23,6 +23,7 @@ from millpond_broker.core.metadata.results import Applied, CommandResult, Fact, 
 from millpond_broker.metadata import command_codec
 from millpond_broker.metadata.mapper import TEXT_ESCAPED, Conversion, Mapper, Oneof, escaped
 from millpond_broker.peers.control_messages import (
+    AskAboutJobs,
     Asked,
     BootstrapQuery,
     BootstrapReply,
@@ -248,6 +249,7 @@ FIELDS: Final[dict[type, str]] = {
     Coordinate: "coordinate",
     PostBatch: "post_batch",
     Transact: "transact",
+    AskAboutJobs: "about_jobs",
     Coordinated: "coordinated",
     LagQuery: "lag_query",
     SchemaQuery: "schema_query",

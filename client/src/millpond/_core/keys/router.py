@@ -1,7 +1,8 @@
 """Decides which reads and writes of keys go to which broker and when, and what their results mean.
 
-Calls queue in *routes*: each partition has one for reads, one for waits and one for writes, which back off
-separately. Reads are simply sent again after a failure. Writes leave in *rounds*, one at a time in a
+Calls queue in *routes*: each partition has one for reads, for waits, for writes and for commands about jobs,
+which back off separately. Reads and commands are simply sent again after a failure.
+Writes leave in *rounds*, one at a time in a
 partition, so those that come during a round share the next. A round is sent only once: if its results are
 lost, the leader is asked what became of it (rule K4).
 """
@@ -31,7 +32,6 @@ from millpond.wire.errors import (
 )
 from millpond.wire.keys import (
     MESSAGE_CALLS_MAX,
-    NO_VERSION,
     ROUND_WRITES_MAX,
     ROUNDS_MAX,
     KeyOutcome,
@@ -55,6 +55,7 @@ class Kind(enum.Enum):
     READ = enum.auto()
     WAIT = enum.auto()
     WRITE = enum.auto()
+    COMMAND = enum.auto()
 
 
 def _nothing() -> None:
@@ -62,16 +63,22 @@ def _nothing() -> None:
 
 
 class Call:
-    """One read or write. `on_done` is called once it has its `result`."""
+    """One read, write or command. `on_done` is called once it has its `result`."""
 
-    __slots__ = ("after", "id", "key", "on_done", "result", "route", "unless_version", "write")
+    __slots__ = ("command", "id", "key", "on_done", "result", "route", "unless_version", "was_sent", "write")
 
-    def __init__(self, key: bytes, unless_version: int | None = None, write: KeyWrite | None = None) -> None:
+    def __init__(
+        self,
+        key: bytes,
+        unless_version: int | None = None,
+        write: KeyWrite | None = None,
+        command: bytes = b"",
+    ) -> None:
         self.key: Final = key
         self.unless_version: Final = unless_version
         self.write: Final = write
-        self.after: Call | None = None
-        """The write without which this one is a conflict. It must also be the one before it in a round."""
+        self.command: Final = command
+        self.was_sent = False
         self.on_done: Callable[[], None] = _nothing
         self.result = _NO_RESULT
         self.route: _Route | None = None
@@ -109,7 +116,7 @@ class _Route:
 
 
 class Reads(NamedTuple):
-    """The reads of one partition in a message."""
+    """The reads, or the commands, of one partition in a message."""
 
     topic_id: bytes
     partition: int
@@ -135,6 +142,7 @@ class Message(NamedTuple):
     reads: list[Reads]
     writes: list[Writes]
     cancel: list[int]
+    commands: list[Reads]
 
 
 def check_indexed(topic: TopicView) -> None:
@@ -145,11 +153,6 @@ def check_indexed(topic: TopicView) -> None:
         raise InvalidRequest(
             reason=f"a lazy table needs a key index; set key_index=true for topic {topic.name!r}"
         )
-
-
-def _depending(write: KeyWrite, is_next: bool) -> KeyWrite:
-    """Return a write that happens only with the one before it, and never unless it `is_next` to its own."""
-    return write._replace(if_version=NO_VERSION, if_version_after_write=write.if_version if is_next else None)
 
 
 class Router:
@@ -173,7 +176,7 @@ class Router:
         place, partitions = topic.key_placer, len(topic.partitions)
         for call in calls:
             kind = Kind.WRITE if call.write else Kind.READ if call.unless_version is None else Kind.WAIT
-            self._enqueue(call, topic, place(call.key, partitions), kind)
+            self._enqueue(call, topic, place(call.key, partitions), Kind.COMMAND if call.command else kind)
 
     def _enqueue(self, call: Call, topic: TopicView, partition: int, kind: Kind) -> None:
         if (route := self._routes.get((topic.topic_id, partition, kind))) is None:
@@ -186,7 +189,8 @@ class Router:
         if (route := call.route) is None:
             return
         error = copy(error)
-        error.outcome = Outcome.UNKNOWN if call in route.undecided else Outcome.NOT_WRITTEN
+        may_have_effect = call in route.undecided or (route.kind is Kind.COMMAND and call.was_sent)
+        error.outcome = Outcome.UNKNOWN if may_have_effect else Outcome.NOT_WRITTEN
         if isinstance(error, OperationTimeout) and not (call.id and route.kind is Kind.WAIT):
             leaderless = NotLeader(topic=route.topic.name, partition=route.partition)
             caused(error, leaderless if route.broker is None else route.error)
@@ -206,7 +210,7 @@ class Router:
 
     def _recall(self, call: Call, route: _Route) -> None:
         """Ignore the broker's answer to a call."""
-        if self._sent.pop(call.id, None) is not None and route.kind is not Kind.WRITE:
+        if self._sent.pop(call.id, None) is not None and route.kind in (Kind.READ, Kind.WAIT):
             assert route.broker is not None, "it was sent there"
             self._cancelled.setdefault(route.broker, []).append(call.id)
         call.id = 0
@@ -256,7 +260,7 @@ class Router:
         cancelled = self._cancelled.pop(broker, [])
         if cancelled[MESSAGE_CALLS_MAX:]:
             self._cancelled[broker] = cancelled[MESSAGE_CALLS_MAX:]
-        message, count, size_bytes = Message([], [], cancelled[:MESSAGE_CALLS_MAX]), 0, 0
+        message, count, size_bytes = Message([], [], cancelled[:MESSAGE_CALLS_MAX], []), 0, 0
         for route in [route for route in self._due if route.broker == broker and route.retry_at <= now]:
             if count + ROUND_WRITES_MAX > MESSAGE_CALLS_MAX or size_bytes >= MESSAGE_BYTES_MAX:
                 break
@@ -279,7 +283,7 @@ class Router:
             return 0
         positions: dict[Call, int] = {}
         for call in route.queue:
-            size = len(call.key) + (len(call.write.value or b"") if call.write else 0)
+            size = len(call.key) + len(call.write.value or b"" if call.write else call.command)
             if positions and (size_bytes + size > ROUND_BYTES_MAX or len(positions) == ROUND_WRITES_MAX):
                 break
             positions[call] = len(positions)
@@ -288,22 +292,20 @@ class Router:
             del route.queue[call]
         self._number(positions, len(positions))
         if route.kind is not Kind.WRITE:
-            message.reads.append(Reads(*place, list(positions)))
+            (message.commands if route.kind is Kind.COMMAND else message.reads).append(
+                Reads(*place, list(positions))
+            )
             return size_bytes
         route.undecided, route.round_size, route.round = positions, len(positions), route.round + 1
         if route.round >= ROUNDS_MAX:
             route.writer_id, route.round = self._new_writer_id(), 0
-        writes = [
-            call.write if call.after is None else _depending(call.write, positions.get(call.after) == at - 1)
-            for call, at in positions.items()
-            if call.write
-        ]
+        writes = [call.write for call in positions if call.write]
         message.writes.append(Writes(*place, route.writer_id, route.round, writes))
         return size_bytes
 
     def _number(self, positions: dict[Call, int], count: int) -> None:
         for call, position in positions.items():
-            call.id = self._next_id + position
+            call.id, call.was_sent = self._next_id + position, True
             self._sent[call.id] = call
         self._next_id += count
 

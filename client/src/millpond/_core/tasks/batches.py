@@ -1,7 +1,7 @@
 """Batches: enqueueing them once however often that is tried, looking them up, and cancelling them.
 
 A batch has a record that says how far its jobs were sent. Their ids follow from the batch's, which is also
-the id of its continuation. `members` counts the finished ones, and `guards` ends a wait that is in vain.
+the id of its continuation. The owner of the continuation counts the finished ones (rule J6).
 """
 
 from __future__ import annotations
@@ -11,26 +11,24 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct, json
 from msgspec.structs import replace
 
+from millpond._core.tasks.asking import TOGETHER, ask, ask_all, call_in, read_status
 from millpond._core.tasks.call import Call, Member, encode, is_id
-from millpond._core.tasks.claims import TOGETHER, known_of
-from millpond._core.tasks.enqueueing import Enqueued, found_key
+from millpond._core.tasks.describing import member_ids
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
-from millpond._core.tasks.looking import call_in
-from millpond._core.tasks.members import COUNTED_MS, keep_members
-from millpond._core.tasks.port import ABSENT, ROUNDS_MAX, Port, Put, Stored, too_many_conflicts, update
-from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, Status
-from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, OperationTimeout, UnknownJob
+from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.owner.commands import Accepted, Hold, Keep, Recall
+from millpond._core.tasks.port import ABSENT, Port, Put, Stored, update
+from millpond._core.tasks.released.notes import found_key
+from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, status_in
+from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, UnknownJob
 
-if TYPE_CHECKING:  # it cancels the batches of cancelled jobs
-    from millpond._core.tasks.jobs import Jobs
-
-SILENT_MS: Final = 60_000
-"""A caller that has sent no part of its batch for this long counts as dead."""
+NAMED_MS: Final = 2 * 365 * 86_400_000
+"""How long the id that a caller has chosen for a batch stays taken."""
 KNOWN_MS_MIN: Final = 86_400_000
 """The least time for which a batch can be looked up."""
 RENEWED_MS: Final = FAILED_MS // 3
@@ -69,10 +67,10 @@ class Record(Struct, frozen=True, omit_defaults=True):
     sent_ms: int = 0
     is_sent: bool = False
     given_up: int = 0
-    """How often a guard has taken the caller for dead. That caller must not go on."""
+    """How often a released SDK's guard has taken the caller for dead."""
     is_cancelled: bool = False
     guarded_ms: int = 0
-    """When a relay has sent the guards, or one of those has last kept this record from expiring."""
+    """When this record was last kept from expiring."""
 
 
 class Planned(NamedTuple):
@@ -114,20 +112,32 @@ def plan(
         is_unique=any(call.key for call in calls),
         sent_ms=now_ms,
     )
-    repeats_until_ms = now_ms + FAILED_MS if name else 0  # for so long, a repeat has to find all statuses
-    members = [
+    first = Member(batch, 0, size, collects, is_watched=True)
+    members = members_of(calls, first, now_ms, is_named=bool(name), is_counted=then is not None)
+    then = then and replace(then, id=batch, batch_size=size, former_due_ms=_repeats_until(now_ms, bool(name)))
+    return Planned(record, members, then)
+
+
+def members_of(
+    calls: Sequence[Call], first: Member, now_ms: int, *, is_named: bool, is_counted: bool = True
+) -> list[Call]:
+    """Give calls their ids and their places in a batch, from the place `first` on."""
+    return [
         replace(
             call,
-            id=id_of_member(batch, index),
+            id=id_of_member(first.batch, index),
             enqueued_ms=now_ms,
-            member=Member(batch, index, size, collects) if then else None,
-            former_due_ms=repeats_until_ms,
+            member=replace(first, index=index) if is_counted else None,
+            former_due_ms=_repeats_until(now_ms, is_named),
             is_fixed=not call.key,
         )
-        for index, call in enumerate(calls)
+        for index, call in enumerate(calls, first.index)
     ]
-    then = then and replace(then, id=batch, batch_size=size, former_due_ms=repeats_until_ms)
-    return Planned(record, members, then)
+
+
+def _repeats_until(now_ms: int, is_named: bool) -> int:
+    """Return for how long a repeat of a batch has to find the statuses of all its jobs."""
+    return now_ms + FAILED_MS if is_named else 0
 
 
 # --- records --------------------------------------------------------------------------------------------
@@ -143,8 +153,7 @@ async def change_record(
     port: Port, record: Record, change: Callable[[Record], Record], stored: Stored | None = None
 ) -> Record:
     """Change the stored record, or this one if there is none. Returns what is stored then."""
-    # A name must not be used again while the members of its first batch are still counted.
-    least_ms = 2 * COUNTED_MS if record.name else 2 * FAILED_MS if record.has_then else KNOWN_MS_MIN
+    least_ms = NAMED_MS if record.name else 2 * FAILED_MS if record.has_then else KNOWN_MS_MIN
     ttl_ms = least_ms + max(0, record.kept_ms - port.now_ms())
 
     def changed(value: bytes | None) -> bytes:
@@ -158,7 +167,9 @@ async def keep_batch(port: Port, then: Call) -> None:
     key = f"kept:{then.id}"
     if port.now_ms() - then.enqueued_ms < RENEWED_MS or (await port.get([key]))[0].value is not None:
         return
-    await keep_members(port, then.id, then.batch_size or 0)
+    ids = await member_ids(port, then)
+    for start in range(0, len(ids), TOGETHER):
+        await ask_all(port, [Keep(job) for job in ids[start : start + TOGETHER]])
     if (record := await read_record(port, then.id)) is not None:
         await change_record(port, record, lambda it: replace(it, guarded_ms=port.now_ms()))
     await port.put([Put(key, b"true", None, RENEWED_MS)])
@@ -169,16 +180,44 @@ async def find_batch(port: Port, name: str) -> Record:
     for batch in (id_of_named_batch(name), name) if is_id(name) else ():
         if (record := await read_record(port, batch)) is not None:
             return record
+    if is_id(name) and (record := await _children_of_step(port, name)) is not None:
+        return record
     raise UnknownJob(id=name)
+
+
+async def _children_of_step(port: Port, name: str) -> Record | None:
+    """The children of a step have no record. The first one says all that it would."""
+    batch = id_of_named_batch(name)
+    first = await read_status(port, id_of_member(batch, 0))
+    if first is None or (member := first.call.member) is None:
+        return None
+    call = first.call
+    kept_ms = call.enqueued_ms + FAILED_MS
+    return Record(
+        batch,
+        member.size,
+        call.lane,
+        call.enqueued_ms,
+        kept_ms,
+        name,
+        task=call.task,
+        collects=True,
+        is_sent=True,
+    )
 
 
 async def jobs_in(port: Port, record: Record, indexes: Sequence[int]) -> list[str]:
     """Return the ids of the jobs that stand for these members."""
     ids = [id_of_member(record.id, index) for index in indexes]
     for start in range(0, len(ids) if record.is_unique else 0, TOGETHER):
-        notes = await port.get([found_key(it, record.enqueued_ms) for it in ids[start : start + TOGETHER]])
-        for at, (other, _) in enumerate(notes, start):
-            ids[at] = ids[at] if other is None else other.decode()
+        part = ids[start : start + TOGETHER]
+        answers = await ask_all(port, [Recall(job, record.enqueued_ms) for job in part])
+        notes = await port.get([found_key(job, record.enqueued_ms) for job in part])
+        for at, (answer, note) in enumerate(zip(answers, notes, strict=True), start):
+            if isinstance(answer, Accepted):
+                ids[at] = answer.job
+            elif note.value is not None:
+                ids[at] = note.value.decode()
     return ids
 
 
@@ -208,28 +247,23 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
         return replace(record, is_sent=True), found + await _send_rest(jobs, record, planned)
     except MillpondError as error:
         if not (own.name or isinstance(error, TimeoutError)):  # a cluster that is away must not delay it
-            with suppress(MillpondError):  # nobody can send the rest; a guard would find that out later
+            with suppress(MillpondError):  # nobody can send the rest; the owner would find that out later
                 await jobs.cancel(own.id)
         raise
 
 
 async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enqueued]:
     found: list[Enqueued] = []
-    if planned.then is not None:
-        await jobs.send_guards(planned.then, record.lane)
-        await _hold(jobs, planned.then, is_again=record.given_up > 0)
+    await _hold(jobs, record, planned.then, record.sent, is_first=True)
 
     def advanced(sent: int, latest: Record) -> Record:
-        if latest.given_up != record.given_up and not latest.is_sent:
-            raise OperationTimeout(
-                what=f"enqueueing batch {record.name or record.id}", timeout=SILENT_MS / 1000
-            )
         sent = max(sent, latest.sent)
         return replace(latest, sent=sent, sent_ms=jobs.port.now_ms(), is_sent=sent == record.size)
 
     for start in range(record.sent, record.size or 1, TOGETHER):
         part = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[start : start + TOGETHER]]
         found += await jobs.enqueue_many(part, is_stored=bool(record.name), noted_ms=2 * FAILED_MS)
+        await _hold(jobs, record, planned.then, start + len(part))
         if (await change_record(jobs.port, record, partial(advanced, start + len(part)))).is_cancelled:
             await _cancel_all(jobs, record, [it.id for it in part])
             break
@@ -249,11 +283,13 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
             return [Enqueued(it.id, is_new=False) for it in part.calls]
         _check_resumable(record, own)
         record = await change_record(port, record, partial(replace, is_relayed=True))
-    if part.then is not None and (record.given_up or not record.guarded_ms):
-        await jobs.send_guards(part.then, record.lane)
-        await _hold(jobs, part.then, is_again=record.given_up > 0)
-        await change_record(port, record, lambda it: replace(it, guarded_ms=it.guarded_ms or port.now_ms()))
-    calls = [replace(it, enqueued_ms=record.enqueued_ms) for it in part.calls]
+    await _hold(jobs, record, part.then, 0, is_first=True)
+    calls = [
+        replace(
+            call, enqueued_ms=record.enqueued_ms, member=call.member and replace(call.member, is_watched=True)
+        )
+        for call in part.calls
+    ]
     found = await jobs.enqueue_many(calls, is_stored=True, noted_ms=2 * FAILED_MS)
     if (await read_record(port, record.id) or record).is_cancelled:
         await _cancel_all(jobs, record, [it.id for it in calls])
@@ -271,19 +307,14 @@ def _check_resumable(record: Record, own: Record) -> None:
         raise InvalidRequest(reason=f"batch {record.name} was enqueued in part, too long ago to know which")
 
 
-async def _hold(jobs: Jobs, then: Call, *, is_again: bool) -> None:
-    """Store a continuation. One that was given up waits again, and a guard that is about to end it fails."""
-    known = await jobs.write(Status(then, "held"), 0)
-    for _ in range(ROUNDS_MAX):
-        status, version = known
-        if not is_again or status is None or status.call.token or status.phase not in ("held", "expired"):
-            break
-        if (known := await jobs.write(Status(then, "held"), version)).status == Status(then, "held"):
-            break
-    else:
-        raise too_many_conflicts()
-    if is_again or not then.batch_size:
-        await jobs.continue_if_complete(then)
+async def _hold(jobs: Jobs, record: Record, then: Call | None, sent: int, *, is_first: bool = False) -> None:
+    """Store a batch's continuation, if it has one. That has to happen before any of its members is sent."""
+    if then is not None:
+        request, enqueued_ms = jobs.request(), record.enqueued_ms
+        await ask(
+            jobs.port,
+            Hold(then.id, then, request, enqueued_ms, record.collects, sent, is_first, record.is_relayed),
+        )
 
 
 # --- cancelling and counting ----------------------------------------------------------------------------
@@ -315,7 +346,7 @@ async def _without_ended(port: Port, ids: Sequence[str]) -> list[str]:
     for start in range(0, len(ids), TOGETHER):
         part = ids[start : start + TOGETHER]
         for job, stored in zip(part, await port.get([JOB + job for job in part]), strict=True):
-            status = known_of(stored).status
+            status = status_in(stored)
             if status is None or not status.is_final or status.phase == "failed":
                 left.append(job)
     return left
@@ -353,7 +384,7 @@ async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[s
     for start in range(0, len(ids), TOGETHER):
         part = ids[start : start + TOGETHER]
         for job, stored in zip(part, await jobs.port.get([JOB + job for job in part]), strict=True):
-            if (status := known_of(stored).status) is not None and status.is_final:
+            if (status := status_in(stored)) is not None and status.is_final:
                 counts[status.phase] += 1
             else:
                 others.append(job)

@@ -14,12 +14,14 @@ from string import Formatter
 from typing import Any, Final, Literal
 
 from msgspec import Raw, Struct, json
+from msgspec.structs import replace
 
 from millpond._core.durations import Duration, delay_ms, ttl_ms
 from millpond._core.timestamps import milliseconds
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import InvalidArguments, InvalidConfig
 from millpond.wire.fair import FAIR
+from millpond.wire.jobs import OWNED_VERSION
 from millpond.wire.schedules import AHEAD_MS_MAX
 
 VALUE_BYTES_MAX: Final = 900_000
@@ -31,14 +33,18 @@ NULL: Final = Raw(b"null")
 ALL_ARGUMENTS: Final = "*"
 """The template that stands for all arguments of a call."""
 
+_TIME_MS_MAX: Final = 10**17
 _QUEUE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
+_LANE: Final = re.compile(rf"{_QUEUE_NAME.pattern}(\.task-[A-Za-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}})?")
+_OWNED: Final = "*"
+"""Begins the token in the value of an owned message, so that no released worker takes it for its status's."""
 _FIELD: Final = re.compile(r"\w+(\.\w+)*")
 
 
 class Claim(Struct, frozen=True, omit_defaults=True):
-    """The condition on which a message counts: the versions that its sender saw before sending it.
+    """The condition on which a released SDK lets a message count: the versions that its sender saw.
 
-    Versions never come back, so sender and worker reach the same verdict, whoever asks first.
+    The message of an owned job has one that never holds (rule J9).
     """
 
     version: int
@@ -57,6 +63,8 @@ class Member(Struct, frozen=True, omit_defaults=True):
     size: int
     collects: bool = False
     """Whether the member counts as finished however it ends, and not only when it is done."""
+    is_watched: bool = False
+    """Whether the member's owner reports its end. For a released SDK's batch, its worker counts it."""
 
 
 class Pause(Struct, frozen=True):
@@ -67,10 +75,11 @@ class Pause(Struct, frozen=True):
     until_ms: int | None
     """When its sleep ends, or its wait times out."""
     wake_ms: int
-    """When the next pass begins at the latest."""
+    """When the next pass begins at the latest. 0: only when something wakes the job."""
     seen: int
-    """How many slots of the journal the pass `writer` knew when it decided to wait."""
+    """How many signals and completed groups the pass knew of when it decided to wait."""
     writer: str
+    """Only released SDKs use it, and they need it to be there."""
 
 
 class Call(Struct, frozen=True, omit_defaults=True):
@@ -85,9 +94,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
     enqueued_ms: int
     keep_ms: int
     kind: Literal["job", "tick", "reminder", "watch"] = "job"
-    """A tick makes a job of a periodic task. A reminder counts the job `id` for its batch once it ends.
-    With a `batch_size`, it is the guard of that job's batch. A watch guards the members that it lists.
-    """
+    """A tick makes a job of a periodic task. Only released SDKs send reminders and watches."""
     token: str = ""
     """The key of the message, if the job can have several. Only the one that its status names counts."""
     due_ms: int | None = None
@@ -112,23 +119,21 @@ class Call(Struct, frozen=True, omit_defaults=True):
     fair: str = ""
     """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
     is_fixed: bool = False
-    """Whether it has a token only because it may be sent twice, as a job of a batch may."""
+    """Whether `debounce` must not replace it, because it is a job of a batch."""
     is_resumed: bool = False
     """Whether an earlier message of the job has begun its steps."""
     planned_ms: int | None = None
     """If so, the `due_ms` of the first one."""
     pause: Pause | None = None
-    is_retried: bool = False
-    """Whether `retry` has sent it. A worker that was cut off may still run the job's last message."""
 
     @property
     def message_key(self) -> str:
         return self.token or self.id
 
     @property
-    def is_replaceable(self) -> bool:
-        """Whether `debounce` can replace it until it begins. Workers store `has_begun` for these."""
-        return bool(self.token) and self.batch_size is None and not self.is_fixed
+    def is_owned(self) -> bool:
+        """Whether an owner has posted this message."""
+        return self.claim is not None and self.claim.version == OWNED_VERSION
 
     @property
     def last_due_ms(self) -> int:
@@ -214,8 +219,28 @@ class Options:
 
 
 encode: Final = json.Encoder().encode
-decode_call: Final = json.Decoder(Call).decode
-"""Raises ValueError."""
+_decode_call: Final = json.Decoder(Call).decode
+
+
+def decode_call(value: bytes) -> Call:
+    """Decode a message. Raises ValueError."""
+    call = _decode_call(value)
+    return replace(call, token=call.token.removeprefix(_OWNED)) if call.claim is not None else call
+
+
+def message_of(call: Call, token: str) -> bytes:
+    """Encode the message that an owner posts under this key."""
+    return encode(replace(call, token=_OWNED + token, claim=Claim(OWNED_VERSION)))
+
+
+def check_call(call: Call) -> None:
+    """Raise ValueError unless an owner can post a client's call, and store it with its errors."""
+    if call.kind != "job" or not _LANE.fullmatch(call.lane):
+        raise ValueError("it has no job for a queue")
+    if len(call.arguments) > VALUE_BYTES_MAX:
+        raise ValueError(f"its arguments have more than {VALUE_BYTES_MAX} bytes")
+    if not all(0 <= (at_ms or 0) < _TIME_MS_MAX for at_ms in (call.due_ms, call.expires_ms, call.keep_ms)):
+        raise ValueError("one of its times is out of range")
 
 
 def is_id(text: object) -> bool:
@@ -281,7 +306,7 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
 
 def headers_of(call: bytes) -> dict[str, bytes] | None:
     """Return the headers of the message with this encoded call."""
-    if b'"fair":' in call and (fair := decode_call(call).fair):
+    if b'"fair":' in call and (fair := _decode_call(call).fair):
         return {FAIR: fair.encode()}
     return None
 

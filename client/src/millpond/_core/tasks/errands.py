@@ -1,25 +1,24 @@
-"""Errands: messages that ask a worker for a step that the workers of feature level 10 do not know.
+"""The ticks of schedules that are made at run time, and how to tell such messages from jobs.
 
-Those would reject a new kind of message. So an errand travels as a tick of a task that no program has. They
-turn it into a job, and leave that for another release, as they do with any unknown task.
+Workers of feature level 10 would reject a new kind of message. So such a tick is one of a task that no
+program has. They turn it into a job, and leave that for another release, as with any unknown task. Released
+SDKs have sent other requests to workers in the same form (`released.errands`).
 """
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final
 
-from msgspec import Raw, Struct
-from msgspec.structs import replace
+from msgspec import Raw
 
 from millpond._core.tasks.call import Call, encode
-from millpond._core.tasks.journal import Entry, run_of
 
 _PREFIX: Final = "millpond:"
 
 
-def errand_of(purpose: Literal["edit", "schedule", "wake"], token: str, job: Call, content: object) -> Call:
-    """Return an errand that waits where this job would, but under no rate."""
-    task, arguments = f"{_PREFIX}{purpose}:{token}", Raw(encode(content))
+def schedule_tick(token: str, job: Call, content: object) -> Call:
+    """Return a tick that waits where this job would, but under no rate."""
+    task, arguments = f"{_PREFIX}schedule:{token}", Raw(encode(content))
     return Call(
         token,
         task,
@@ -35,36 +34,7 @@ def errand_of(purpose: Literal["edit", "schedule", "wake"], token: str, job: Cal
     )
 
 
-class Wake(Struct, frozen=True):
-    """Asks to store `entry` in a job's journal and to wake the job, or else to follow up on its end."""
-
-    job: str
-    lane: str
-    run: str
-    entry: Entry | None
-    timer: str = ""
-    """The key of the job's scheduled message, which the sender replaces but may not take back."""
-    cancels: int | None = None
-    """The version of the status on which the sender cancels the job."""
-
-
-def wake_of(
-    job: Call,
-    token: str,
-    due_ms: int,
-    entry: Entry | None = None,
-    *,
-    timer: str = "",
-    cancels: int | None = None,
-) -> Call:
-    """Return the errand for a `Wake`."""
-    content = Wake(job.id, job.lane, run_of(job), entry, timer, cancels)
-    return errand_of("wake", token, replace(job, enqueued_ms=due_ms, due_ms=due_ms), content)
-
-
 def purpose_of(call: Call) -> str:
-    """Return what an errand is for. It is empty for other messages."""
-    is_errand = (
-        not call.keep_ms and call.task.startswith(_PREFIX) and call.kind != "reminder"
-    )  # a guard of one
-    return call.task.split(":")[1] if is_errand else ""
+    """Return what such a message is for: `schedule`, `edit` or `wake`. It is empty for other messages."""
+    has_purpose = not call.keep_ms and call.task.startswith(_PREFIX) and call.kind != "reminder"
+    return call.task.split(":")[1] if has_purpose else ""

@@ -1,59 +1,342 @@
-"""What callers do with jobs: enqueue, look, wait, cancel and retry. Workers use the same steps.
+"""What callers do with jobs: enqueue, look, cancel, retry and signal.
 
-Any process may die between two steps, so three rules hold throughout:
-
-- The message comes first. A job with an id or a unique key is claimed after its message was sent, and the
-  worker repeats the claim. So no key is held by a job that will never run.
-- A status is written only on the condition that it has not changed, so a job gets one final state.
-- Whoever sees an unfinished step completes it: a claim, or the end of a job that its queue has lost.
+A plain job is only a message until it ends. Everything else is one command to the job's owner, which decides
+it. A caller that dies therefore leaves nothing half done.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
-from millpond._core.tasks.batches import cancel_batch, read_record
-from millpond._core.tasks.call import Call
-from millpond._core.tasks.claims import REMINDER_MS
-from millpond._core.tasks.enqueueing import Enqueueing
-from millpond._core.tasks.errands import wake_of
-from millpond._core.tasks.ids import id_of_named_batch
-from millpond._core.tasks.journal import Journal, run_of, slot_key
-from millpond._core.tasks.status import FAILED_MS, Status, kept_ms
-from millpond._core.tasks.waking import Waking
+from msgspec import Raw
+from msgspec.structs import replace
+
+from millpond._core.tasks import describing
+from millpond._core.tasks.asking import TOGETHER, ask, ask_all, ask_each, call_in, read_status
+from millpond._core.tasks.call import ID_CHARACTERS_MAX, VALUE_BYTES_MAX, Call, encode, is_id
+from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.owner.commands import (
+    Accepted,
+    Answer,
+    Cancel,
+    Described,
+    Drop,
+    Enqueue,
+    Report,
+    Retry,
+    Signal,
+    Signalled,
+    Unconverted,
+    Unknown,
+    Withdrawn,
+)
+from millpond._core.tasks.owner.performing import sighting_of
+from millpond._core.tasks.ownership import Request, Watcher
+from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
+from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.released.notes import found_by_released
+from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
+from millpond.wire.errors import (
+    Forbidden,
+    InvalidRequest,
+    MillpondError,
+    QueueFull,
+    RecordTooLarge,
+    UnknownJob,
+    UnsupportedFormat,
+)
+
+_GENERATED: Final = re.compile(r"[12][0-9a-f]{31}")
+"""The ids that are made for jobs begin with the time in ns, whose first digit is one of these until 2079."""
 
 
-class Jobs(Enqueueing, Waking):
-    """The jobs of one app. It has no state of its own."""
+class Enqueued(NamedTuple):
+    """The job that stands for a call. It is not new if `id=`, `unique=` or `debounce=` found another."""
 
-    async def follow_up(self, statuses: Sequence[Status]) -> None:
-        """Also let the steps of these jobs go with them, and cancel the children of cancelled ones."""
-        await super().follow_up(statuses)
-        closing = [it for it in statuses if it.has_steps]
-        if doubtful := [it for it in statuses if it.attempts and not it.has_steps and it.phase != "done"]:
-            firsts = await self.port.get([slot_key(run_of(it.call), 0) for it in doubtful])
-            closing += [it for it, first in zip(doubtful, firsts, strict=True) if first.value is not None]
-        if closing:
-            await self.port.together([self._close_journal(it) for it in closing])
+    id: str
+    is_new: bool
 
-    async def _close_journal(self, status: Status) -> None:
-        journal, ttl_ms = await Journal(status.call).read(self.port), kept_ms(status, self.port.now_ms()) or 0
-        if status.phase != "done":
-            if (now := (await self.read(status.call.id)).status) and not now.is_final:  # it was retried
-                return
-            ttl_ms += FAILED_MS  # a retry on the last day may wait in its queue
-        for step in journal.steps.values() if status.phase == "cancelled" else ():
-            is_calling = step.state == "waiting" and step.batch
-            if is_calling and (record := await read_record(self.port, id_of_named_batch(step.batch))):
-                await cancel_batch(self, record)
-        ended_ms = self.port.now_ms() - (status.finished_ms or 0)  # a repeat need not write them again
-        await journal.keep(self.port, ttl_ms, unless_ms=(ttl_ms - ended_ms, ttl_ms))
 
-    async def secure_end(self, call: Call, *, cancels: int | None = None) -> None:
-        """Also make sure that a worker follows up on the end of a job that may have children. With `cancels`,
-        it takes the caller's next step too, however late the caller is with that.
+class Jobs:
+    """The jobs of one app. It has no state of its own. A worker's jobs continue accepted work, so a full
+    queue takes them.
+    """
+
+    def __init__(self, port: Port, *, is_worker: bool = False) -> None:
+        self.port = port
+        self._is_worker = is_worker
+
+    async def read(self, job: str) -> Status | None:
+        return await read_status(self.port, job)
+
+    # --- enqueueing -------------------------------------------------------------------------------------
+
+    async def send(self, calls: Sequence[Call]) -> None:
+        """Send messages that no owner knows of."""
+        now_ms = self.port.now_ms()
+        messages = [
+            Outgoing(it.lane, it.message_key, encode(it), it.priority, max(0, (it.due_ms or 0) - now_ms))
+            for it in calls
+        ]
+        try:
+            await self.port.append(messages)
+        except QueueFull:
+            if not self._is_worker:
+                raise
+            # The messages that fill the queue may be waiting for this one. A full queue takes scheduled ones.
+            await self.port.append([each._replace(delay_ms=1) for each in messages])
+
+    def request(self, **options: object) -> Request:
+        """Return a new request of this caller."""
+        port = self.port
+        request = Request(port.new_id(), port.now_ms(), passes_depth=self._is_worker, trace=port.trace())
+        return replace(request, **options)
+
+    async def enqueue(
+        self, call: Call, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
+    ) -> Enqueued:
+        """Enqueue a job. `is_named`: its id may have been used before. `is_stored`: it may come twice, and
+        after later calls. `skips_overlap`: not if another job had its key when it was due.
         """
-        await super().secure_end(call)
-        if call.is_resumed or cancels is not None:
-            due_ms = self.port.now_ms() + REMINDER_MS
-            await self.send([wake_of(call, self.port.new_id(), due_ms, cancels=cancels)])
+        if not (is_named or is_stored or call.key):
+            await self.send([call])
+            return Enqueued(call.id, is_new=True)
+        request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
+        return (await self.enqueue_owned([Enqueue(call.id, call, request)]))[0]
+
+    async def enqueue_many(
+        self, calls: Sequence[Call], *, is_stored: bool = False, named: Container[str] = (), noted_ms: int = 0
+    ) -> list[Enqueued]:
+        """Enqueue jobs, in steps that are not atomic. `named` has the ids that callers have chosen.
+        `noted_ms`: how long to remember which other job stands for a call.
+        """
+
+        def command_for(call: Call) -> Enqueue:
+            is_noted, member = is_stored or noted_ms > 0, call.member
+            watcher = Watcher(member.batch, member) if member is not None and member.is_watched else None
+            options = {"is_named": call.id in named, "is_stored": is_noted, "noted_ms": noted_ms}
+            return Enqueue(call.id, call, self.request(watcher=watcher, **options))
+
+        found: list[Enqueued] = []
+        for start in range(0, len(calls), TOGETHER):
+            part = calls[start : start + TOGETHER]
+            if is_stored or any(call.key or call.member or call.id in named for call in part):
+                found += await self.enqueue_owned([command_for(call) for call in part])
+            else:
+                await self.send(part)
+                found += [Enqueued(call.id, is_new=True) for call in part]
+        return found
+
+    async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
+        """Enqueue jobs through their owners, except those that are known elsewhere."""
+        known = await found_by_released(self.port, commands)
+        for at, command in enumerate(commands):
+            if at not in known and await self._is_plain_job(command):
+                known[at] = command.job
+        answers = iter(await ask_all(self.port, [it for at, it in enumerate(commands) if at not in known]))
+        found = []
+        for at in range(len(commands)):
+            answer = Accepted(known[at]) if at in known else next(answers)
+            assert isinstance(answer, Accepted), "any other answer is a refusal"
+            found.append(Enqueued(answer.job, answer.is_new))
+        return found
+
+    async def _is_plain_job(self, command: Enqueue) -> bool:
+        """Whether a chosen id is that of a plain job, which its owner does not know yet."""
+        call = command.call
+        if not (command.request.is_named and _GENERATED.fullmatch(call.id)) or await self.read(call.id):
+            return False
+        try:
+            view = await self.look(call.id)
+        except (UnknownJob, Forbidden):
+            return False
+        if call.is_debounced and view.status.is_plain:
+            raise InvalidRequest(
+                reason=f"debounce= cannot replace job {call.id}, which was enqueued without id="
+            )
+        return not call.is_debounced
+
+    # --- looking ----------------------------------------------------------------------------------------
+
+    async def look(self, job: str, lane: str | None = None) -> View:
+        """Return a job as it is now. `lane`: where its message is, if that is known. Raises UnknownJob."""
+        if not is_id(job):
+            raise UnknownJob(id=job)
+        for _ in range(ROUNDS_MAX):
+            status = await self.read(job)
+            if status is None:
+                view = await self._look_in_queues(job, lane)
+            elif status.is_forgotten(self.port.now_ms()):
+                raise UnknownJob(id=job)
+            elif status.has_message and (status.phase == "failed" or not status.is_final):
+                found = await self.port.find(status.call.lane, status.call.message_key)
+                view = await self._joined(status, found, is_stored=True)
+            else:
+                view = View(status)
+            if view is not None:
+                return view
+        raise too_many_conflicts()
+
+    async def _look_in_queues(self, job: str, lane: str | None) -> View | None:
+        """Look for a job without a status. None: it has one now."""
+        now_ms = self.port.now_ms()
+        lanes = await self.port.lanes() if lane is None else [lane]
+        for found in await self.port.together([self.port.find(each, job) for each in lanes]):
+            call = None if found is None else call_in(found)
+            if found is None or call is None or call.id != job or call.token:
+                continue
+            if found.place != "settled" or now_ms < remembered_ms(call):
+                return await self._joined(Status(call), found, is_stored=False)
+        if await self.read(job) is None:
+            raise UnknownJob(id=job)
+        return None
+
+    async def _joined(self, status: Status, found: Found | None, *, is_stored: bool) -> View | None:
+        """Join a status with its message. Tell the owner if they disagree. None: the status has changed."""
+        job, stamp = status.call.id, status.stamp if is_stored else ""
+        if status.phase != "failed":
+            if (final := concluded(status, found, self.port.now_ms())) is None:
+                return View(status, found)
+            is_sent_again = found is None and status.has_owned_message and status.phase == "open"
+            expected = View(status, Found("ready", b"")) if is_sent_again else View(final)
+        elif found is not None and found.place not in ("dead", "settled"):
+            expected = View(replace(status, phase="open"), found)
+        else:  # a redriven job may have run to its end since its status was read
+            return View(status) if await self._has_stamp(job, stamp) else None
+
+        try:
+            await ask(self.port, Report(job, stamp, sighting_of(found), None if is_stored else status.call))
+        except InvalidRequest:
+            if status.phase != "failed":
+                raise
+            return View(status)  # another job has the unique key, so the redrive will be rejected
+        except (Forbidden, UnsupportedFormat):  # this caller may only read, or the brokers have no owners
+            return expected if await self._has_stamp(job, stamp) else None
+        return expected if await self._has_stamp(job, stamp) else None
+
+    async def _has_stamp(self, job: str, stamp: str) -> bool:
+        status = await self.read(job)
+        return stamp == ("" if status is None else status.stamp)
+
+    async def info(self, job: str, lane: str | None = None) -> JobInfo:
+        """Describe one job, and say why it waits if it does."""
+        return await describing.with_reason(self.port, await self.look(job, lane))
+
+    async def _plain_call(self, job: str, lane: str | None) -> Call | None:
+        """Return the message of a job that its owner does not know, if it is plain. Raises UnknownJob."""
+        status = (await self.look(job, lane)).status
+        return None if status.call.token else status.call
+
+    def _unfinished_unless_stored(self, sent: Call | None) -> Call | None:
+        """Return a call that this process has sent, while its job would still have a status if ended."""
+        return sent if sent is not None and self.port.now_ms() < remembered_ms(sent) else None
+
+    async def _ask_about(self, command: Cancel | Signal, lane: str | None) -> Answer:
+        """Send a command. If the owner lacks the job's message or its released steps, get those for it."""
+        if not is_id(command.job):
+            raise UnknownJob(id=command.job)
+        answer = await ask(self.port, command)
+        if isinstance(answer, Unknown):
+            command = replace(command, call=await self._plain_call(command.job, lane))
+            answer = await ask(self.port, command)
+        if isinstance(answer, Unconverted) and (status := await self.read(command.job)) is not None:
+            await import_journal(self.port, status.call, is_last=False)
+            answer = await ask(self.port, replace(command, has_imported=True))
+        if isinstance(answer, Unknown | Unconverted):
+            raise UnknownJob(id=command.job)
+        return answer
+
+    # --- cancelling -------------------------------------------------------------------------------------
+
+    async def cancel(self, job: str, lane: str | None = None, *, sent: Call | None = None) -> State:
+        """Cancel a job, and return its state. `sent`: the job's message, if this process has sent it."""
+        is_timed = sent is not None and sent.expires_ms is not None  # it may have expired in its queue
+        command = Cancel(job, None if is_timed else self._unfinished_unless_stored(sent))
+        answer = await self._ask_about(command, lane)
+        assert isinstance(answer, Described), "the job is known"
+        if answer.status.phase == "failed" and not (await self.look(job, lane)).status.is_final:
+            answer = await self._ask_about(command, lane)  # its dead letter was redriven
+            assert isinstance(answer, Described), "the job is known"
+        status = answer.status
+        if not status.is_final:
+            return (await self.look(job, status.call.lane)).state
+        if status.phase == "cancelled" and status.call.due_ms is not None and status.is_plain:
+            with suppress(MillpondError):  # a worker drops the message otherwise
+                await self.port.unschedule(status.call.lane, job)
+        return View(status).state
+
+    async def cancel_many(
+        self, calls: Sequence[Call], withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
+    ) -> set[str]:
+        """Cancel many jobs at once, whose messages were just seen waiting. Returns the ids of those that are
+        cancelled. The others need `cancel`.
+
+        `withdraw` takes back the messages that it can, and returns by key whether each may have run.
+        """
+        commands = [Cancel(call.id, None if call.token else call, withdraws=True) for call in calls]
+        statuses = [
+            answer.status
+            for call, answer in zip(calls, await ask_all(self.port, commands), strict=True)
+            if isinstance(answer, Described) and answer.status.call.token == call.token
+            if answer.status.phase in ("open", "cancelled")
+        ]
+        withdrawn = await withdraw([status.call.message_key for status in statuses])
+        reports = [
+            Withdrawn(status.call.id, key, withdrawn[key])
+            for status in statuses
+            if (key := status.call.message_key) in withdrawn and not status.is_final
+        ]
+        statuses += [it.status for it in await ask_each(self.port, reports) if isinstance(it, Described)]
+        return {status.call.id for status in statuses if status.phase == "cancelled"}
+
+    async def unschedule(self, call: Call) -> bool:
+        """Whether the message was still scheduled. That of another principal stays, and a worker drops it."""
+        try:
+            return await self.port.unschedule(call.lane, call.message_key)
+        except Forbidden:
+            found = await self.port.find(call.lane, call.message_key)
+            return found is not None and found.place == "scheduled"
+
+    # --- retrying and signalling ------------------------------------------------------------------------
+
+    async def retry(self, job: str, lane: str | None = None, *, step: str | None = None) -> View:
+        """Run a failed, cancelled or expired job again; with a `step`, without the outcomes of that and of
+        all later ones. Raises InvalidRequest.
+        """
+        view = await self.look(job, lane)
+        drop = None if step is None else await self._drop_of(view, step)
+        if not view.status.is_final:
+            return view
+        if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
+            raise UnknownJob(id=job)
+        return await self.look(job, view.status.call.lane)
+
+    async def _drop_of(self, view: View, step: str) -> Drop:
+        call = view.status.call
+        if view.state not in ("failed", "cancelled", "expired"):
+            reason = f"job {call.id} is {view.state}; only a failed, cancelled or expired one can go back"
+            raise InvalidRequest(reason=reason)
+        journal = await describing.whole_journal(self.port, view.status, imports=True)
+        if step not in (*journal.steps, *journal.signals, journal.dropped):
+            raise InvalidRequest(reason=f"job {call.id} has no step {step!r}")
+        entry = Entry(step, "drop", self.port.now_ms(), index=journal.generation)
+        return Drop(entry, tuple(journal.names_from(step)), journal.slots)
+
+    async def signal(
+        self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: Call | None = None
+    ) -> bool:
+        """Store a signal. Returns False if an earlier one with another value counts. Raises UnknownJob, and
+        InvalidRequest if it is too late. `sent`: the job's message, if this process has sent it.
+        """
+        if not is_id(name):
+            reason = f"a signal's name is 1 to {ID_CHARACTERS_MAX} printable characters, not {name!r:.300}"
+            raise InvalidRequest(reason=reason)
+        if len(value) > VALUE_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+        command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
+        answer = await self._ask_about(command, lane)
+        assert isinstance(answer, Signalled), "any other answer is a refusal"
+        return answer.counts

@@ -10,11 +10,11 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Final, NamedTuple
 
+from millpond._core.tasks.asking import TOGETHER, call_in
 from millpond._core.tasks.call import Call, queue_of
-from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.describing import described
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.port import Found, History, Place, Port
 from millpond._core.tasks.status import (
     FINAL,
@@ -26,6 +26,7 @@ from millpond._core.tasks.status import (
     View,
     concluded,
     decode_status,
+    status_in,
 )
 from millpond.wire.errors import InvalidConfig
 
@@ -94,7 +95,7 @@ async def list_jobs(
             views = await _with_unpurged(port, views, statuses, limit)
             if len(views) == limit and views[-1].status.call.enqueued_ms > (page.rest_before_ms or 1 << 62):
                 break
-    return await jobs.described(views)
+    return await described(port, views)
 
 
 async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[dict[State, int], bool]:
@@ -151,7 +152,7 @@ async def _in_queue(port: Port, waiting: Sequence[Found], wanted: Filter, limit:
     for start in range(0, len(messages), TOGETHER):
         part, now_ms = messages[start : start + TOGETHER], port.now_ms()
         for (call, found), stored in zip(part, await port.get([JOB + it.id for it, _ in part]), strict=True):
-            status = known_of(stored).status or (Status(call) if call.claim is None else None)
+            status = status_in(stored) or (Status(call) if call.claim is None else None)
             if status is not None and status.call.token == call.token and not status.is_final:
                 view = View(concluded(status, found, now_ms) or status, found)
                 views += [view] if wanted.state in (None, view.state) else []

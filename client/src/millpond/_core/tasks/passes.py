@@ -2,48 +2,58 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
-from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.batches import change_record, enqueue_batch, jobs_in, plan, read_record
-from millpond._core.tasks.call import ID_CHARACTERS_MAX, Call, Pause, encode, is_id
-from millpond._core.tasks.claims import TOGETHER, Known, known_of
-from millpond._core.tasks.errands import wake_of
-from millpond._core.tasks.ids import id_of_named_batch
+from millpond._core.tasks.asking import TOGETHER, ask
+from millpond._core.tasks.batches import RENEWED_MS, members_of
+from millpond._core.tasks.call import ID_CHARACTERS_MAX, NULL, Call, Member, Pause, encode, is_id
+from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import (
-    JOURNAL_BYTES_MAX,
-    KEPT_MS,
     STEPS_MAX,
     Entry,
     Journal,
     Kind,
-    Overtaken,
     Raised,
     digest_of,
+    first_slot_of,
+    journal_too_large,
 )
-from millpond._core.tasks.status import JOB, Status
-from millpond.wire.errors import InvalidArguments, InvalidRequest, UnknownJob
+from millpond._core.tasks.owner.commands import Delivery, Enqueue, Page, Store
+from millpond._core.tasks.ownership import Watcher
+from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.status import JOB, Status, status_in
+from millpond.wire.errors import InvalidArguments, InvalidRequest
 
-LOOK_MS: Final = 10 * 86_400_000
-"""The longest pause. Each pass keeps the journal from expiring, and a continuation's results."""
-CHILDREN_MS: Final = 3_600_000
-"""How often a job looks at its children in any case: somebody may have cancelled what would wake it."""
-RETRIED_MS: Final = 10_000
-"""How often it looks at children that had all ended, if one was retried before the job saw that."""
-FENCES_MAX: Final = 20
 FRESH_MS: Final = 1000
-"""A pass begins a step only if it has seen the journal's end within this time. Its successor stores nothing
-for as long after its fence. So a pass that has lost its lease begins no step that is stored. Since that
-wait is part of a pass, a quarter of the time limit counts if it is less.
-"""
+"""A pass begins a step only if it has heard from the job's owner within this time (rule J4)."""
 LOOKS: Final = 3
-"""After this many looks that took longer, a pass takes the backend to be that slow."""
+"""After this many questions that took longer, a pass takes the backend to be that slow."""
+RIDING_BYTES_MAX: Final = 64 << 10
+"""Up to this size, the last entries of a pass travel with its end, and need no command of their own."""
+
+
+class Overtaken(Exception):
+    """Another delivery has the job now, or the job is over."""
+
+
+class Heard(NamedTuple):
+    """A page of the journal, and the times between which the owner has made it."""
+
+    page: Page
+    asked_ms: int
+    answered_ms: int
+
+
+class Admission(NamedTuple):
+    """What a worker knows when a body begins."""
+
+    delivery: Delivery
+    status: Status | None = None
+    heard: Heard | None = None
 
 
 class Pass:
@@ -51,67 +61,99 @@ class Pass:
     They raise Overtaken, and InvalidRequest at a bound.
     """
 
-    def __init__(
-        self, call: Call, attempt: int, writer: str, *, has_rival: bool, limit_s: float = math.inf
-    ) -> None:
-        """`has_rival`: an earlier delivery may still be running. `limit_s`: the task's time limit."""
+    def __init__(self, admission: Admission, attempt: int, *, has_rival: bool) -> None:
+        """`has_rival`: an earlier delivery of the same message may have begun."""
+        self._delivery = admission.delivery
+        self._call = call = admission.delivery.call
         self.journal = Journal(call)
         self.is_loaded = False
-        self.needs_fence = has_rival or call.is_retried
         self.failures: dict[str, Entry] = {}
         """The failures in this pass that no later outcome has followed."""
         self.pending: list[Entry] = []
         """What the next write stores."""
         self.waits: dict[str, Pause] = {}
-        self._call = call
+        self.skew_ms = 0
+        """How far the owner's clock is ahead of this one at least, or behind it. Waits go by the owner's."""
         self._attempt = attempt
-        self._writer = writer
+        self._has_rival = has_rival
         self._names: set[str] = set()
-        self._latest = ""
         self._new = 0
         self._stored_names = 0
-        self._fresh_ms = math.ceil(min(FRESH_MS, 1000 * limit_s / 4))
-        self._alone_ms = 0
-        """From when no earlier pass begins a step."""
+        self._wait_starts: dict[str, int] = {}
+        self._page: Page | None = None
+        self._heard_ms = 0
+        if admission.status is not None:
+            self._leave_out_arguments()
+        if admission.heard is not None:
+            self._apply(admission.heard)
+            if self._has_all_slots and not self._may_have_released_steps:
+                self._note_loaded()
+
+    # --- the owner --------------------------------------------------------------------------------------
+
+    def _leave_out_arguments(self) -> None:
+        """Call this when the job is known to have a record."""
+        self._delivery = replace(self._delivery, call=replace(self._call, arguments=NULL))
+
+    def _apply(self, heard: Heard) -> None:
+        page, self._heard_ms, answered_ms = heard
+        self._page = page
+        self.skew_ms = page.now_ms - min(max(page.now_ms, self._heard_ms), answered_ms)
+        if page.length and not self.journal.slots:
+            self._leave_out_arguments()
+        self.journal.apply_slots(page.slots)
+
+    @property
+    def _has_all_slots(self) -> bool:
+        return self._page is not None and self.journal.slots >= self._page.length
+
+    @property
+    def _may_have_released_steps(self) -> bool:
+        is_flagged = self._page is not None and self._page.has_released_steps
+        return is_flagged or (self._has_rival and not self._call.is_owned)
+
+    async def _store(self, jobs: Jobs, entries: Sequence[Entry] = (), *, takes_over: bool = False) -> None:
+        """Store entries, and catch up with the journal."""
+        port = jobs.port
+        while True:
+            asked_ms = port.now_ms()
+            command = Store(
+                self._call.id, self._delivery, self.journal.slots, tuple(entries), self._attempt, takes_over
+            )
+            if not isinstance(page := await ask(port, command), Page):
+                raise Overtaken
+            self._apply(Heard(page, asked_ms, port.now_ms()))
+            if self._has_all_slots:
+                return
+            entries, takes_over = (), False
 
     async def load(self, jobs: Jobs) -> None:
-        if not self.is_loaded:
-            await self.journal.read(jobs.port)
-            if not self.needs_fence and await self._has_successor(jobs):
-                raise Overtaken
-            await self.journal.keep(jobs.port, KEPT_MS, unless_ms=(KEPT_MS // 2, math.inf))
-            self.is_loaded, self._stored_names = True, len(self.journal.steps)
+        if self.is_loaded:
+            return
+        if not self._has_all_slots:
+            await self._store(jobs, takes_over=self._has_rival and self._page is None)
+        assert self._page is not None, "the owner has answered"
+        if self._may_have_released_steps:
+            is_flagged = self._page.has_released_steps
+            if await import_journal(jobs.port, self._call, self.journal, is_last=is_flagged):
+                await self._store(jobs)
+        self._note_loaded()
 
-    async def _has_successor(self, jobs: Jobs) -> bool:
-        """Whether one of the fences that were there before this pass began was meant for it."""
-        fenced = {slot.message for slot, _ in self.journal.slots if not slot.entries}
-        if not fenced or self._call.message_key in fenced:
-            return bool(fenced)
-        status, _ = await jobs.read(self._call.id)
-        return status is not None and status.call.token != self._call.token
+    def _note_loaded(self) -> None:
+        self.is_loaded, self._stored_names = True, len(self.journal.steps)
 
     def may_have_rival(self, now_ms: int) -> bool:
         """Whether `fence` has anything to do."""
-        return self.needs_fence or now_ms - self.journal.seen_ms > self._fresh_ms
+        return now_ms - self._heard_ms > FRESH_MS
 
     async def fence(self, jobs: Jobs) -> None:
         """Call this before a step's function runs. Nobody tells a paused worker that it has a successor."""
-        await self._take_over(jobs)
         looks = 0
-        while jobs.port.now_ms() - self.journal.seen_ms > self._fresh_ms << looks // LOOKS:
-            await self.journal.read(jobs.port, may_not_lose=self._writer)
+        while jobs.port.now_ms() - self._heard_ms > FRESH_MS << looks // LOOKS:
+            await self._store(jobs)
             looks += 1
 
-    async def _take_over(self, jobs: Jobs) -> None:
-        if self.needs_fence:
-            await self.journal.fence(jobs.port, self._writer, self._call.message_key)
-            known = await jobs.read(self._call.id)
-            await self._mark(jobs, known)  # or an earlier pass could still suspend the job
-            last = next((it for it, _ in self.journal.slots[-2::-1] if it.writer), None)
-            entries = last.entries if last is not None and last.attempt == self._attempt - 1 else ()
-            if not any(it.state == "tried" for it in entries):  # with which that attempt has ended
-                self._alone_ms = jobs.port.now_ms() + self._fresh_ms
-            self.needs_fence = False
+    # --- steps ------------------------------------------------------------------------------------------
 
     def begin(self, name: str, kind: Kind) -> Entry | None:
         """Return what is stored about a step. Raises InvalidArguments if that is of another kind."""
@@ -122,7 +164,6 @@ class Pass:
             reason = f"the step {name!r} comes twice; in a loop, add the item's id to its name"
             raise InvalidRequest(reason=reason)
         self._names.add(name)
-        self._latest = name
         known = self.journal.steps.get(name)
         self._new += known is None
         if self._stored_names + self._new > STEPS_MAX:
@@ -142,170 +183,131 @@ class Pass:
         self.pending += [it for name in names if (it := self.failures.pop(name, None)) is not None]
 
     async def flush(self, jobs: Jobs) -> None:
-        """Store what is pending. Steps that ended side by side so share a write."""
+        """Store what is pending. Steps that ended side by side so share a command."""
         entries = self.pending[:]
-        if self.journal.size_bytes + sum(len(it.value) for it in entries) > JOURNAL_BYTES_MAX:
-            reason = f"the steps of a job can store {JOURNAL_BYTES_MAX >> 20} MiB in all; store references"
-            raise InvalidRequest(reason=reason)
-        if entries:
-            await self._until_alone(jobs)
-        await self.journal.append(jobs.port, entries, self._writer, self._attempt)
+        while left := [entry for entry in entries if self.journal.takes(entry)]:
+            await self._store(jobs, first_slot_of(left))
         del self.pending[: len(entries)]
 
-    async def _until_alone(self, jobs: Jobs) -> None:
-        if (left_ms := min(self._fresh_ms, self._alone_ms - jobs.port.now_ms())) > 0:
-            await jobs.port.sleep(left_ms / 1000)
-        self._alone_ms = 0
-
-    async def finish(self, jobs: Jobs, *, suspends: bool = False) -> None:
-        """Store the rest when the body has ended. Its last failures are only for people to see."""
+    def end_failures(self) -> None:
+        """Note that the body has ended. Its last failures are only for people to see."""
         while self.failures:
             self.pending.append(replace(self.failures.popitem()[1], state="tried"))
-        if suspends:  # the next pass has a new message, and knows of no rival
-            await self._take_over(jobs)
-            await self._until_alone(jobs)
-        await self.flush(jobs)
 
-    def pause(self) -> Pause:
-        """Return what the job waits for. Of several waits, it names the first."""
-        waits = list(self.waits.values())
-        return replace(waits[0], wake_ms=min(it.wake_ms for it in waits), seen=min(it.seen for it in waits))
-
-    def look_again(self, name: str, now_ms: int) -> None:
-        """End a wait's pause early: when the wait has lasted twice as long as now."""
-        pause, waited_ms = self.waits[name], now_ms - self.journal.steps[name].started_ms
-        self.waits[name] = replace(pause, wake_ms=min(pause.wake_ms, now_ms + max(FRESH_MS, waited_ms)))
-
-    def new_message(self, name: str, due_ms: int) -> Pause:
-        """Return a pause that no step has stored."""
-        return Pause("sleep", name, due_ms, due_ms, len(self.journal.slots), self._writer)
-
-    def snooze(self, now_ms: int, delay_ms: int) -> Pause | None:
-        """Return the pause that stands for a snooze, if the job has had many. Its old message would fence."""
-        if delay_ms > LOOK_MS or sum(not slot.entries for slot, _ in self.journal.slots) < FENCES_MAX:
-            return None
-        return self.new_message(self._latest, now_ms + delay_ms)
+    @property
+    def is_rest_large(self) -> bool:
+        """Whether what is pending is too much to travel with the end of the pass."""
+        return bool(self.pending) and len(encode(self.pending)) > RIDING_BYTES_MAX
 
     # --- waits: each returns its outcome, or None ---------------------------------------------------------
 
+    def pause(self, now_ms: int) -> Pause:
+        """Return what the job waits for. Of several waits, it names the first."""
+        waits = list(self.waits.values())
+        wakes = [it.wake_ms for it in waits if it.wake_ms]
+        if self._call.batch_size:  # each pass keeps the results of its batch from expiring
+            wakes.append(now_ms + RENEWED_MS)
+        return replace(waits[0], wake_ms=min(wakes, default=0), seen=min(it.seen for it in waits))
+
+    def look_again(self, name: str, now_ms: int) -> None:
+        """End a wait's pause early: when the wait has lasted twice as long as now."""
+        pause, wake_ms = self.waits[name], now_ms + max(FRESH_MS, now_ms - self._wait_starts[name])
+        self.waits[name] = replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
+
+    def new_message(self, name: str, due_ms: int) -> Pause:
+        """Return a pause that no step has stored."""
+        return Pause("sleep", name, due_ms, due_ms, 0, "")
+
     async def sleep(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
-        entry = await self._begin_wait(jobs, Entry(name, "waiting", 0, "sleep", until_ms=until_ms))
-        if (now_ms := jobs.port.now_ms()) < (entry.until_ms or 0):
-            self._wait(entry, now_ms + LOOK_MS)
+        now_ms = jobs.port.now_ms() + self.skew_ms
+        entry = self._begin_wait(Entry(name, "waiting", now_ms, "sleep", now_ms, until_ms))
+        if now_ms < (entry.until_ms or 0):
+            self._wait(entry)
             return None
         return self._end_wait(entry, now_ms)
 
     async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
-        journal, entry = self.journal, Entry(name, "waiting", 0, "signal", until_ms=until_ms)
-        if name not in journal.signals:
-            await journal.read(jobs.port, may_not_lose=self._writer)
-        if name not in journal.signals:
-            entry = await self._begin_wait(jobs, entry)
-        now_ms = jobs.port.now_ms()
+        journal = self.journal
+        if name not in journal.signals and self.may_have_rival(jobs.port.now_ms()):
+            await self._store(jobs)  # a signal that came during the pass then needs no further one
+        now_ms = jobs.port.now_ms() + self.skew_ms
+        entry = Entry(name, "waiting", now_ms, "signal", now_ms, until_ms)
+        if name not in journal.signals or name in journal.steps:
+            entry = self._begin_wait(entry)
         if name not in journal.signals and entry.until_ms is not None and now_ms >= entry.until_ms:
             self.pending.append(replace(entry, state="timed_out", at_ms=now_ms))
             await self.flush(jobs)
         if name in journal.signals:
-            known = journal.steps.get(name)
-            return self._end_wait(known if known and known.state == "waiting" else entry, now_ms)
-        if journal.steps[name].is_outcome:
+            return self._end_wait(entry, now_ms)
+        if name in journal.steps and journal.steps[name].is_outcome:
             return journal.steps[name]
-        self._wait(entry, now_ms + LOOK_MS)
+        self._wait(entry)
         return None
 
     async def call(self, jobs: Jobs, name: str, calls: Sequence[Call]) -> Entry | None:
-        """Enqueue children once, as a batch whose continuation wakes this job, and store how they end."""
-        port, journal = jobs.port, self.journal
-        wanted = Entry(name, "waiting", 0, "jobs", batch=f"step-{self.step_id(name)}", index=len(calls))
-        entry = await self._begin_wait(jobs, wanted)
-        record = await read_record(port, id_of_named_batch(entry.batch)) if entry.index else None
-        if entry.index and (record is None or not (record.is_sent or record.is_cancelled)):
-            if len(calls) != entry.index:
-                raise InvalidRequest(reason=f"the step {name!r} had {entry.index} jobs, and now {len(calls)}")
-            now_ms, ended = port.now_ms(), Entry(entry.batch, "ended", entry.at_ms)
-            then = wake_of(self._call, entry.batch, now_ms, ended)
-            then = replace(then, kind="job", token="", due_ms=None)
-            planned = plan(calls, then, name=entry.batch, collects=True, token=port.new_id(), now_ms=now_ms)
-            await change_record(port, planned.record, replace)
-            await self._announce_children(jobs)
-            record, _ = await enqueue_batch(Jobs(port, is_worker=True), planned)
-        elif record is not None:
-            left = [at for at in range(record.size) if at not in journal.children.get(name, ())]
-            self.pending += await _ends_of(
-                jobs, name, dict(zip(left, await jobs_in(port, record, left), strict=True))
-            )
-        has_ended = entry.batch in journal.ended  # before the write, which may learn of that too late
-        seen = len(journal.slots)
-        await self.flush(jobs)
+        """Enqueue children once. Their owners tell this job's owner of their ends (rule J6)."""
+        journal, now_ms = self.journal, jobs.port.now_ms() + self.skew_ms
+        wanted = Entry(
+            name, "waiting", now_ms, "jobs", now_ms, batch=f"step-{self.step_id(name)}", index=len(calls)
+        )
+        is_new = journal.takes(wanted)
+        entry = self._begin_wait(wanted)
+        if is_new and entry.index:  # before any child, so that a cancellation finds them all
+            await self.flush(jobs)
         children = journal.children.get(name, {})
-        if len(children) < entry.index:
-            self._wait(entry, port.now_ms() + (RETRIED_MS if has_ended else CHILDREN_MS))
-            self.waits[name] = replace(self.waits[name], seen=seen)
+        if left := [at for at in range(entry.index) if at not in children]:
+            if self._page is not None and self._page.is_overfull:
+                raise journal_too_large()
+            for start in range(0, len(left), TOGETHER):
+                await self._enqueue_children(
+                    jobs, entry, calls, left[start : start + TOGETHER], is_new=is_new
+                )
+            self._wait(entry)
             return None
         failed = next((children[at].error for at in range(entry.index) if children[at].error), None)
-        return self._end_wait(entry, port.now_ms(), failed)
+        return self._end_wait(entry, now_ms, failed)
 
-    async def _announce_children(self, jobs: Jobs) -> None:
-        """Call this once their batch has a record. Whoever cancels the job later finds that, and a pass
-        that has missed an earlier end starts no child.
-        """
-        status, _ = known = await jobs.read(self._call.id)
-        if status is None or not status.has_steps or status.is_final or status.cancel_ms is not None:
-            await self._mark(jobs, known)
+    async def _enqueue_children(
+        self, jobs: Jobs, entry: Entry, calls: Sequence[Call], indexes: list[int], *, is_new: bool
+    ) -> None:
+        """Enqueue those of these children that do not exist, and watch those that do."""
+        batch, as_worker = id_of_named_batch(entry.batch), Jobs(jobs.port, is_worker=True)
+        keys = [] if is_new else [JOB + id_of_member(batch, at) for at in indexes]
+        statuses = dict(zip(indexes, map(status_in, await jobs.port.get(keys)), strict=True)) if keys else {}
+        commands = []
+        for at in indexes:
+            watcher = Watcher(
+                self._call.id, Member(batch, at, entry.index, True, is_watched=True), entry.name
+            )
+            if (status := statuses.get(at)) is not None:
+                if status.owned is not None and watcher in status.owned.watchers:
+                    continue
+                call = status.call
+            elif len(calls) == entry.index:
+                call = members_of([calls[at]], watcher.member, entry.started_ms, is_named=True)[0]
+            else:
+                reason = f"the step {entry.name!r} had {entry.index} jobs, and now {len(calls)}"
+                raise InvalidRequest(reason=reason)
+            commands.append(Enqueue(call.id, call, as_worker.request(is_stored=True, watcher=watcher)))
+        await as_worker.enqueue_owned(commands)
 
-    async def _mark(self, jobs: Jobs, known: Known) -> None:
-        """Write the status anew. Raises Overtaken unless the job is still to run, and with this message."""
-        status, _ = await jobs.change(self._call, known, lambda it: replace(it, has_steps=True))
-        assert status is not None, "it was written, or another was found"
-        if status.is_final or status.cancel_ms is not None or status.call.token != self._call.token:
-            raise Overtaken
-
-    async def _begin_wait(self, jobs: Jobs, entry: Entry) -> Entry:
-        """Store the start of a wait, unless an earlier pass has. Returns the one that counts."""
-        if self.journal.takes(entry):
-            now_ms = jobs.port.now_ms()
-            self.pending.append(replace(entry, at_ms=now_ms, started_ms=now_ms))
-            await self.flush(jobs)
-        return self.journal.steps[entry.name]
+    def _begin_wait(self, entry: Entry) -> Entry:
+        """Note the start of a wait, unless an earlier pass has stored it. Returns the one that counts."""
+        if not self.journal.takes(entry):
+            entry = self.journal.steps[entry.name]
+        elif earlier := [it for it in self.pending if it.name == entry.name and it.state == "waiting"]:
+            entry = earlier[0]  # this call is repeated after an error
+        else:
+            self.pending.append(entry)
+        self._wait_starts[entry.name] = entry.started_ms
+        return entry
 
     def _end_wait(self, entry: Entry, now_ms: int, error: Raised | None = None) -> Entry:
         """It follows from what is stored, so it can ride with the next write."""
-        entry = replace(entry, at_ms=now_ms, started_ms=entry.started_ms or now_ms, error=error)
-        self.pending.append(entry := replace(entry, state="done" if error is None else "failed"))
+        entry = replace(entry, at_ms=now_ms, error=error, state="done" if error is None else "failed")
+        self.pending.append(entry)
         return entry
 
-    def _wait(self, entry: Entry, latest_ms: int) -> None:
-        wake_ms, seen = min(latest_ms, entry.until_ms or latest_ms), len(self.journal.slots)
-        self.waits[entry.name] = Pause(entry.kind, entry.name, entry.until_ms, wake_ms, seen, self._writer)
-
-
-async def _ends_of(jobs: Jobs, name: str, ids: dict[int, str]) -> list[Entry]:
-    """Return an entry for each of these children that has ended. Only the queue knows of a purge, and it is
-    asked up to the first unfinished one: the batch's guards may be gone too.
-    """
-    port, found, indexes, asks = jobs.port, list[Entry](), list(ids), True
-    for start in range(0, len(indexes), TOGETHER):
-        part = indexes[start : start + TOGETHER]
-        for index, stored in zip(part, await port.get([JOB + ids[at] for at in part]), strict=True):
-            status = known_of(stored).status
-            if asks and status is not None and not status.is_final:
-                with suppress(UnknownJob):  # it has just ended, and is not kept
-                    await jobs.look(ids[index])
-                status = (await jobs.read(ids[index])).status
-                asks = status is None or status.is_final
-            if status is None or status.is_final:
-                found.append(_end_of(name, index, ids[index], status, port.now_ms()))
-    return found
-
-
-def _end_of(name: str, index: int, job: str, status: Status | None, now_ms: int) -> Entry:
-    """A child without a status was cancelled before it was sent."""
-    task, state = ("", "cancelled") if status is None else (status.call.task, status.phase)
-    entry = Entry(name, "child", now_ms, "jobs", index=index, task=task)
-    if status is not None and state == "done":
-        return replace(entry, value=status.result)
-    last = status.errors[-1] if status is not None and state == "failed" and status.errors else None
-    error = Raised(last.type, last.message, last.traceback) if last else Raised("", "")
-    return replace(
-        entry, error=replace(error, attributes=Raw(encode({"id": job, "task": task, "state": state})))
-    )
+    def _wait(self, entry: Entry) -> None:
+        wakes = 0 if self._page is None else self._page.wakes
+        self.waits[entry.name] = Pause(entry.kind, entry.name, entry.until_ms, entry.until_ms or 0, wakes, "")

@@ -1,4 +1,4 @@
-"""What the rules of tasks need from a backend: queues of messages, and keys with versions."""
+"""What the rules of tasks need from a backend: queues of messages, keys with versions, and owners."""
 
 from __future__ import annotations
 
@@ -123,8 +123,8 @@ class Port(Protocol):
     def new_id(self) -> str:
         """An id that was never used."""
 
-    async def sleep(self, seconds: float, /) -> None:
-        """Let other processes get on."""
+    def trace(self) -> tuple[str, str] | None:
+        """The caller's `traceparent` and `tracestate`, if it has a trace that the backend can carry."""
 
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines, side by side if possible, and return their results in order."""
@@ -145,9 +145,6 @@ class Port(Protocol):
 
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
         """Cancel a message that is in its queue, and stop its handler."""
-
-    async def redrive(self, lane: str, key: str) -> bool:
-        """Hand out a dead letter again. Returns False if there is none."""
 
     async def purge(self, lane: str) -> int:
         """Discard the dead letters, and return how many there were."""
@@ -173,12 +170,12 @@ class Port(Protocol):
         """Read keys."""
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        """Write keys, each on its own. Returns what each key has then: the new value, or the conflicting."""
-
-    async def put_both(self, first: Put, second: Put, /) -> list[Stored]:
-        """As `put`, but write the second key only in one step with the first. A backend may always leave it
-        out, and return ABSENT for it.
+        """Write keys that no owner protects, each on its own. Returns what each key has then: the new value,
+        or the conflicting one.
         """
+
+    async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
+        """Have encoded commands decided, each by the owner of the key beside it. Returns their answers."""
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Return a key's value as soon as it has another version, or None after `seconds`."""

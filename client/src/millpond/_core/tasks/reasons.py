@@ -26,14 +26,14 @@ class Reason(NamedTuple):
 def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:
     """Return why a job would wait however idle its workers were, if it would."""
     status, found = view
-    if status.phase == "held":
+    if status.awaits_batch:
         so_far = (
             f", of which {info.progress.done:,.0f} of {info.progress.of:,.0f} have" if info.progress else ""
         )
         return Reason("batch", f"It waits for the jobs of its batch to finish{so_far}.")
     if found is None or found.place == "scheduled":
         left_ms = (status.call.due_ms or now_ms) - now_ms
-        if left_ms > 0 and status.call.pause is not None:
+        if status.call.pause is not None and (left_ms > 0 or status.call.due_ms is None):
             return _step_reason(status.call.pause, now_ms)
         if left_ms > 0:
             return Reason("time", f"It is not due for another {_span(left_ms)}.")

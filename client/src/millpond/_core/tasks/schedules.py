@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, Options, TaskInfo, call_of, encode, is_id
-from millpond._core.tasks.errands import errand_of
+from millpond._core.tasks.errands import schedule_tick
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import (
     ROUNDS_MAX,
@@ -230,7 +230,7 @@ async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, 
 async def _repeat(port: Port, name: str, schedule: Schedule, version: int) -> None:
     if not schedule.is_paused:
         token = schedule.token
-        errand = errand_of("schedule", token, schedule.call, _Errand(name, token, version, port.now_ms()))
+        errand = schedule_tick(token, schedule.call, _Errand(name, token, version, port.now_ms()))
         await port.repeat(
             Outgoing(errand.lane, f"schedule-{token}", encode(errand), errand.priority), schedule.when
         )

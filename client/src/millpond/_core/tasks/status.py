@@ -14,15 +14,17 @@ from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.tasks.call import NULL, Call, encode
-from millpond._core.tasks.port import Found, Put
+from millpond._core.tasks.ownership import Owned
+from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.errors import JobFailed
+from millpond.wire.jobs import NO_MESSAGE
 
 State: TypeAlias = Literal[
     "scheduled", "queued", "running", "retrying", "done", "failed", "cancelled", "expired"
 ]
 Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancelled", "expired"]
-"""`held`: it waits for its batch, without a message. `open`: its message says the state. `failing`: its last
-attempt has failed, and its message is to become a dead letter.
+"""`held`: it has no message in a queue. `open`: its message says the state. `failing`: its last attempt has
+failed, and its message is to become a dead letter.
 """
 WaitsFor: TypeAlias = Literal[
     "time", "retry", "batch", "queue", "resume", "worker", "release", "limit", "turn", "signal", "jobs"
@@ -42,7 +44,9 @@ FAILED_MS: Final = 30 * 86_400_000
 UNFIT_MS: Final = 3_600_000
 """How long a job waits for a release that knows its task and takes its arguments."""
 CANCEL_MS: Final = 5000
-"""How long others leave it to the caller of `cancel`, which knows more, to write the final status."""
+"""How long others leave the final status to whoever withdraws a cancelled job's message, who knows more."""
+BATCH_INCOMPLETE: Final = "BatchIncomplete"
+"""The type of the error of a continuation that has waited in vain."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -86,7 +90,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
     finished_ms: int | None = None
     worker: str = ""
     has_begun: bool = False
-    """Whether a worker has taken the job, so that it cannot be replaced. Stored only where that matters."""
+    """Whether a worker has taken the job, so that it cannot be replaced. A plain job does not store it."""
     cancel_ms: int | None = None
     """When it was asked to cancel the job."""
     unfit_since_ms: int | None = None
@@ -101,16 +105,50 @@ class Status(Struct, frozen=True, omit_defaults=True):
     """Whether the job is known to have a journal."""
     unbegun_attempts: int = 0
     """The attempts that the queue has counted for workers that died before they began the job."""
+    withdraw_ms: int | None = None
+    """From when the owner takes back the message of a job that is being cancelled."""
+    is_cancel_told: bool = False
+    """Whether the job's worker was told of the cancellation, and its body has not stopped in time."""
+    owned: Owned | None = None
+    """None for a plain job, and for a job of a released SDK that no command has touched."""
 
     @property
     def is_final(self) -> bool:
         return self.phase in FINAL
 
     @property
+    def is_plain(self) -> bool:
+        """Whether the job is no more than its first message, so that any worker may store its end."""
+        call = self.call
+        is_alone = call.member is None and call.batch_size is None
+        return self.owned is None and is_alone and not (call.token or call.key or self.has_steps)
+
+    @property
+    def has_message(self) -> bool:
+        """Whether `call.message_key` names a message."""
+        return self.phase != "held" and self.call.token != NO_MESSAGE
+
+    @property
+    def has_owned_message(self) -> bool:
+        """Whether the owner has posted that message. Then no worker begins it without asking."""
+        return self.owned is not None and bool(self.owned.token) and self.owned.token == self.call.token
+
+    @property
     def is_suspended(self) -> bool:
-        """Whether the job waits in a step, and no worker has taken the message that ends the wait."""
-        is_open = self.phase == "open" and self.cancel_ms is None
+        """Whether the job waits in a step."""
+        is_open = self.phase in ("held", "open") and self.cancel_ms is None
         return is_open and self.call.pause is not None and self.holder is None
+
+    @property
+    def awaits_batch(self) -> bool:
+        """Whether it is a continuation that waits for its batch."""
+        return self.phase == "held" and (self.owned is None or self.owned.awaits_batch)
+
+    @property
+    def stamp(self) -> str:
+        """A text that changes whenever what a queue has said about the job's message may be outdated."""
+        holder = "" if self.holder is None else self.holder[2]
+        return f"{self.call.token}/{self.phase}/{self.attempts}/{self.earlier_attempts}/{holder}"
 
     def is_forgotten(self, now_ms: int) -> bool:
         """Whether `keep` has passed. A failed job stays as long as its dead letter, and so does one whose
@@ -133,6 +171,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
 
 
 decode_status: Final = json.Decoder(Status).decode
+
+
+def status_in(stored: Stored) -> Status | None:
+    """Decode the value of a job's key."""
+    return None if stored.value is None else decode_status(stored.value)
 
 
 def put_of(status: Status, version: int, now_ms: int) -> Put:
@@ -158,16 +201,6 @@ def kept_ms(status: Status, now_ms: int) -> int | None:
 def remembered_ms(call: Call) -> int:
     """Return until when a job without a status cannot have been done. Later, that may have expired."""
     return max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
-
-
-def opened(call: Call, before: Status | None) -> Status:
-    """Return the status of a job whose message has just won its claim."""
-    if before is None or call.claim is None or not call.claim.is_retry:
-        return Status(call)
-    attempts, errors = before.attempts, before.errors
-    status = Status(call, "open", attempts, attempts, errors, is_adopted=before.is_adopted)
-    # Callers of feature level 10 know no steps, but their `debounce` spares a job that has begun.
-    return replace(status, has_steps=before.has_steps, has_begun=call.is_resumed)
 
 
 def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
@@ -211,6 +244,8 @@ class View(NamedTuple):
         status, found = self
         if status.is_final:
             return FINAL[status.phase]
+        if status.owned is not None and status.owned.stage == "posting":
+            return "queued"
         if found is None or found.place == "scheduled":
             return "scheduled"
         if found.place == "leased" and found.has_begun:

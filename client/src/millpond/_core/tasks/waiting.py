@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from millpond._core.tasks.claims import TOGETHER, known_of
-from millpond._core.tasks.edits import latest_in
+from millpond._core.tasks.asking import TOGETHER
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Stored
-from millpond._core.tasks.status import JOB, Status, View
-from millpond.wire.errors import JobFailed, MillpondError, UnknownJob
+from millpond._core.tasks.status import JOB, Status, View, status_in
+from millpond.wire.errors import MillpondError, UnknownJob
 
 LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
 """The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
@@ -26,21 +25,25 @@ async def wait(
     """
     view = await jobs.look(job) if lane is None else None
     version, turn, answered_ms = 0, 0, jobs.port.now_ms()
+    is_outdated = False
     while view is None or not view.status.is_final:
         lane = lane if view is None else view.status.call.lane
         seconds = LOOK_SECONDS[min(turn, len(LOOK_SECONDS) - 1)]
         left = seconds if until_ms is None else max(0.0, (until_ms - jobs.port.now_ms()) / 1000)
-        if left == 0 and view is not None:
+        if left == 0 and view is not None and not is_outdated:
             break
         try:
             stored = await jobs.port.wait(JOB + job, version, min(seconds, left)) if left else None
             turn += stored is None
-            status, version = (None, version) if stored is None else known_of(stored)
+            status, version = (None, version) if stored is None else (status_in(stored), stored.version)
             if status is not None and status.phase == "done":
                 if status.is_forgotten(answered_ms):
                     raise UnknownJob(id=job)
                 return View(status)
-            view = await jobs.look(job, lane)
+            if status is not None and status.owned is not None and not status.is_final:
+                is_outdated, answered_ms = True, jobs.port.now_ms()  # its owner will write its end
+                continue
+            view, is_outdated = await jobs.look(job, lane), False
             answered_ms = jobs.port.now_ms()
         except MillpondError as error:  # a fail-over must not end a long wait
             limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
@@ -71,7 +74,7 @@ async def wait_for_all(
         while left:
             doubtful = left[-1]
             for job, stored in zip(left, await _get_or_nothing(jobs, left), strict=False):
-                status = known_of(stored).status
+                status = status_in(stored)
                 if status is None or not status.is_final:
                     continue
                 is_past_keep = collects and status.is_forgotten(jobs.port.now_ms())
@@ -98,28 +101,22 @@ async def _get_or_nothing(jobs: Jobs, ids: Sequence[str]) -> list[Stored]:
         return []  # `wait` decides how long to bear with it
 
 
-async def job_of_edit(jobs: Jobs, key: str, job: str, until_ms: int | None) -> str | None:
-    """Wait until the edit under a key has its job, and return that; None at `until_ms`. Without a waiting
-    edit, it is `job`.
+async def job_of_edit(jobs: Jobs, job: str, until_ms: int | None) -> str | None:
+    """Wait until the debounced call that waits for a job has got its own, and return that.
+    If no call waits, return `job`. At `until_ms`, return None.
     """
     port, answered_ms = jobs.port, jobs.port.now_ms()
-    seen_ms = answered_ms
     while True:
         try:
-            (stored,) = await port.get([key])
-            if (latest := latest_in(stored.value)).errand is None:
-                return latest.job or job
-            found, answered_ms = await port.find(*latest.errand), port.now_ms()
-            if found is not None and found.place != "settled":
-                seen_ms = answered_ms
-            elif (first := (await jobs.read(latest.after)).status) is not None and not first.is_final:
-                seen_ms = answered_ms  # an earlier worker may have turned the errand into a job
-            elif answered_ms - seen_ms > OUTAGE_MS:  # it was purged
-                raise JobFailed(id=job, task="" if first is None else first.call.task, state="expired")
+            (stored,) = await port.get([JOB + job])
+            status, answered_ms = status_in(stored), port.now_ms()
+            owned = None if status is None else status.owned
+            if owned is None or owned.edit_ms is None:
+                return job if owned is None else owned.successor or job
             if until_ms is not None and answered_ms >= until_ms:
                 return None
             left = LOOK_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
-            await port.wait(key, stored.version, min(left, LOOK_SECONDS[-1]))
+            await port.wait(JOB + job, stored.version, min(left, LOOK_SECONDS[-1]))
         except MillpondError as error:
             if not error.retriable or port.now_ms() >= (until_ms or answered_ms + OUTAGE_MS):
                 raise

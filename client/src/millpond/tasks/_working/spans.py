@@ -13,6 +13,13 @@ from millpond.tasks.context import Current
 from millpond.wire.trace_context import context_in
 
 
+def trace_of(message: Message[Any, Any]) -> tuple[str, str] | None:
+    """Return the `traceparent` and the `tracestate` of a message, which the job's later messages get too."""
+    if not (headers := message[6]) or (context := context_in(headers)) is None:
+        return None
+    return bytes(context).decode(), context.state.decode()
+
+
 def in_span(message: Message[Any, Any], job: Current, attempt: Awaitable[Ending]) -> Awaitable[Ending]:
     """Return the attempt within its span. Without tracing, that is the attempt itself."""
     if isinstance(message, TracedMessage):

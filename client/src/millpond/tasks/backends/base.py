@@ -71,8 +71,8 @@ class RealPort:
     def new_id(self) -> str:
         return session.new_id()
 
-    async def sleep(self, seconds: float, /) -> None:
-        await asyncio.sleep(seconds)
+    def trace(self) -> tuple[str, str] | None:
+        return None
 
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         if len(works) == 1:
@@ -85,9 +85,6 @@ class RealPort:
 
     async def outlook(self: Any, lane: str, key: str, /) -> Outlook:
         return await peeked_outlook(self, lane, key)
-
-    async def put_both(self: Any, first: Put, _second: Put, /) -> list[Stored]:
-        return [*await self.put([first]), ABSENT]
 
 
 def stored_of(entry: Any) -> Stored:

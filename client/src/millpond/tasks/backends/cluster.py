@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
-from millpond import Write
 from millpond._core.producer.accumulator import Preferred
 from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.ids import STATE_PARTITIONS
+from millpond._core.tasks.owner.commands import Refused, decode_answer
 from millpond._core.tasks.port import (
     ABSENT,
     Found,
@@ -28,7 +28,9 @@ from millpond._core.tasks.port import (
     Withdrawal,
 )
 from millpond._tracing.current import current_trace
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
+from millpond._transport.admin.topics import create_companion
 from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
@@ -45,7 +47,7 @@ from millpond.tasks.backends.base import (
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
 from millpond.tasks.session import partition_in_turn, worker_name
-from millpond.wire.companions import Priority
+from millpond.wire.companions import PRIORITIES, Priority, companion
 from millpond.wire.errors import (
     Forbidden,
     InvalidRequest,
@@ -53,8 +55,9 @@ from millpond.wire.errors import (
     PartialDelivery,
     UnknownGroup,
     UnknownTopic,
-    VersionConflict,
+    UnsupportedFormat,
 )
+from millpond.wire.jobs import JOBS_LEVEL
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
 from millpond.worker import Worker
@@ -70,6 +73,8 @@ PAGE_BYTES_MAX: Final = 4 << 20
 """The read-ahead of each partition while a page is read."""
 PARKED_LEVEL: Final = 11
 """The feature level from which brokers say that a message waits at its limit."""
+BEHIND_SECONDS: Final = 0.01
+"""The pause before a command is repeated whose owner has not heard of a new topic."""
 OUTLOOK_SECONDS: Final = 5.0
 """How long the reason for a wait may hold up the rest of a job's description."""
 
@@ -98,6 +103,9 @@ class ClusterPort(RealPort):
         if self._producer is None:
             self._producer = self._client.producer(delivery_timeout=self._timeout)
         return await self._producer
+
+    def trace(self) -> tuple[str, str] | None:
+        return None if (trace := current_trace()) is None else (bytes(trace).decode(), trace.state.decode())
 
     async def close_producer(self) -> None:
         if self._owns_producer and self._producer is not None:
@@ -235,12 +243,6 @@ class ClusterPort(RealPort):
         done = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
         return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
 
-    async def redrive(self, lane: str, key: str) -> bool:
-        with suppress(UnknownTopic, UnknownGroup):
-            topic = self._topic(lane)
-            return await self._client.admin.redrive(topic, topic, key=key.encode()) > 0
-        return False
-
     async def purge(self, lane: str) -> int:
         with suppress(UnknownTopic, UnknownGroup):
             topic = self._topic(lane)
@@ -324,21 +326,60 @@ class ClusterPort(RealPort):
             return [ABSENT] * len(keys)
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        return await self._put(writes, self._table.set_many)
-
-    async def put_both(self, first: Put, second: Put) -> list[Stored]:
-        return await self._put([first, second], lambda given: self._table._set_both(*given))  # noqa: SLF001 - it is not for programs
-
-    async def _put(
-        self,
-        writes: list[Put],
-        write: Callable[[list[Write[bytes, bytes]]], Awaitable[list[int | VersionConflict]]],
-    ) -> list[Stored]:
         given = writes_of(writes)
         try:
-            return stored_after(writes, await self._creating(None, lambda: write(given)))
+            return stored_after(writes, await self._creating(None, lambda: self._table.set_many(given)))
         except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
             raise next(iter(error.failed.values())) from None
+
+    async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
+        """An owner creates no topic. So if it lacks that of a lane, this creates it, and asks again."""
+        connection = self._client.connection
+        if connection.view.feature_level < JOBS_LEVEL:
+            await self._wait_for_owners()
+        for lane in list(self._half_made):
+            await self._create_queue(lane)
+        deadline, answers = connection.deadline(None), [b""] * len(commands)
+        left = list(range(len(commands)))
+        while True:
+            sent = [commands[at] for at in left]
+            asking = partial(self._table._ask, sent)  # noqa: SLF001 - it is not for programs
+            for at, answer in zip(left, await self._creating(None, asking), strict=True):
+                answers[at] = answer
+            missing = {at: topic for at in left if (topic := _unknown_topic_in(answers[at])) is not None}
+            if not missing or deadline.expired(connection.loop.time()):
+                return answers
+            for topic in sorted(set(missing.values())):
+                await self._create_for_owner(topic)
+            left = list(missing)
+
+    async def _wait_for_owners(self) -> None:
+        """The feature level rises some seconds after the last broker was upgraded."""
+        connection = self._client.connection
+        try:
+            await connection.until(
+                lambda view: view.feature_level >= JOBS_LEVEL, connection.deadline(None), ""
+            )
+        except OperationTimeout:
+            what = "this job is more than a plain one, and needs newer brokers: upgrade all of them first"
+            raise UnsupportedFormat(what=what) from None
+
+    async def _create_for_owner(self, full_name: str) -> None:
+        """Create the topic of a lane, or of one of its priorities."""
+        connection, name = self._client.connection, full_name[full_name.find(self._prefix + LANE) :]
+        main = next(
+            (it for each in PRIORITIES if name == companion(it := name.rpartition(".")[0], each)), name
+        )
+        async with self._creation:
+            if main not in connection.view.topics:
+                await self._create(main.removeprefix(self._prefix + LANE))
+            elif name not in connection.view.topics:
+                await create_companion(
+                    connection, connection.view.topics[main], name, connection.deadline(None)
+                )
+            else:  # the owner's broker is behind, or this client is
+                await catch_up(connection, connection.deadline(None))
+                await asyncio.sleep(BEHIND_SECONDS)
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         try:
@@ -435,6 +476,15 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
         for place, settled in answers.items()
         for offset, never_ran in settled.items()
     }
+
+
+def _unknown_topic_in(answer: bytes) -> str | None:
+    """Return the topic for whose lack an owner has refused a command, if it has."""
+    if not answer.startswith(b'{"answer":"refused"') or not isinstance(
+        refused := decode_answer(answer), Refused
+    ):
+        return None
+    return error.topic if isinstance(error := refused.error, UnknownTopic) else None
 
 
 def _headers(call: bytes, trace: TraceContext | None) -> dict[str, bytes] | None:

@@ -6,15 +6,29 @@ The embedded queue blocks, so its calls run in threads, where they share their s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from millpond._core.tasks.call import headers_of
+from millpond._core.tasks.call import encode, headers_of
+from millpond._core.tasks.owner.change import Partition, Write
+from millpond._core.tasks.owner.commands import (
+    Answer,
+    Command,
+    Enqueue,
+    Hold,
+    Later,
+    Sighting,
+    decode_client_command,
+)
+from millpond._core.tasks.owner.effects import Post
+from millpond._core.tasks.owner.performing import sighting_of
+from millpond._core.tasks.ownership import MessageName
 from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repeated, Stored, Withdrawal
+from millpond._runtime.job_owner import JobOwner
 from millpond.runner import Runner
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
@@ -30,7 +44,14 @@ from millpond.tasks.backends.base import (
 )
 from millpond.tasks.backends.names import LANE, lane_in
 from millpond.wire.companions import Priority
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import (
+    ClientClosed,
+    InvalidRequest,
+    MillpondError,
+    OperationTimeout,
+    Outcome,
+    PartialDelivery,
+)
 
 T = TypeVar("T")
 
@@ -45,10 +66,11 @@ READINGS_MAX: Final = 16
 class DirectoryPort(RealPort):
     """The port of the process that holds the directory. Raises DirectoryInUse if another one does."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, timeout: float = 30.0) -> None:
         from millpond import embedded  # noqa: PLC0415 - it loads the server package
 
         self._path = path
+        self._timeout = timeout
         self._open = embedded.open
         self._stack = ExitStack()
         config = {"cleanup_policy": "compact", "key_index": "true"}
@@ -59,6 +81,8 @@ class DirectoryPort(RealPort):
         self._waiting: dict[str, set[asyncio.Event]] = {}
         self._readings: dict[int, Iterator[Any]] = {}
         self._numbers = count(1)
+        self.owner = JobOwner(_OwnerHost(self, self._apply))
+        self.owner.start_timers()
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
         result: T = await self._threads.call(call)
@@ -77,6 +101,7 @@ class DirectoryPort(RealPort):
         return self._queues[lane]
 
     async def close(self) -> None:
+        await self.owner.stop(ClientClosed(what="app", outcome=Outcome.UNKNOWN))
         await self._threads.close()
         self._stack.close()
 
@@ -139,8 +164,15 @@ class DirectoryPort(RealPort):
         return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
 
     async def redrive(self, lane: str, key: str) -> bool:
+        """Processes with a released SDK call this too."""
         queue = self._queue(lane)
         return await self._in_thread(lambda: bool(queue.redrive(GROUP, key=key.encode())))
+
+    async def discard(self, lane: str, key: str) -> None:
+        """Cancel a message, or remove its dead letter. Only a redrive finds that by its key."""
+        queue = self._queue(lane)
+        await self.redrive(lane, key)
+        await self._in_thread(lambda: queue.cancel_message(GROUP, key=key.encode(), wait=0))
 
     async def purge(self, lane: str) -> int:
         queue = self._queue(lane)
@@ -173,13 +205,44 @@ class DirectoryPort(RealPort):
         given = writes_of(writes)
         try:
             return stored_after(writes, await self._in_thread(lambda: self._table.set_many(given)))
+        except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
+            raise next(iter(error.failed.values())) from None
         finally:
-            for write in writes:
-                for changed in self._waiting.get(write.key, ()):
-                    changed.set()
+            self._wake(write.key for write in writes)
+
+    def _wake(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            for changed in self._waiting.get(key, ()):
+                changed.set()
+
+    async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
+        decoded = [decode_client_command(command) for _, command in commands]
+        for command in decoded:
+            if isinstance(command, Enqueue | Hold):  # so that lists know its lane
+                self._queue(command.call.lane)
+        answers = await self.owner.ask(decoded)
+        until = asyncio.get_running_loop().time() + self._timeout
+        while left := [at for at, answer in enumerate(answers) if isinstance(answer, Later)]:
+            if asyncio.get_running_loop().time() >= until:
+                raise OperationTimeout(what="a command about a job", timeout=self._timeout)
+            for at, answer in zip(left, await self.owner.ask([decoded[at] for at in left]), strict=True):
+                answers[at] = answer
+        return [encode(answer) for answer in answers]
+
+    async def _apply(self, change: Callable[[Partition], Sequence[Write]]) -> None:
+        writes: list[Write] = []
+
+        def noting(partition: Partition) -> Sequence[Write]:
+            writes.extend(change(partition))
+            return writes
+
+        try:
+            await self._in_thread(lambda: self._table._apply(noting))  # noqa: SLF001 - it is not for programs
+        finally:
+            self._wake(write.key for write in writes)
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
-        """All writes pass through `put`, so a waiting caller needs no thread."""
+        """All writes pass through this port, so a waiting caller needs no thread."""
         waiting = self._waiting.setdefault(key, set())
         waiting.add(changed := asyncio.Event())
         try:
@@ -220,6 +283,56 @@ class DirectoryPort(RealPort):
             yield _Taker(worker, self._in_thread)
         finally:
             await self._in_thread(worker.close)
+
+
+class _OwnerHost(RealPort):
+    """The directory, as the `Host` of the owner of its jobs."""
+
+    def __init__(
+        self, port: DirectoryPort, apply: Callable[[Callable[[Partition], Sequence[Write]]], Awaitable[None]]
+    ) -> None:
+        self._port = port
+        self._apply = apply
+        self._posts: list[Outgoing] = []
+        self._posted: asyncio.Future[MillpondError | None] | None = None
+
+    async def apply(self, change: Callable[[Partition], Sequence[Write]]) -> asyncio.Future[None]:
+        await self._apply(change)
+        (committed := asyncio.get_running_loop().create_future()).set_result(None)
+        return committed
+
+    async def warm(self, _version: int) -> None:
+        pass  # its threads may wait for the disk
+
+    async def post(self, post: Post) -> str:
+        """The first post of a turn appends the messages of all, so that they share a batch."""
+        self._posts.append(post.message)
+        if (posted := self._posted) is None:
+            posted = self._posted = asyncio.get_running_loop().create_future()
+            await asyncio.sleep(0)
+            messages, self._posts, self._posted = self._posts, [], None
+            try:
+                await self._port.append(messages)
+                posted.set_result(None)
+            except MillpondError as error:
+                error.outcome = error.outcome if len(messages) == 1 else Outcome.UNKNOWN
+                posted.set_result(error)
+        if (failure := await posted) is not None:
+            raise failure
+        return ""
+
+    async def find(self, message: MessageName) -> Sighting | None:
+        found = await self._port.find(message.lane, message.key)
+        return None if found is not None and found.place == "scheduled" else sighting_of(found)
+
+    async def withdraw(self, message: MessageName) -> Withdrawal:
+        return await self._port.withdraw(message.lane, message.key)
+
+    async def discard(self, message: MessageName) -> None:
+        await self._port.discard(message.lane, message.key)
+
+    async def send(self, commands: Sequence[Command]) -> list[Answer]:
+        return await self._port.owner.ask(commands)
 
 
 class _Taker:

@@ -11,8 +11,9 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, TypeVar
 
+from millpond._core.tasks.call import encode
+from millpond._core.tasks.owner.commands import decode_client_command
 from millpond._core.tasks.port import (
-    ABSENT,
     Found,
     History,
     Outgoing,
@@ -26,8 +27,10 @@ from millpond._core.tasks.port import (
     peeked_outlook,
     peeked_page,
 )
+from millpond._core.tasks.status import JOB, Status, status_in
 from millpond._core.tasks.ticks import next_run
 from millpond.tasks import session
+from millpond.tasks.backends._memory_owner import MemoryOwner
 from millpond.wire.companions import PRIORITIES
 
 T = TypeVar("T")
@@ -116,8 +119,8 @@ class MemoryPort:
         self._ready: list[tuple[int, int, tuple[str, str]]] = []
         self._timers: list[tuple[int, int, tuple[str, str]]] = []
         self._repeated: dict[tuple[str, str], tuple[Outgoing, Repeated, int]] = {}
-        self._keys: dict[str, tuple[Stored, int | None]] = {}
         self._numbers = count(1)
+        self.owner = MemoryOwner(self)
 
     def now_ms(self) -> int:
         return self.clock.now_ms
@@ -125,8 +128,8 @@ class MemoryPort:
     def new_id(self) -> str:
         return session.new_id()
 
-    async def sleep(self, _seconds: float, /) -> None:
-        pass  # there is no other process
+    def trace(self) -> tuple[str, str] | None:
+        return None
 
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         try:
@@ -146,22 +149,24 @@ class MemoryPort:
             heappush(self._timers, (message.due_ms, message.number, name))
 
     def _release_due(self) -> None:
+        self.owner.catch_up()
         while self._timers and self._timers[0][0] <= self.now_ms():
             message = self.messages.get(heappop(self._timers)[2])
             if message is not None and message.place in ("scheduled", "waiting"):
                 self.move(message, "ready")
 
     def next_timer_ms(self) -> int | None:
-        """Return when the next message may become due."""
+        """Return when the next message may become due, or the next job may wake."""
         self._release_due()
-        return self._timers[0][0] if self._timers else None
+        times = [at_ms for at_ms, *_ in self._timers[:1]] + self.owner.next_timer()
+        return min(times, default=None)
 
     def take(self) -> MemoryMessage | None:
         """Lease the most urgent message that is due."""
         self._release_due()
         while self._ready:
-            message = self.messages[heappop(self._ready)[2]]
-            if message.place == "ready":
+            message = self.messages.get(heappop(self._ready)[2])
+            if message is not None and message.place == "ready":
                 message.place, message.outcome = "leased", None
                 return message
         return None
@@ -217,13 +222,11 @@ class MemoryPort:
         message.place = "settled"
         return Withdrawal(is_cancelled=True, may_have_run=message.may_have_run)
 
-    async def redrive(self, lane: str, key: str) -> bool:
-        message = self.messages.get((lane, key))
-        if message is None or message.place != "dead":
-            return False
-        message.failures, message.is_redriven = 0, True
-        self.move(message, "ready")
-        return True
+    async def discard(self, lane: str, key: str) -> None:
+        """Cancel a message, or remove its dead letter."""
+        await self.withdraw(lane, key)
+        if (message := self.messages.get((lane, key))) is not None and message.place == "dead":
+            message.place = "settled"
 
     async def purge(self, lane: str) -> int:
         dead = [it for it in self.messages.values() if (it.sent.lane, it.place) == (lane, "dead")]
@@ -232,7 +235,7 @@ class MemoryPort:
         return len(dead)
 
     async def lanes(self) -> list[str]:
-        return sorted({lane for lane, _ in self.messages})
+        return sorted({lane for lane, _ in self.messages} | self.owner.lanes)
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         self._release_due()
@@ -253,22 +256,24 @@ class MemoryPort:
     # --- keys -------------------------------------------------------------------------------------------
 
     def stored(self, key: str) -> Stored:
-        stored, expires_ms = self._keys.get(key, (ABSENT, None))
-        return stored if expires_ms is None or self.now_ms() < expires_ms else ABSENT
+        return self.owner.keys.get(key)
+
+    def statuses(self) -> list[Status]:
+        """Return the statuses of all jobs that have one."""
+        found = (status_in(self.stored(key)) for key in self.owner.keys.names() if key.startswith(JOB))
+        return [status for status in found if status is not None]
 
     async def get(self, keys: list[str]) -> list[Stored]:
+        self.owner.catch_up()
         return [self.stored(key) for key in keys]
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        for key, value, if_version, ttl_ms in writes:
-            if if_version in (None, self.stored(key).version):
-                self._keys[key] = Stored(value, next(self._numbers)), ttl_ms and self.now_ms() + ttl_ms
+        for write in writes:
+            self.owner.keys.put(write)
         return [self.stored(write.key) for write in writes]
 
-    async def put_both(self, first: Put, second: Put) -> list[Stored]:
-        is_written = first.if_version in (None, self.stored(first.key).version)
-        await self.put([first, second] if is_written else [])
-        return [self.stored(first.key), self.stored(second.key)]
+    async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
+        return [encode(self.owner.ask(decode_client_command(command))) for _, command in commands]
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Run jobs, and let time pass, until the key changes."""
@@ -279,7 +284,7 @@ class MemoryPort:
                 return self.stored(key)
             if self.now_ms() >= until_ms:
                 return None
-            self.clock.now_ms = min(until_ms, self._timers[0][0] if self._timers else until_ms)
+            self.clock.now_ms = min(until_ms, self.next_timer_ms() or until_ms)
 
     async def history(self, _cursor: list[int] | None) -> History:
-        return History([(key, self.stored(key)) for key in self._keys], None)
+        return History([(key, self.stored(key)) for key in self.owner.keys.names()], None)

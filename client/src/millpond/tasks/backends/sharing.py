@@ -56,7 +56,7 @@ CALLS_MAX: Final = 64
 """The most calls that a process has at the holder, waits aside. Each takes a descriptor."""
 
 _CALLS: Final = frozenset(
-    "append repeat unschedule find withdraw redrive purge lanes peek count get put wait history".split()
+    "append repeat unschedule find withdraw redrive purge lanes peek count get put ask wait history".split()
 )
 _HAND_OVER: Final = "hand_over"
 _GREETING: Final = b"1"
@@ -290,7 +290,7 @@ class _Holder:
 @cache
 def _types_of(name: str) -> tuple[Any, Any]:
     """Return the types of a call's arguments, as one tuple, and of its result."""
-    hints = get_type_hints(getattr(Port, name))
+    hints = get_type_hints(getattr(Port, name, None) or getattr(DirectoryPort, name))
     result = hints.pop("return")
     return GenericAlias(tuple, tuple(hints.values())), result
 

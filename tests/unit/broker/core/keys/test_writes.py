@@ -76,3 +76,13 @@ def test_a_write_that_depends_on_the_one_before_happens_only_with_it():
     assert decided(log, [free, second._replace(key=b"taken")]) == ["WRITTEN", "CONFLICT"], (
         "by its own version"
     )
+
+
+def test_the_second_write_of_a_pair_happens_only_after_the_first():
+    """Released SDKs claim a unique key and a job's status so. Alone, the second would fail."""
+    pairs = [
+        (KeyWrite(b"key", b"v", 0), KeyWrite(job, b"v", 1 << 62, None, 0)) for job in (b"winner", b"loser")
+    ]
+    writes = [write for pair in pairs for write in pair]
+    runs, _ = decide(writes, Log().apply_to(KeyIndex(0)), first_id=0, keys_max=99, too_many=FULL)
+    assert runs == [range(2)]

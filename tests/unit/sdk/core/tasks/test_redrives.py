@@ -52,7 +52,7 @@ def test_who_looks_after_a_redrive_never_sees_the_old_failure(steps):
 
     async def attempt(kind):
         message = port.take()
-        known = await attempts.admit(call, message)
+        known = await attempts.admit(attempts.delivery_of(call, message), message)
         await attempts.finish([Ended(call, message, known, Ending(kind), None, port.now_ms())])
 
     async def look():
@@ -60,7 +60,9 @@ def test_who_looks_after_a_redrive_never_sees_the_old_failure(steps):
 
     run(jobs.send([call]))
     run(attempt("fail"))
-    run(port.redrive(call.lane, call.message_key))
+    message = port.messages[call.lane, call.message_key]
+    message.failures, message.is_redriven = 0, True
+    port.move(message, "ready")
     looking = look()
     for _ in range(steps):
         looking.send(None)

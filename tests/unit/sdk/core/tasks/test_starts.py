@@ -8,7 +8,7 @@ import pytest
 from msgspec import json
 
 from millpond._core.tasks.attempts import Attempts, Ending
-from millpond._core.tasks.call import Options, call_of
+from millpond._core.tasks.call import Options, call_of, decode_call
 from millpond._core.tasks.deploys import UNHEARD_MS, Deploys
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Put
@@ -46,12 +46,13 @@ class Shop:
             return Ending("done", started_ms=self.port.now_ms())
 
         lease, now_ms = self.port.take(), self.port.now_ms
-        return await attempt(self.app, self.attempts, self.call, lease, run=run, report=None, now_ms=now_ms)
+        call = decode_call(lease.sent.value)
+        return await attempt(self.app, self.attempts, call, lease, run=run, report=None, now_ms=now_ms)
 
     async def finish(self):
         ended = await self.begin()
-        (status,) = await self.attempts.finish([ended])
-        return status, ended
+        await self.attempts.finish([ended])
+        return await self.jobs.read("job"), ended
 
 
 @pytest.fixture

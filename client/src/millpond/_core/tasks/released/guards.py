@@ -1,4 +1,4 @@
-"""The messages that see to it that a batch's continuation does not wait for ever.
+"""The messages with which released SDKs see to it that a continuation does not wait for ever.
 
 A guard looks at the first members that are not counted. It counts those that have ended without a worker's
 help, and lets the continuation expire if one can never be done. A reminder does so for a single job.
@@ -13,19 +13,38 @@ from typing import Final
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.batches import SILENT_MS, Record, change_record, jobs_in, read_record
-from millpond._core.tasks.call import Call, Member, encode
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.members import GUARD_MS, SPARE_GUARD_MS, first_uncounted, spare_key
-from millpond._core.tasks.status import FAILED_MS, Failure, Status
+from millpond._core.tasks.asking import ask
+from millpond._core.tasks.batches import Record, change_record, jobs_in, read_record
+from millpond._core.tasks.call import NULL, Call, Member, encode
+from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.owner.batches import SILENT_MS
+from millpond._core.tasks.owner.commands import Wake
+from millpond._core.tasks.released.members import count_members, first_uncounted
+from millpond._core.tasks.status import BATCH_INCOMPLETE, FAILED_MS, JOB, Failure, Status, put_of, status_in
 from millpond.wire.errors import Forbidden, UnknownJob
 
+GUARD_MS: Final = (5000, 600_000)
+"""The least and the most time between two looks of a guard."""
+SPARE_GUARD_MS: Final = 3_600_000
+"""How often a second guard looks. A purge takes the first one if that waits in the queue just then."""
 MEMBER_SECONDS: Final = 1.0
 """How often a reminder looks whether its member has ended."""
 FAILED_MEMBER_SECONDS: Final = 60.0
 """How often a reminder looks whether a member that has failed was retried."""
 
 _decode_watched: Final = json.Decoder(list[tuple[str, Member]]).decode
+
+
+async def enqueue_members(jobs: Jobs, calls: list[Call], then: Call) -> list[Enqueued]:
+    """Enqueue members that an SDK of feature level 10 has stored. Its batches have no record."""
+    port = jobs.port
+    await port.put([put_of(Status(then, "held"), 0, port.now_ms())])
+    found = await jobs.enqueue_many(calls, is_stored=True)
+    for call, job in zip(calls, found, strict=True):
+        if job.id != call.id and call.member is not None:  # that unique job does not know this batch
+            reminder = Call(job.id, call.task, call.queue, NULL, port.now_ms(), 0, "reminder", port.new_id())
+            await jobs.send([replace(reminder, member=call.member)])
+    return found
 
 
 class Guards:
@@ -47,11 +66,11 @@ class Guards:
         return None
 
     async def _guard(self, guard: Call) -> float | None:
-        then, version = await self._jobs.read(guard.id)  # before the record, which a new caller changes first
-        if then is not None and then.phase != "held":
+        then, version = await self._read(guard.id)  # before the record, which a new caller changes first
+        if then is not None and not _is_guarded(then):
             if then.call.token:
                 with suppress(Forbidden):  # the spare then comes once, in vain
-                    await self._port.unschedule(guard.lane, spare_key(guard.id))
+                    await self._port.unschedule(guard.lane, f"spare-{guard.id}")
         elif then is None:  # its caller is slow, or dead
             if self._port.now_ms() - guard.enqueued_ms < SILENT_MS:
                 await self._send_again(guard)
@@ -68,7 +87,7 @@ class Guards:
                 self._port, record, lambda it: replace(it, guarded_ms=self._port.now_ms())
             )
         if not (indexes := await first_uncounted(self._port, record.id, record.size)):
-            await self._jobs.continue_if_complete(then.call)
+            await ask(self._port, Wake(record.id, ends_batch=True))
             return False
         ended: list[Call] = []
         for index, job in zip(indexes, await jobs_in(self._port, record, indexes), strict=True):
@@ -82,7 +101,7 @@ class Guards:
                     await self._expire(then, version, _forgotten(job))
                 break
             ended.append(replace(then.call, id=job, member=Member(record.id, index, record.size)))
-        await self._jobs.count_members(ended)
+        await count_members(self._port, ended)
         return len(ended) == len(indexes)
 
     async def _give_up(self, record: Record) -> bool:
@@ -99,12 +118,12 @@ class Guards:
         # The status of a done job may go within an hour, and that of any other only after FAILED_MS.
         was_done = status is None and self._port.now_ms() - call.enqueued_ms < FAILED_MS - SILENT_MS
         if was_done or _counts(status, collects=member.collects):
-            await self._jobs.count_members([call])
+            await count_members(self._port, [call])
         elif status is not None and not status.is_forgotten(self._port.now_ms()):
             return FAILED_MEMBER_SECONDS if status.is_final else MEMBER_SECONDS
         else:
-            then, version = await self._jobs.read(member.batch)
-            if then is not None and then.phase == "held":
+            then, version = await self._read(member.batch)
+            if then is not None and _is_guarded(then):
                 await self._expire(then, version, _forgotten(call.id))
         return None
 
@@ -115,15 +134,19 @@ class Guards:
             if not _counts(await self._status_of(job, None), collects=True):
                 break
             ended.append(replace(watch, id=job, member=member))
-        await self._jobs.count_members(ended)
+        await count_members(self._port, ended)
         if left := members[len(ended) :]:
             await self._send_again(replace(watch, arguments=Raw(encode(left))))
+
+    async def _read(self, job: str) -> tuple[Status | None, int]:
+        (stored,) = await self._port.get([JOB + job])
+        return status_in(stored), stored.version
 
     async def _status_of(self, job: str, lane: str | None) -> Status | None:
         try:
             return (await self._jobs.look(job, lane)).status
         except UnknownJob:  # a status is stored for longer than its `keep`
-            return (await self._jobs.read(job)).status
+            return await self._jobs.read(job)
 
     async def _send_again(self, guard: Call) -> None:
         """Schedule the next look. Unlike a message that waits in its queue, that survives a purge."""
@@ -133,9 +156,16 @@ class Guards:
 
     async def _expire(self, then: Status, version: int, reason: str) -> None:
         now_ms = self._port.now_ms()
-        expired = then.with_error(Failure(0, "BatchIncomplete", reason, "", now_ms)).ended("expired", now_ms)
-        if (await self._jobs.write(expired, version)).status == expired:
+        expired = then.with_error(Failure(0, BATCH_INCOMPLETE, reason, "", now_ms)).ended("expired", now_ms)
+        if then.owned is not None:  # its owner then finds that out by itself
+            await ask(self._port, Wake(then.call.id, ends_batch=True, checks=True))
+        elif status_in((await self._port.put([put_of(expired, version, now_ms)]))[0]) == expired:
             self._tell(expired)
+
+
+def _is_guarded(then: Status) -> bool:
+    """Whether a continuation waits for its batch, and its owner does not count that."""
+    return then.awaits_batch and not (then.owned is not None and then.owned.has_groups)
 
 
 def _counts(status: Status | None, *, collects: bool) -> bool:

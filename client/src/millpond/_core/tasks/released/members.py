@@ -1,4 +1,4 @@
-"""The finished members of a batch: a set of job ids, so that a repeated job counts once.
+"""The finished members of a released SDK's batch: a set of job ids, so that a repeated job counts once.
 
 The set is split into chunks, each a key of its own, and one more key lists the chunks that are complete.
 Whoever has added a member goes through all later steps, so a worker that dies between two loses nothing:
@@ -12,25 +12,38 @@ from math import ceil
 from typing import Final
 
 from msgspec import json
-from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, Call, Member, encode
+from millpond._core.tasks.asking import ask_all
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.owner.commands import Wake
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
-from millpond._core.tasks.status import JOB, decode_status, kept_ms
+from millpond._core.tasks.status import Status
 
 CHUNK: Final = 128
 """The members in one key. A member that finishes alone rewrites about 3 KB."""
 COUNTED_MS: Final = 365 * 86_400_000
 """How long a member stays counted. Another may run late, and then wait a month for each of its retries."""
-GUARD_MS: Final = (5000, 600_000)
-"""The least and the most time between two looks of a guard."""
-SPARE_GUARD_MS: Final = 3_600_000
-"""How often a second guard looks. A purge takes the first one if that waits in the queue just then."""
 
 _decode: Final = json.Decoder(dict[int, str]).decode
 
 
-async def add_members(port: Port, calls: Sequence[Call]) -> list[str]:
+async def count_released_members(port: Port, statuses: Sequence[Status]) -> None:
+    """Count those of these ended jobs that count for a released SDK's batch."""
+    calls = [
+        status.call
+        for status in statuses
+        if (member := status.call.member) is not None and not member.is_watched
+        if status.phase == "done" or member.collects
+    ]
+    await count_members(port, calls)
+
+
+async def count_members(port: Port, calls: Sequence[Call]) -> None:
+    """Count jobs as finished, and continue the batches that are then complete."""
+    await ask_all(port, [Wake(batch, ends_batch=True) for batch in await _add_members(port, calls)])
+
+
+async def _add_members(port: Port, calls: Sequence[Call]) -> list[str]:
     """Count these jobs as finished. Returns the batches among theirs that are complete."""
     chunks: dict[str, dict[int, str]] = {}
     places: dict[str, tuple[str, int, int]] = {}
@@ -50,12 +63,6 @@ async def add_members(port: Port, calls: Sequence[Call]) -> list[str]:
     return [wanted[key][0] for key, count in (await _unite(port, roots)).items() if count == wanted[key][1]]
 
 
-async def is_complete(port: Port, batch: str, size: int) -> bool:
-    """Whether all members of a batch have been counted."""
-    (root,) = await port.get([f"batch:{batch}"])
-    return len(_members_in(root)) == ceil(size / CHUNK)
-
-
 async def first_uncounted(port: Port, batch: str, size: int) -> list[int]:
     """Return the members to count in the first chunk that is not listed as complete."""
     complete = _members_in((await port.get([f"batch:{batch}"]))[0])
@@ -69,40 +76,10 @@ async def first_uncounted(port: Port, batch: str, size: int) -> list[int]:
     return []
 
 
-def guards_of(then: Call, queue: str, now_ms: int) -> list[Call]:
-    """Return the two guards of a continuation. Workers of feature level 10 take them for reminders of
-    another batch, and so keep them until the continuation has ended.
-    """
-    key = f"guard-{then.id}"
-    guard = Call(then.id, then.task, queue, NULL, now_ms, 0, "reminder", key, now_ms + GUARD_MS[0])
-    guard = replace(guard, member=Member("guards", 0, 1, collects=True), batch_size=then.batch_size)
-    return [
-        guard,
-        replace(guard, token=spare_key(then.id), due_ms=now_ms + SPARE_GUARD_MS, notes={"spare": True}),
-    ]
-
-
-def spare_key(batch: str) -> str:
-    """Return the key of the second guard's first message."""
-    return f"spare-{batch}"
-
-
 async def member_ids(port: Port, batch: str, size: int) -> list[str]:
     """Return the ids of the members that have finished, in the order in which they were enqueued."""
     chunks = await port.get([_chunk_key(batch, number) for number in range(ceil(size / CHUNK))])
     return [job for chunk in chunks for _, job in sorted(_members_in(chunk).items())]
-
-
-async def keep_members(port: Port, batch: str, size: int) -> None:
-    """Let a batch's members and their statuses last as long as if they had just ended."""
-    for number in range(ceil(size / CHUNK)):
-        (chunk,) = await port.get([key := _chunk_key(batch, number)])
-        keys = [JOB + job for job in _members_in(chunk).values()]
-        writes = [Put(key, chunk.value, chunk.version, COUNTED_MS)] if chunk.value else []
-        for key, (value, version) in zip(keys, await port.get(keys), strict=True):
-            if value is not None:
-                writes.append(Put(key, value, version, kept_ms(decode_status(value), port.now_ms())))
-        await port.put(writes)
 
 
 async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, int]:

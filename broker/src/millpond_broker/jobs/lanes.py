@@ -1,0 +1,227 @@
+"""The queues of one app, as the owners of its jobs reach them: posting, finding and withdrawing messages.
+
+A record names a lane, never a topic. The topic follows from the name of the app's state topic (rule J8).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import headers_of
+from millpond._core.tasks.owner.commands import Sighting
+from millpond._core.tasks.owner.effects import Post
+from millpond._core.tasks.ownership import MessageName
+from millpond._core.tasks.port import Withdrawal
+from millpond._runtime.tasks import Tasks
+from millpond.wire.batch import encode_batch
+from millpond.wire.companions import DEAD_LETTERS, Priority, companion, companion_id
+from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, QueueFull, UnknownTopic
+from millpond.wire.record import Headers
+from millpond.wire.trace_context import TRACEPARENT, TRACESTATE
+from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.jobs.requests import Append, Request, Search, Searched, decode_searched
+from millpond_broker.system import Clock
+
+TURN_MS: Final = 20
+"""For this long, all owners post to the same partition of a lane, so that their messages share appends."""
+BATCH_BYTES: Final = 256 << 10
+"""A batch of messages takes no further one at this size."""
+DELETED_SECONDS: Final = 10.0
+"""A topic that this broker does not know may be new. It counts as deleted after this time."""
+MISSED_MAX: Final = 1000
+
+Action = Literal["find", "withdraw", "discard"]
+_Waiting = tuple[Post, asyncio.Future[str | MillpondError]]
+
+
+class Lanes:
+    """The queues of the app whose topics begin with `prefix`. `stop` ends its posts."""
+
+    def __init__(
+        self,
+        prefix: str,
+        image: Callable[[], MetadataImage],
+        clock: Clock,
+        ask: Callable[[Request], Awaitable[bytes]],
+    ) -> None:
+        """`ask` sends a request to the leader of its partition."""
+        self._prefix = prefix
+        self._image = image
+        self._clock = clock
+        self._ask = ask
+        self._tasks = Tasks("owner")
+        self._waiting: dict[tuple[str, Priority, bool], list[_Waiting]] = {}
+        self._missed_since: dict[str, float] = {}
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+
+    def name_of(self, lane: str) -> str:
+        """Return the name of a lane's topic, which is also that of its group."""
+        return f"{self._prefix}queue-{lane}"
+
+    def topic_of(self, lane: str, priority: Priority) -> TopicImage:
+        """Return the topic for a lane's messages of one priority. Raises UnknownTopic."""
+        image, main = self._image(), self.name_of(lane)
+        main_id, name = image.topic_ids.get(main), companion(main, priority)
+        found = image.topic_ids.get(name)
+        if main_id is None or found is None or (found != main_id and companion_id(found, main_id) != found):
+            raise UnknownTopic(topic=main if main_id is None else name)
+        return image.topics[found]
+
+    # --- posting ----------------------------------------------------------------------------------------
+
+    async def post(self, post: Post) -> str:
+        """Append a message, and return its partition and its topic's id. Posts of one turn share a batch."""
+        message, done = post.message, asyncio.get_running_loop().create_future()
+        if (key := (message.lane, message.priority, post.passes_depth)) not in self._waiting:
+            self._waiting[key] = []
+            self._tasks.start(self._post_waiting(key), "posts")
+        self._waiting[key].append((post, done))
+        if isinstance(place := await done, MillpondError):
+            raise place
+        return str(place)
+
+    async def _post_waiting(self, key: tuple[str, Priority, bool]) -> None:
+        await asyncio.sleep(0)
+        batch, size_bytes = list[_Waiting](), 0
+        for each in self._waiting.pop(key):
+            if size_bytes >= BATCH_BYTES:
+                self._tasks.start(self._post_batch(batch), "posts")
+                batch, size_bytes = [], 0
+            batch.append(each)
+            size_bytes += len(each[0].message.value)
+        await self._post_batch(batch)
+
+    async def _post_batch(self, batch: Sequence[_Waiting]) -> None:
+        outcome: str | MillpondError
+        try:
+            outcome = await self._append([post for post, _ in batch])
+        except MillpondError as error:
+            is_refusal = error.outcome is Outcome.NOT_WRITTEN and not isinstance(
+                error, BrokerNotReady | UnknownTopic
+            )
+            if (
+                len(batch) > 1
+                and is_refusal
+                and (not error.retriable or (isinstance(error, QueueFull) and error.room))
+            ):
+                for each in batch:  # some of them may be taken
+                    await self._post_batch([each])
+                return
+            outcome = error
+        for _, done in batch:
+            if not done.done():
+                done.set_result(outcome)
+
+    async def _append(self, posts: Sequence[Post]) -> str:
+        first, now_ms = posts[0], self._clock.now_ms()
+        try:
+            topic = self.topic_of(first.message.lane, first.message.priority)
+        except UnknownTopic as error:
+            if first.passes_depth:  # otherwise a caller waits, and creates the topic
+                self._check_deleted(error.topic)
+            raise
+        self._missed_since.pop(topic.name, None)
+        led = [number for number, state in enumerate(topic.partitions) if state.leader is not None]
+        if not led or topic.config.restoring:
+            raise BrokerNotReady(
+                reason=f"topic {topic.name!r} takes no messages now", outcome=Outcome.NOT_WRITTEN
+            )
+        number = led[now_ms // TURN_MS % len(led)]
+        headers = [_headers_of(post) for post in posts]
+        batch = encode_batch(
+            [post.message.value for post in posts],
+            now_ms,
+            keys=[post.message.key.encode() for post in posts],
+            headers=headers if any(headers) else None,
+        )
+        try:
+            await self._ask(Append(topic.topic_id, number, bytes(batch.data), first.passes_depth))
+        except BrokerNotReady as error:  # also the error for a broker that has not answered
+            unknown = copy(error)
+            unknown.outcome = Outcome.UNKNOWN
+            raise unknown from None
+        except UnknownTopic:  # this broker knows the topic, so its leader is behind
+            reason = f"the leader of {topic.name!r} has not heard of it yet"
+            raise BrokerNotReady(reason=reason, outcome=Outcome.NOT_WRITTEN) from None
+        return f"{number} {name_of_id(topic.topic_id)}"
+
+    # --- searching --------------------------------------------------------------------------------------
+
+    async def find(self, message: MessageName) -> Sighting | None:
+        return (await self._search(message, "find")).sighting
+
+    async def withdraw(self, message: MessageName) -> Withdrawal:
+        found = await self._search(message, "withdraw")
+        return Withdrawal(found.is_cancelled, not found.never_ran)
+
+    async def discard(self, message: MessageName) -> None:
+        await self._search(message, "discard")
+
+    async def _search(self, message: MessageName, action: Action) -> Searched:
+        """Ask the queue first: a dead letter is posted before its message is settled (rule Q9)."""
+        try:
+            topic = self.topic_of(message.lane, message.priority)
+        except UnknownTopic as error:
+            self._check_deleted(error.topic)
+            return Searched(Sighting("settled", topic="missing"))
+        self._missed_since.pop(topic.name, None)
+        number, _, posted_to = message.place.partition(" ")
+        is_same_topic = posted_to in ("", name_of_id(topic.topic_id))
+        is_placed = number.isdecimal() and int(number) < len(topic.partitions)
+        found = await self._search_in(topic, message, action, int(number) if is_placed else None)
+        if found.sighting is None and not is_same_topic:
+            found = replace(found, sighting=Sighting("settled", topic="another"))
+        if found.is_cancelled or (found.sighting is not None and found.sighting.place != "settled"):
+            return found
+
+        image = self._image()
+        if (letters := image.topic_ids.get(topic.name + DEAD_LETTERS)) is None:
+            if found.has_letters:
+                raise BrokerNotReady(
+                    reason=f"this broker has not heard of the dead letters of {topic.name!r} yet"
+                )
+            return found
+        letter = await self._search_in(image.topics[letters], message, action, None)
+        return found if letter.sighting is None else letter
+
+    def _check_deleted(self, name: str) -> None:
+        if len(self._missed_since) >= MISSED_MAX:
+            self._missed_since.clear()
+        now = self._clock.monotonic()
+        if now < self._missed_since.setdefault(name, now) + DELETED_SECONDS:
+            raise BrokerNotReady(
+                reason=f"this broker does not know topic {name!r}", outcome=Outcome.NOT_WRITTEN
+            )
+
+    async def _search_in(
+        self, topic: TopicImage, message: MessageName, action: Action, number: int | None
+    ) -> Searched:
+        if topic.config.restoring:
+            raise BrokerNotReady(reason=f"topic {topic.name!r} is being restored")
+        found, group = Searched(), self.name_of(message.lane)
+        for each in range(len(topic.partitions)) if number is None else (number,):
+            found = decode_searched(await self._ask(Search(topic.topic_id, each, group, message.key, action)))
+            if found.sighting is not None:
+                break
+        return found
+
+
+def name_of_id(topic_id: bytes) -> str:
+    """Return a short text that tells a topic from the others that have had its name."""
+    return f"{zlib.crc32(topic_id):08x}"
+
+
+def _headers_of(post: Post) -> Headers:
+    headers = headers_of(post.message.value) or {}
+    if post.trace is not None:
+        parent, state = post.trace
+        headers |= {TRACEPARENT: parent.encode()} | ({TRACESTATE: state.encode()} if state else {})
+    return Headers.from_items(tuple(headers.items()))

@@ -1,0 +1,98 @@
+"""What the owner of jobs needs from a partition that this broker leads. It lasts for one leadership."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from millpond._core.tasks.call import encode
+from millpond._core.tasks.owner.change import Partition as Records
+from millpond._core.tasks.owner.change import Write
+from millpond._core.tasks.owner.commands import Answer, Command, decode_answer
+from millpond._runtime.job_owner import JobOwner
+from millpond.wire.errors import MillpondError, TooManyKeys
+from millpond.wire.partitioner import KEY_HASHES
+from millpond_broker.core.keys.admission import KeyRules
+from millpond_broker.jobs.lanes import Lanes, name_of_id
+from millpond_broker.jobs.requests import Decide, Request, decode_answers
+from millpond_broker.keys.leader import PartitionKeys
+from millpond_broker.storage.job_records import JobRecords, batch_of
+from millpond_broker.system import Clock
+
+
+class PartitionJobs:
+    """The jobs of one partition. Implements the owner's `Host`."""
+
+    def __init__(
+        self,
+        keys: PartitionKeys,
+        rules: KeyRules,
+        lanes: Lanes,
+        clock: Clock,
+        *,
+        new_id: Callable[[], bytes],
+        ask: Callable[[Request], Awaitable[bytes]],
+    ) -> None:
+        """`ask` sends a request to the leader of its partition."""
+        self.keys: Final = keys
+        self.lanes: Final = lanes
+        self.post, self.find, self.withdraw, self.discard = (
+            lanes.post,
+            lanes.find,
+            lanes.withdraw,
+            lanes.discard,
+        )
+        self.now_ms: Final = clock.now_ms
+        self._partition = keys.partition
+        self._rules = rules
+        self._new_id = new_id
+        self._ask = ask
+        self._records = JobRecords(
+            keys.index,
+            keys.read_log,
+            home=name_of_id(keys.partition.topic_id),
+            is_warm=keys.partition.is_warm,
+            is_local=self.is_local,
+            no_room=self._no_room,
+        )
+        self.owner: Final = JobOwner(self)
+
+    async def stop(self, error: MillpondError) -> None:
+        await self.owner.stop(error)
+        await self.lanes.stop()
+
+    def new_id(self) -> str:
+        return self._new_id().hex()
+
+    def _partition_of(self, key: str) -> int:
+        return KEY_HASHES[self._rules.key_hash](key.encode(), self._rules.partitions)
+
+    def is_local(self, key: str) -> bool:
+        """Whether this partition decides the commands for a key."""
+        return self._partition_of(key) == self._partition.name.partition
+
+    def _no_room(self) -> TooManyKeys | None:
+        rules = self._partition.options.keys or self._rules
+        return rules.too_many(self._partition.name) if self.keys.index.weight >= rules.keys_max else None
+
+    async def apply(self, change: Callable[[Records], Sequence[Write]]) -> asyncio.Future[None]:
+        arrived_at = self.keys.current_end()
+        if writes := change(self._records):
+            self._records.appended(writes, self._partition.append_keys(batch_of(writes, self.now_ms())))
+        return self.keys.committed(arrived_at)
+
+    async def warm(self, version: int) -> None:
+        await self._partition.warmth.wait(version - 1)
+        self._records.note_brought(version)
+
+    async def send(self, commands: Sequence[Command]) -> list[Answer]:
+        """Have commands decided, with one request for each partition."""
+        positions: dict[int, list[int]] = {}
+        for at, command in enumerate(commands):
+            positions.setdefault(self._partition_of(command.key), []).append(at)
+        answers: dict[int, Answer] = {}
+        for number, some in positions.items():
+            request = Decide(self._partition.topic_id, number, [encode(commands[at]) for at in some])
+            answers |= zip(some, map(decode_answer, decode_answers(await self._ask(request))), strict=True)
+        return [answers[at] for at in range(len(commands))]

@@ -1,0 +1,215 @@
+"""Starts and ends the owners of jobs with this broker's leaderships, and answers other brokers' owners."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from millpond._core.queue_topics import DEAD
+from millpond._core.tasks.call import encode as encode_json
+from millpond._core.tasks.owner.commands import Sighting, decode_command
+from millpond._core.tasks.port import Place
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
+from millpond.wire.jobs import JOBS_LEVEL
+from millpond.wire.ranges import Range
+from millpond_broker.coordinators.poster import Poster
+from millpond_broker.core.metadata.results import Refused
+from millpond_broker.core.queues.administration import State
+from millpond_broker.jobs.lanes import Lanes
+from millpond_broker.jobs.leader import PartitionJobs
+from millpond_broker.jobs.requests import Append, Decide, Request, Search, Searched, decode_request, encode
+from millpond_broker.keys.leader import PartitionKeys
+from millpond_broker.keys.service import Keys
+from millpond_broker.metadata.proposer import Metadata
+from millpond_broker.peers.control_messages import AskAboutJobs, Coordinated, Reply
+from millpond_broker.peers.others import ASK_SECONDS_MAX, OtherBrokers
+from millpond_broker.queues.service import Queue, WorkQueues
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.system import Clock, is_idle
+
+LOOK_SECONDS: Final = 1.0
+"""How often ended leaderships are looked for, while there are any owners."""
+ASKED_MAX: Final = 128
+"""How many requests are under way to one broker. Queues and transactions share the same link."""
+WITHDRAW_SECONDS: Final = 2.0
+"""How long a withdrawal waits for a running body to stop."""
+
+_STATE_TOPIC: Final = re.compile(r"((?:.+\.)?tasks\..+\.)state")
+_PLACES: Final[dict[State, Place]] = {
+    State.READY: "ready",
+    State.LEASED: "leased",
+    State.WAITING: "waiting",
+    State.DEAD: "dead",
+    State.SETTLED: "settled",
+}
+
+
+class JobOwners:
+    """Finds the `PartitionJobs` of a partition. `run` is its task."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        partitions: ReplicaManager,
+        keys: Keys,
+        queues: WorkQueues,
+        *,
+        poster: Poster,
+        others: OtherBrokers,
+        clock: Clock,
+        broker_id: int,
+        new_id: Callable[[], bytes],
+    ) -> None:
+        self._metadata = metadata
+        self._partitions = partitions
+        self._keys = keys
+        self._queues = queues
+        self._poster = poster
+        self._others = others
+        self._clock = clock
+        self._broker_id = broker_id
+        self._new_id = new_id
+        self._led: dict[PartitionKeys, PartitionJobs] = {}
+        self._new: list[PartitionKeys] = []
+        self._has_new = asyncio.Event()
+        self._turns: dict[int, asyncio.Semaphore] = {}
+        self._is_running = False
+        keys.on_index = self._note_index
+
+    def _note_index(self, keys: PartitionKeys) -> None:
+        if _STATE_TOPIC.fullmatch(keys.partition.name.topic):
+            self._new.append(keys)
+            self._has_new.set()
+
+    async def run(self) -> None:
+        """Keep an owner for each partition that needs one, until cancelled."""
+        self._is_running = True
+        try:
+            while True:
+                self._has_new.clear()
+                self._new = [keys for keys in self._new if not (keys.has_ended or keys in self._led)]
+                if self._metadata.image.feature_level >= JOBS_LEVEL:
+                    for keys in self._new:
+                        self._start(keys)
+                for keys in [keys for keys in self._led if keys.has_ended]:
+                    await self._stop(keys)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_SECONDS if self._led or self._new else None):
+                        await self._has_new.wait()
+        finally:
+            self._is_running = False
+            for keys in list(self._led):
+                await self._stop(keys)
+
+    def _start(self, keys: PartitionKeys) -> None:
+        name, rules = _STATE_TOPIC.fullmatch(keys.partition.name.topic), keys.partition.options.keys
+        if name is None or rules is None:
+            raise InvalidRequest(reason=f"topic {keys.partition.name.topic!r} has the state of no app")
+        lanes = Lanes(name[1], lambda: self._metadata.image, self._clock, self._ask)
+        jobs = self._led[keys] = PartitionJobs(
+            keys, rules, lanes, self._clock, new_id=self._new_id, ask=self._ask
+        )
+        if not is_idle(self._clock):
+            jobs.owner.start_timers()
+
+    async def _stop(self, keys: PartitionKeys) -> None:
+        reason = f"this broker no longer owns the jobs of {keys.partition.name}"
+        await self._led.pop(keys).stop(BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN))
+
+    def find(self, topic_id: bytes, number: int) -> PartitionJobs:
+        """Raises as `Keys.find`, UnsupportedFormat, and InvalidRequest for a topic that is no app's state."""
+        keys = self._keys.find(topic_id, number)
+        if keys not in self._led:
+            if self._metadata.image.feature_level < JOBS_LEVEL:
+                raise BrokerNotReady(reason="jobs get owners once all brokers have been upgraded")
+            if not self._is_running:
+                raise BrokerNotReady(reason="this broker is starting or stopping")
+            self._start(keys)
+        return self._led[keys]
+
+    # --- requests of owners -----------------------------------------------------------------------------
+
+    async def _ask(self, request: Request) -> bytes:
+        """Send a request to the leader of its partition. After BrokerNotReady, the outcome is unknown."""
+        topic = self._metadata.image.topics.get(request.topic_id)
+        leader = None if topic is None else topic.partitions[request.partition].leader
+        if leader is None:
+            raise BrokerNotReady(reason=f"partition {request.partition} of a job's topic has no leader now")
+        if leader == self._broker_id:
+            return await self._serve(request)
+        async with self._turns.setdefault(leader, asyncio.Semaphore(ASKED_MAX)):
+            return await self._others.ask(leader, AskAboutJobs(encode(request)))
+
+    async def answer(self, question: AskAboutJobs) -> Reply:
+        """Serve the request of an owner on another broker."""
+        try:
+            return Coordinated(await self._serve(decode_request(question.request)))
+        except MillpondError as error:
+            return Coordinated(b"", Refused.of(error))
+        except ValueError as error:
+            return Coordinated(b"", Refused.of(UnsupportedFormat(what=f"a request about jobs: {error}")))
+
+    async def _serve(self, request: Request) -> bytes:
+        try:
+            async with asyncio.timeout(ASK_SECONDS_MAX):
+                match request:
+                    case Decide():
+                        owner = self.find(request.topic_id, request.partition).owner
+                        answers = await owner.ask([decode_command(command) for command in request.commands])
+                        return encode([encode_json(answer) for answer in answers])
+                    case Append():
+                        return await self._append(request)
+                    case Search():
+                        return encode(await self._search(request))
+        except TimeoutError as error:
+            if isinstance(error, MillpondError):
+                raise
+            raise BrokerNotReady(
+                reason="the replicas did not answer in time", outcome=Outcome.UNKNOWN
+            ) from None
+
+    async def _append(self, request: Append) -> bytes:
+        partition = self._partitions.find(request.topic_id, request.partition)
+        if not request.passes_depth:
+            partition.leading()
+            self._queues.backlogs.check_room(partition, request.batch, None)
+        await self._poster.append(request.topic_id, request.partition, request.batch)
+        return b""
+
+    async def _search(self, request: Search) -> Searched:
+        queues, queue = self._queues, Queue(request.group, request.topic_id, request.partition)
+        epoch = queues.leader_epoch(queue)
+        found = await queues.find(queue, request.key.encode())
+        if found is None:
+            return Searched(has_letters=queues.has_letters(request.topic_id))
+        offset, state, listed = found.message.offset, found.located.state, found.located.listed
+        is_cancelled = never_ran = False
+
+        if state is State.DEAD and request.action == "discard":
+            if not self._partitions.find(*queue[1:]).name.topic.endswith(DEAD_LETTERS):
+                raise BrokerNotReady(reason="the dead letter is still being posted")
+            await queues.change(queue, [Range(offset, offset + 1)], [], leader_epoch=epoch)
+        elif state is not State.DEAD and request.action != "find":
+            wait_s = WITHDRAW_SECONDS if request.action == "withdraw" else 0.0
+            state, is_cancelled, never_ran = await queues.cancel(queue, offset, wait_s, epoch)
+            if state is State.READY:
+                raise BrokerNotReady(reason="a new leader waits for the workers of the last one")
+        sighting = Sighting(_PLACES[state], listed.failures, listed.reason)
+        if state is State.DEAD and (letter := _letter_in(found.message.headers)) is not None:
+            sighting = letter
+        is_settled = state is State.SETTLED
+        return Searched(
+            sighting, is_cancelled and is_settled, never_ran, queues.has_letters(request.topic_id)
+        )
+
+
+def _letter_in(headers: Mapping[str, bytes | None]) -> Sighting | None:
+    """Return what the headers of a dead letter say, if these are such."""
+    attempts, reason = headers.get(f"{DEAD}attempts"), headers.get(f"{DEAD}reason") or b""
+    if attempts is None or not attempts.isdigit():
+        return None
+    return Sighting("dead", int(attempts), reason.decode(errors="replace"))

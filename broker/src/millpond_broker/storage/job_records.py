@@ -1,0 +1,110 @@
+"""The keys of an app's state topic as the owner of its jobs reads and writes them (rule J1).
+
+Brokers and embedded queues share this. Nothing else may append while an owner decides a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from millpond._core.tasks.owner.change import Cold, Kept, Write
+from millpond.wire.batch import Batch, encode_batch
+from millpond.wire.companions import EXPIRES
+from millpond.wire.errors import TooManyKeys
+from millpond.wire.jobs import MARK
+from millpond.wire.record import Headers
+from millpond_broker.core.keys.index import KeyIndex, digest_of
+from millpond_broker.storage.keys import Read, RecordReader
+
+RECENT_BYTES_MAX: Final = 2 << 20
+"""The latest records stay in memory up to this size, since the next command often needs them."""
+BROUGHT_MAX: Final = 4096
+"""How many of the records that a thread has read last are taken to be in memory."""
+_RECORD_BYTES: Final = 200
+"""What each of them takes besides its value."""
+
+
+class JobRecords:
+    """The records of one key index. Implements the owner's `Partition`."""
+
+    def __init__(
+        self,
+        keys: KeyIndex,
+        read: Read,
+        *,
+        home: str = "",
+        is_warm: Callable[[int], bool],
+        is_local: Callable[[str], bool],
+        no_room: Callable[[], TooManyKeys | None],
+    ) -> None:
+        """`is_warm` takes an offset. `no_room` returns the error if the index has as many keys as it may."""
+        self.keys: Final = keys
+        self.index: Final = keys.jobs
+        self.home: Final = home
+        self.is_local: Final = is_local
+        self._read = read
+        self._is_warm = is_warm
+        self._no_room = no_room
+        self._reader = RecordReader(read)
+        self._recent: dict[int, tuple[str, bytes]] = {}
+        self._recent_bytes = 0
+        self._brought: dict[int, None] = {}
+
+    def _version(self, key: str) -> int:
+        return self.keys.slots.get(digest_of(key.encode()))[0]
+
+    def has(self, key: str) -> bool:
+        return self._version(key) > 0
+
+    def read(self, key: str) -> Kept | None:
+        if not (version := self._version(key)):
+            return None
+        recent = self._recent.get(version)
+        value = self._reader_of(version).value(version) if recent is None else recent[1]
+        return None if value is None else Kept(value, self.index.is_protected(version))
+
+    def key_at(self, version: int) -> str | None:
+        if (recent := self._recent.get(version)) is not None:
+            key = recent[0]
+        else:
+            key = (self._reader_of(version).key(version) or b"").decode(errors="replace")
+        return key if self._version(key) == version else None
+
+    def _reader_of(self, version: int) -> RecordReader:
+        if not (self._reader.has(version) or version in self._brought or self._is_warm(version - 1)):
+            raise Cold(version)
+        return self._reader
+
+    def note_brought(self, version: int) -> None:
+        """Let a record be read without a probe. A probe can stay cold for ever if memory is short."""
+        self._brought[version] = None
+        if len(self._brought) > BROUGHT_MAX:
+            del self._brought[next(iter(self._brought))]
+
+    def check_room(self) -> None:
+        if (error := self._no_room()) is not None:
+            raise error
+
+    def appended(self, writes: Sequence[Write], offset: int) -> None:
+        """Note that a batch of `batch_of` is in the log from this offset on."""
+        for version, write in enumerate(writes, offset + 1):
+            if write.mark is not None and write.value is not None:
+                self._recent[version] = write.key, write.value
+                self._recent_bytes += len(write.value) + _RECORD_BYTES
+        if self._recent_bytes > RECENT_BYTES_MAX:
+            newer = list(self._recent.items())[len(self._recent) // 2 + 1 :]
+            self._recent = dict(newer)
+            self._recent_bytes = sum(len(value) + _RECORD_BYTES for _, (_, value) in newer)
+
+
+def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:
+    """Encode the writes of a change. Their times to live count from `now_ms`."""
+    headers = []
+    for write in writes:
+        expiry = () if write.ttl_ms is None else ((EXPIRES, b"%d" % (now_ms + write.ttl_ms)),)
+        headers.append(
+            Headers.from_items(expiry if write.mark is None else (*expiry, (MARK, bytes(write.mark))))
+        )
+    keys = [write.key.encode() for write in writes]
+    return encode_batch([write.value for write in writes], now_ms, keys=keys, headers=headers)

@@ -1,0 +1,59 @@
+"""Sends commands to the owners of jobs, and reads what they have stored."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.owner.commands import Answer, OfClient, Page, ReadSteps, Refused, decode_answer
+from millpond._core.tasks.port import Found, Port
+from millpond._core.tasks.status import JOB, Status, status_in
+
+TOGETHER: Final = 1000
+"""The most jobs in one step of a call for many."""
+
+
+async def ask_each(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
+    """Return the answer to each command. A refusal is one of them."""
+    encoded = [(command.key, encode(command)) for command in commands]
+    return [decode_answer(answer) for answer in await port.ask(encoded)] if encoded else []
+
+
+async def ask_all(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
+    """As `ask_each`, but raise the error of the first refusal."""
+    answers = await ask_each(port, commands)
+    for answer in answers:
+        if isinstance(answer, Refused):
+            raise answer.error
+    return answers
+
+
+async def ask(port: Port, command: OfClient) -> Answer:
+    """Return the answer to a command, or raise its refusal."""
+    return (await ask_all(port, [command]))[0]
+
+
+async def read_status(port: Port, job: str) -> Status | None:
+    """Return what is stored about a job."""
+    return status_in((await port.get([JOB + job]))[0])
+
+
+async def read_journal(port: Port, call: Call) -> Journal:
+    """Return what the owner has stored of a job's steps."""
+    journal = Journal(call)
+    while isinstance(page := await ask(port, ReadSteps(call.id, journal.slots)), Page):
+        journal.apply_slots(page.slots)
+        if journal.slots >= page.length:
+            break
+    return journal
+
+
+def call_in(found: Found) -> Call | None:
+    """Return the job's call in a message, or None if the message is something else."""
+    try:
+        call = decode_call(found.value)
+    except ValueError:
+        return None
+    return call if call.kind == "job" else None

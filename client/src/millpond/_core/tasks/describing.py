@@ -1,0 +1,104 @@
+"""Describes jobs for people and programs: their progress, their steps, and why they wait."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import json
+
+from millpond._core.tasks.asking import ask, ask_all, read_journal
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.owner.commands import Members, ReadMembers
+from millpond._core.tasks.owner.steps import CHUNK
+from millpond._core.tasks.port import Port
+from millpond._core.tasks.reasons import own_reason, queue_reason
+from millpond._core.tasks.released import members as released_members
+from millpond._core.tasks.released.journals import entries_of_released, import_journal
+from millpond._core.tasks.status import JobInfo, Progress, Status, View, info_of, time_of
+from millpond._core.tasks.step_infos import steps_of
+from millpond.wire.errors import MillpondError
+
+_decode_progress: Final = json.Decoder(Progress).decode
+
+
+def progress_key(job: str, attempt: int) -> str:
+    """Return the key of what a running attempt has reported."""
+    return f"progress:{attempt}:{job}"
+
+
+def start_key(job: str, attempt: int) -> str:
+    """Return the key of when an attempt began. Only attempts that take some time have it."""
+    return f"start:{attempt}:{job}"
+
+
+async def with_reason(port: Port, view: View) -> JobInfo:
+    """Describe one job with its steps, and say why it waits if it does."""
+    info, call = await with_steps(port, view), view.status.call
+    if info.is_final or info.state == "running":
+        return info
+    if (reason := own_reason(view, info, port.now_ms())) is None:
+        try:
+            outlook = await port.outlook(call.lane, call.message_key)
+        except MillpondError as error:  # the rest of the answer still holds
+            return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
+        reason = queue_reason(view, outlook, port.now_ms())
+    return dataclasses.replace(info, waits_for=reason.waits_for, why=reason.why)
+
+
+async def with_steps(port: Port, view: View) -> JobInfo:
+    """Describe one job with its steps."""
+    (info,) = await described(port, [view])
+    if view.status.has_steps or (info.attempts and info.state != "done"):
+        return dataclasses.replace(info, steps=steps_of(await whole_journal(port, view.status)))
+    return info
+
+
+async def whole_journal(port: Port, status: Status, *, imports: bool = False) -> Journal:
+    """Return a job's journal, with what a released SDK has stored. With `imports`, the owner gets it."""
+    call, owned = status.call, status.owned
+    is_released = owned is None or owned.has_released_steps
+    if is_released and imports:
+        await import_journal(port, call, is_last=True)
+    journal = await read_journal(port, call) if owned is not None or imports else Journal(call)
+    for entry in await entries_of_released(port, call) if is_released and not imports else ():
+        journal.apply(entry)
+    return journal
+
+
+async def described(port: Port, views: Sequence[View]) -> list[JobInfo]:
+    """Describe jobs, with the start and the progress of those that run, and the counts of batches."""
+    infos = [info_of(view) for view in views]
+    for index, (status, _) in enumerate(views):
+        if status.awaits_batch and (size := status.call.batch_size):
+            counts = Progress(await _finished_members(port, status), size, "jobs of its batch have finished")
+            infos[index] = dataclasses.replace(infos[index], progress=counts)
+    running = [index for index, info in enumerate(infos) if info.state == "running"]
+    keys = [key(infos[at].id, infos[at].attempts) for at in running for key in (progress_key, start_key)]
+    found = [stored.value for stored in await port.get(keys)] if keys else []
+    for index, reported, start in zip(running, found[::2], found[1::2], strict=True):
+        is_resumed = views[index].status.call.is_resumed
+        earlier = infos[index].progress if is_resumed else None
+        progress = earlier if reported is None else _decode_progress(reported)
+        started_at = None if start is None else time_of(int(start))
+        infos[index] = dataclasses.replace(infos[index], progress=progress, started_at=started_at)
+    return infos
+
+
+async def _finished_members(port: Port, status: Status) -> int:
+    call = status.call
+    if status.owned is not None and isinstance(members := await ask(port, ReadMembers(call.id)), Members):
+        return members.count
+    return len(await released_members.member_ids(port, call.id, call.batch_size or 0))
+
+
+async def member_ids(port: Port, then: Call) -> list[str]:
+    """Return the jobs of a continuation's batch that have finished, in the order of their arguments."""
+    size = then.batch_size or 0
+    chunks = await ask_all(port, [ReadMembers(then.id, number) for number in range(-(-size // CHUNK))])
+    ids = [job for chunk in chunks if isinstance(chunk, Members) for job in chunk.ids]
+    if len(ids) == size:
+        return ids
+    return max(ids, await released_members.member_ids(port, then.id, size), key=len)

@@ -1,0 +1,73 @@
+"""How an attempt changes the status of its job. Owners use this, and so do workers for plain jobs."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from msgspec import Raw, Struct
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import NULL
+from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled
+
+Kind: TypeAlias = Literal["done", "error", "fail", "snooze", "cancelled", "unfit", "lost"]
+"""`error` is retried and `fail` is not. `unfit`: the body did not run, because the worker does not know the
+task or refuses the arguments. `lost`: it did not run, because too many workers have died with the job.
+"""
+
+
+class Outcome(Struct, frozen=True, omit_defaults=True):
+    """What a worker says about the end of an attempt."""
+
+    kind: Kind
+    at_ms: int
+    worker: str = ""
+    result: Raw = NULL
+    started_ms: int | None = None
+    progress: Progress | None = None
+    error: tuple[str, str, str] = ("", "", "")
+    """The exception's type, message and traceback."""
+    module: str = ""
+    is_retried: bool = False
+    """Whether the task has a further attempt after an error."""
+    may_have_run: bool = False
+    is_fenced: bool = False
+    """Whether the outcome counts only if no later delivery has begun. That of a plain job always does."""
+    entries: tuple[Entry, ...] = ()
+    """What the pass has not stored yet."""
+
+
+def after_attempt(status: Status, outcome: Outcome, attempt: int) -> Status:
+    """Return the status of an unfinished job after an attempt, which its queue counts as `attempt`."""
+    kind, now_ms, unfit_since_ms = outcome.kind, outcome.at_ms, status.unfit_since_ms
+    has_run = outcome.started_ms is not None or kind in ("error", "fail")
+    attempts = max(status.attempts, status.earlier_attempts + attempt - (not has_run))
+    status = replace(
+        status,
+        phase="done" if kind == "done" else status.phase,
+        result=outcome.result,
+        attempts=attempts,
+        progress=outcome.progress or status.progress,
+        started_ms=outcome.started_ms or status.started_ms,
+        finished_ms=now_ms,
+        worker=outcome.worker,
+        unfit_since_ms=(unfit_since_ms or now_ms) if kind == "unfit" else None,
+    )
+    if kind == "done":
+        return status
+    if kind == "cancelled":
+        return cancelled(status, now_ms, may_have_run=outcome.may_have_run)
+
+    if kind == "unfit" and unfit_since_ms is not None:  # its error takes the place of the last try's
+        status = replace(status, errors=status.errors[:-1])
+    failure = Failure(attempts, *outcome.error, now_ms, outcome.worker, outcome.module, outcome.started_ms)
+    status = status.with_error(failure)
+    if status.cancel_ms is not None:
+        return cancelled(status, now_ms, may_have_run=has_run)
+    if kind == "unfit":
+        is_last = now_ms - (unfit_since_ms or now_ms) >= UNFIT_MS
+    else:
+        is_last = kind != "error" or not outcome.is_retried
+    status = replace(status, has_begun=False)  # so a debounced call need not wait for the retries
+    return replace(status, phase="failing") if is_last else status

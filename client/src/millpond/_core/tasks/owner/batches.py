@@ -1,0 +1,199 @@
+"""Jobs that wait for other jobs: the continuation of a batch, and a parent with its children (rule J6).
+
+Whoever makes the members enqueues them, each with a watcher. A member's end is then a command to the owner of
+the waiting job, which counts it. That owner also checks the first uncounted member now and then, since a
+caller may die before it has enqueued all, and a restore may have the two jobs at different moments.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import Member
+from millpond._core.tasks.ids import id_of_member
+from millpond._core.tasks.journal import JOURNAL_BYTES_MAX
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import (
+    Answer,
+    Done,
+    Hold,
+    MemberEnded,
+    Members,
+    ReadMembers,
+    Unknown,
+    Wake,
+    Watch,
+)
+from millpond._core.tasks.owner.effects import Effect, Send
+from millpond._core.tasks.owner.ending import end
+from millpond._core.tasks.owner.records import (
+    load,
+    owned_of,
+    planned,
+    posting,
+    save,
+    with_owned,
+    without_message,
+    woken,
+)
+from millpond._core.tasks.owner.steps import Group, Steps
+from millpond._core.tasks.ownership import Owned, Watcher
+from millpond._core.tasks.status import BATCH_INCOMPLETE, FAILED_MS, Failure, Status
+from millpond.wire.errors import OperationTimeout
+from millpond.wire.jobs import NO_MESSAGE
+
+SILENT_MS: Final = 60_000
+"""A caller that has sent no part of its batch for this long counts as dead."""
+CHECKED_GROUPS_MAX: Final = 16
+"""Of a job that waits in many steps side by side, only the first groups are checked."""
+
+_UNSENT: Final = "not all jobs of its batch were enqueued"
+
+
+def hold(change: Change, command: Hold) -> Answer:
+    """Store a continuation, or note how far its caller has got."""
+    call, size = command.call, command.call.batch_size or 0
+    change.require("start", call)
+    if (stored := load(change, command.job)) is None:
+        change.partition.check_room()
+    is_given_up = stored is not None and stored.phase == "expired" and owned_of(stored).awaits_batch
+    if is_given_up and not command.is_first:
+        raise OperationTimeout(what=f"enqueueing batch {command.job}", timeout=SILENT_MS / 1000)
+    status = stored
+    if status is None or is_given_up:
+        request, home = command.request, change.partition.home
+        owned = Owned("asleep", request.id, home=home, trace=request.trace, awaits_batch=True)
+        call = replace(call if stored is None else stored.call, token=NO_MESSAGE)  # which keeps its run
+        status = Status(call, "held", owned=owned)
+    if status.is_final or not owned_of(status).awaits_batch:
+        return Done()
+
+    steps = Steps.of(change, status)
+    group = steps.group("") or Group(size, command.collects, enqueued_ms=command.enqueued_ms)
+    group.sent = max(group.sent, command.sent)
+    group.give_up_ms = max(group.give_up_ms, change.now_ms + (FAILED_MS if command.is_relayed else SILENT_MS))
+    steps.set_group("", command.job, group)
+    steps.save()
+    status = with_owned(status, has_groups=True)
+    status = _continued(change, status) if group.counted == group.size else status
+    if status != stored:
+        save(change, status)
+    return Done()
+
+
+def waiting_again(change: Change, status: Status) -> Status:
+    """Let a continuation wait for its batch again, after it had ended while it waited."""
+    steps, size = Steps.of(change, status), status.call.batch_size or 0
+    if (group := steps.group("")) is None:  # a released SDK has counted the members
+        group = Group(size, collects=False, enqueued_ms=status.call.enqueued_ms, sent=size)
+        steps.set_group("", status.call.id, group)
+        steps.save()
+    status = with_owned(status, has_groups=True)
+    return _continued(change, status) if group.counted == group.size else status
+
+
+def _continued(change: Change, status: Status) -> Status:
+    """Start a continuation. Its delay and its time to live begin now."""
+    call, held_ms = status.call, change.now_ms - status.call.enqueued_ms
+    due_ms, expires_ms = (each and each + held_ms for each in (call.due_ms, call.expires_ms))
+    status = without_message(status, replace(call, due_ms=due_ms, expires_ms=expires_ms), discards=False)
+    return planned(change, with_owned(status, awaits_batch=False, has_groups=False), due_ms)
+
+
+def member_ended(change: Change, command: MemberEnded) -> Answer:
+    """Count a member. The last one starts the continuation, or wakes the parent."""
+    watcher = command.watcher
+    if (status := load(change, command.job)) is None:
+        return Done()
+    steps = Steps.of(change, status)
+    if steps.head.groups.get(watcher.step) != watcher.member.batch:
+        return Done()
+
+    wakes = steps.head.wakes
+    if (entry := command.entry) is None:
+        steps.count("", watcher.member.index, command.ended)
+    elif steps.head.size_bytes + len(entry.value) <= JOURNAL_BYTES_MAX:
+        steps.append([entry])
+        steps.save()
+    elif not steps.head.is_overfull:  # the next pass fails the job
+        steps.head.is_overfull = True
+        steps.head.wakes += 1
+        steps.save()
+
+    if steps.head.wakes > wakes and status.is_suspended:
+        save(change, woken(change, status))
+    elif not watcher.step and not status.is_final and owned_of(status).awaits_batch:
+        group = steps.group("")
+        if group is not None and group.counted == group.size:
+            save(change, _continued(change, status))
+    return Done()
+
+
+def read_members(change: Change, command: ReadMembers) -> Answer:
+    """Describe the finished members of a continuation's batch."""
+    status = load(change, command.job)
+    steps = None if status is None else Steps.of(change, status)
+    if steps is None or (group := steps.group("")) is None:
+        return Unknown()
+    chunk = {} if command.chunk is None else steps.chunk("", command.chunk)
+    return Members(group.counted, tuple(job for _, job in sorted(chunk.items())))
+
+
+def wake(change: Change, command: Wake) -> Answer:
+    """Go on with a job whose children or members a released SDK has counted."""
+    if (status := load(change, command.job)) is None or status.is_final:
+        return Done()
+    owned = owned_of(status)
+    is_checked_already = command.checks and owned.has_groups
+    if command.ends_batch and owned.awaits_batch and not is_checked_already:
+        change.require("send", status.call)
+        save(change, (waiting_again if command.checks else _continued)(change, status))
+    elif not command.ends_batch and status.is_suspended:
+        change.require("send", status.call)
+        save(change, woken(change, status))
+    return Done()
+
+
+# --- checks ---------------------------------------------------------------------------------------------
+
+
+def checks_of(change: Change, status: Status) -> list[Effect]:
+    """Return the questions to the first uncounted member of each group that a job waits for."""
+    steps, checks = Steps.of(change, status), list[Effect]()
+    for name, batch in islice(steps.head.groups.items(), CHECKED_GROUPS_MAX):
+        group = steps.group(name)
+        if group is not None and (index := steps.first_uncounted(name, group)) is not None:
+            member = Member(batch, index, group.size, group.collects, is_watched=True)
+            watch = Watch(
+                id_of_member(batch, index), Watcher(status.call.id, member, name), group.enqueued_ms
+            )
+            checks.append(Send((watch,), was_sent=index < group.sent))
+    return checks
+
+
+def member_missing(change: Change, status: Status, watch: Watch, *, was_sent: bool) -> None:
+    """Go on although a member has no record: it was never enqueued, or is forgotten."""
+    watcher = watch.watcher
+    steps = Steps.of(change, status)
+    group = steps.group(watcher.step)
+    if status.is_final or group is None or steps.first_uncounted(watcher.step, group) != watcher.member.index:
+        return
+    if watcher.step:  # the next pass enqueues the child again
+        if status.is_suspended:
+            save(change, woken(change, status))
+    elif was_sent and group.collects:
+        member_ended(change, MemberEnded(watcher.job, watcher, watch.job))
+    elif was_sent:
+        reason = f"job {watch.job} of its batch has ended without a result, and can no longer be retried"
+        _expire(change, status, reason)
+    elif watcher.member.index >= group.sent and change.now_ms >= group.give_up_ms:
+        _expire(change, status, _UNSENT)
+
+
+def _expire(change: Change, status: Status, reason: str) -> None:
+    """End a continuation that waits in vain. It still gets a message, so that a worker reports this."""
+    status = status.with_error(Failure(0, BATCH_INCOMPLETE, reason, "", change.now_ms))
+    save(change, posting(change, end(change, status.ended("expired", change.now_ms))))

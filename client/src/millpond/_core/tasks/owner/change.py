@@ -1,0 +1,134 @@
+"""A change of one partition's keys, which is stored in one batch or not at all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, TypeAlias
+
+from millpond.wire.job_index import JobIndex
+from millpond.wire.jobs import Mark
+
+if TYPE_CHECKING:  # an embedded queue imports this module, and has no other use for msgspec
+    from millpond._core.tasks.call import Call
+
+Right: TypeAlias = Literal["start", "send", "consume", "administer"]
+"""What a command does to a job's queue. `start` is a `send` for which the queue has to exist now."""
+
+Rights: TypeAlias = Callable[[Right, "Call"], None]
+"""Raises Forbidden unless the sender of a command has a right, and UnknownTopic."""
+
+
+class Cold(Exception):
+    """Reading the record with this version would wait for the disk (rule 70)."""
+
+    def __init__(self, version: int) -> None:
+        self.version = version
+
+
+class Kept(NamedTuple):
+    """The value of a key. Unless it `is_protected`, any client may have written it."""
+
+    value: bytes
+    is_protected: bool
+
+
+class Write(NamedTuple):
+    """The new value of a key; None deletes it."""
+
+    key: str
+    value: bytes | None
+    ttl_ms: int | None = None
+    mark: Mark | None = None
+
+
+class Partition(Protocol):
+    """The keys of one partition, as of the end of its log. Nothing else changes them during a `Change`."""
+
+    @property
+    def index(self) -> JobIndex: ...
+
+    @property
+    def home(self) -> str:
+        """A name of the state topic that a restore changes."""
+
+    def read(self, key: str) -> Kept | None:
+        """Raises Cold."""
+
+    def has(self, key: str) -> bool: ...
+
+    def key_at(self, version: int) -> str | None:
+        """Return the key of a current record. Raises Cold."""
+
+    def is_local(self, key: str) -> bool:
+        """Whether commands for this key belong to this partition."""
+
+    def check_room(self) -> None:
+        """Raise TooManyKeys if the partition takes no new work."""
+
+
+def allow_all(_right: Right, _call: Call) -> None:
+    """The rights of an owner, and of every caller where there is no security."""
+
+
+class Change:
+    """Collects writes. Reads see them, and the writes of a command that raises are taken back."""
+
+    def __init__(self, partition: Partition, now_ms: int, new_id: Callable[[], str]) -> None:
+        self.partition = partition
+        self.now_ms = now_ms
+        self.new_id = new_id
+        self.require: Rights = allow_all
+        """The rights of the command that is being decided."""
+        self.written: dict[str, Write] = {}
+        self.size_bytes = 0
+        """About how much was read and written, which bounds a batch and the time to decide it."""
+        self.tokens: dict[str, str] = {}
+        """The tokens that were made, by the key of their job. No earlier leader can have posted them."""
+        self._undo: list[tuple[str, Write | None]] = []
+
+    def read(self, key: str) -> Kept | None:
+        if (write := self.written.get(key)) is not None:
+            is_protected = write.mark is not None and write.mark.is_protected
+            return None if write.value is None else Kept(write.value, is_protected)
+        kept = self.partition.read(key)
+        self.size_bytes += 0 if kept is None else len(kept.value)
+        return kept
+
+    def value(self, key: str) -> bytes | None:
+        kept = self.read(key)
+        return None if kept is None else kept.value
+
+    def has(self, key: str) -> bool:
+        write = self.written.get(key)
+        return self.partition.has(key) if write is None else write.value is not None
+
+    def write(
+        self, key: str, value: bytes | None, ttl_ms: int | None = None, mark: Mark | None = None
+    ) -> None:
+        self._undo.append((key, self.written.get(key)))
+        self.written[key] = Write(key, value, ttl_ms, mark)
+        self.size_bytes += len(key) + len(value or b"")
+
+    def delete(self, key: str) -> None:
+        if self.has(key):
+            self.write(key, None)
+
+    @property
+    def savepoint(self) -> int:
+        return len(self._undo)
+
+    def keys_since(self, savepoint: int) -> list[str]:
+        """Return the keys that were written since a savepoint, each once."""
+        return list(dict.fromkeys(key for key, _ in self._undo[savepoint:]))
+
+    def roll_back(self, savepoint: int) -> None:
+        while len(self._undo) > savepoint:
+            key, before = self._undo.pop()
+            if before is None:
+                del self.written[key]
+            else:
+                self.written[key] = before
+
+    def writes(self) -> list[Write]:
+        """Return what is to be stored. A key that has come and gone within the change needs no record."""
+        return [it for it in self.written.values() if it.value is not None or self.partition.has(it.key)]

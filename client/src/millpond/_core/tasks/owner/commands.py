@@ -1,0 +1,423 @@
+"""The commands that an owner takes, and its answers. Both travel as JSON.
+
+Every command can be sent again: a repeat changes nothing more, and gets the same answer. An owner that is
+still at work answers `Later`, and the command is decided again when the job has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Literal, TypeAlias
+
+from msgspec import Raw, Struct, json
+
+from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.endings import Outcome
+from millpond._core.tasks.ids import UNIQUE
+from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.ownership import MessageName, Request, Watcher
+from millpond._core.tasks.port import Place
+from millpond._core.tasks.status import JOB, Status
+from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
+
+
+class Delivery(Struct, frozen=True, omit_defaults=True):
+    """One lease of a job's message. Deliveries are ordered by `rank` (rule J4)."""
+
+    id: str
+    call: Call
+    """Its arguments may be left out if the job is known to have a record."""
+    attempt: int
+    is_redriven: bool = False
+    trace: tuple[str, str] | None = None
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        return self.is_redriven, self.attempt
+
+
+class Sighting(Struct, frozen=True, omit_defaults=True):
+    """Where a queue has a message."""
+
+    place: Place
+    failures: int = 0
+    reason: str = ""
+    topic: Literal["same", "missing", "another"] = "same"
+    """Whether the topic of its name is the one to which it was posted. If not, it counts as settled."""
+
+
+class _Command(Struct, frozen=True, omit_defaults=True, tag_field="command", tag=str.lower):
+    job: str
+
+    @property
+    def key(self) -> str:
+        """The key whose leader decides the command."""
+        return JOB + self.job
+
+
+# --- of callers -----------------------------------------------------------------------------------------
+
+
+class Enqueue(_Command, frozen=True):
+    """Make a job, or find the one that has its id, its unique key or its debounce."""
+
+    call: Call
+    request: Request
+
+
+class Hold(_Command, frozen=True):
+    """Store the continuation of a batch, and say how many of its members are enqueued."""
+
+    call: Call
+    request: Request
+    enqueued_ms: int
+    """That of the members."""
+    collects: bool
+    sent: int = 0
+    is_first: bool = False
+    """Whether the caller begins with this command. It then revives a batch that was given up."""
+    is_relayed: bool = False
+
+
+class Signal(_Command, frozen=True):
+    """Store a signal, and wake the job. `call` is the message of a job that may have no record."""
+
+    name: str
+    value: Raw
+    call: Call | None = None
+    trace: tuple[str, str] | None = None
+    has_imported: bool = False
+
+
+class Cancel(_Command, frozen=True):
+    """Cancel a job. `call` is the message of a job that may have no record."""
+
+    call: Call | None = None
+    withdraws: bool = False
+    """Whether the caller takes the message back itself, and then sends `Withdrawn`."""
+    is_child: bool = False
+    """Whether the job's parent is cancelled. The job may then still be on its way."""
+    has_imported: bool = False
+
+
+class Withdrawn(_Command, frozen=True):
+    """Say that the message with this key is settled, since its job is being cancelled."""
+
+    message: str
+    may_have_run: bool
+
+
+class Drop(Struct, frozen=True):
+    """Drops steps at a retry, if the journal still has this many slots."""
+
+    entry: Entry
+    names: tuple[str, ...]
+    slots: int
+
+
+class Retry(_Command, frozen=True):
+    """Run a job again that has ended without a result."""
+
+    request: Request
+    drop: Drop | None = None
+
+
+class Report(_Command, frozen=True):
+    """Say where the job's message was while its status had this stamp. `sighting` is None for nowhere."""
+
+    stamp: str
+    sighting: Sighting | None
+    call: Call | None = None
+
+
+class Keep(_Command, frozen=True):
+    """Keep an ended job for as long as if it had just ended."""
+
+
+class ReadSteps(_Command, frozen=True):
+    """Read the journal from a slot on."""
+
+    start: int = 0
+
+
+class ReadMembers(_Command, frozen=True):
+    """Read how many members of a continuation's batch have finished, and the ids in one chunk."""
+
+    chunk: int | None = None
+
+
+class Recall(_Command, frozen=True):
+    """Ask which job stands for the stored call that had this id."""
+
+    enqueued_ms: int
+
+
+# --- of workers -----------------------------------------------------------------------------------------
+
+
+class Begin(_Command, frozen=True):
+    """Ask whether a delivery is to run."""
+
+    delivery: Delivery
+    may_have_run: bool = False
+    stores_start: bool = False
+    """Whether to store the start of a plain job too."""
+    starts_stored_since_ms: int | None = None
+    """For a job without retries: since when every worker stores such starts (rule Q6)."""
+
+
+class Store(_Command, frozen=True):
+    """Add entries to the journal. The answer has the slots from `seen` on."""
+
+    delivery: Delivery
+    seen: int
+    entries: tuple[Entry, ...] = ()
+    attempt: int = 0
+    takes_over: bool = False
+    """Whether to begin by fencing earlier deliveries of a plain job, for which no `Begin` was sent."""
+
+
+class Suspend(_Command, frozen=True):
+    """Let a job wait in a step. Its message no longer counts then."""
+
+    delivery: Delivery
+    pause: Pause
+    outcome: Outcome
+
+
+class Finish(_Command, frozen=True):
+    """Store how an attempt has ended."""
+
+    delivery: Delivery
+    outcome: Outcome
+
+
+# --- about what released SDKs have stored ---------------------------------------------------------------
+
+
+class Import(_Command, frozen=True):
+    """Add entries of a released journal. After the `last` ones, nobody looks there again."""
+
+    entries: tuple[Entry, ...]
+    is_last: bool = False
+    call: Call | None = None
+
+
+class Wake(_Command, frozen=True):
+    """Give a job its next pass, or start a continuation whose batch a released SDK has counted."""
+
+    ends_batch: bool = False
+    checks: bool = False
+    """With `ends_batch`: do not start the continuation, but count its members from now on."""
+
+
+# --- between owners -------------------------------------------------------------------------------------
+
+
+class _KeyCommand(_Command, frozen=True):
+    unique: str
+
+    @property
+    def key(self) -> str:
+        return UNIQUE + self.unique
+
+
+class Take(_KeyCommand, frozen=True):
+    """Give a unique key to a job, if it is free or has the grant `replaces`."""
+
+    replaces: str = ""
+    only_looks: bool = False
+    debounced_ms: int | None = None
+    """When the call was made, if it is debounced."""
+    is_edit: bool = False
+    unless_freed_after_ms: int | None = None
+
+
+class Free(_KeyCommand, frozen=True):
+    """Free a unique key, if it still has this grant."""
+
+    grant: str
+    freed_ms: int
+    debounced_ms: int | None = None
+    """When the job's latest call was made, if it is debounced."""
+
+
+class Offer(_Command, frozen=True):
+    """Ask the holder of a unique key whether it stands for a call. A debounced one is given as `call`."""
+
+    unique: str
+    request: Request
+    call: Call | None = None
+    seen: str = ""
+    """The holder's stamp, for which its queue has just been asked."""
+
+
+class Watch(_Command, frozen=True):
+    """Make sure that a job tells a watcher of its end."""
+
+    watcher: Watcher
+    enqueued_ms: int
+
+
+class MemberEnded(_Command, frozen=True):
+    """Count the job `ended`. For a parent, `entry` has its result or its failure."""
+
+    watcher: Watcher
+    ended: str
+    entry: Entry | None = None
+
+
+Reading: TypeAlias = ReadSteps | ReadMembers | Recall
+OfCaller: TypeAlias = Enqueue | Hold | Signal | Cancel | Withdrawn | Retry | Report | Keep
+OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Finish | Import | Wake
+Command: TypeAlias = OfClient | Take | Free | Offer | Watch | MemberEnded
+
+
+# --- answers --------------------------------------------------------------------------------------------
+
+
+class _Answer(Struct, frozen=True, omit_defaults=True, tag_field="answer", tag=str.lower):
+    pass
+
+
+class Done(_Answer, frozen=True):
+    """There is nothing more to say."""
+
+
+class Later(_Answer, frozen=True):
+    """The answer depends on something that the owner is still doing."""
+
+
+class Unknown(_Answer, frozen=True):
+    """The job has no record."""
+
+
+class Unconverted(_Answer, frozen=True):
+    """The steps that a released SDK has stored have to be imported first."""
+
+
+class Overtaken(_Answer, frozen=True):
+    """A later delivery has begun, or this one may no longer change the job."""
+
+
+class Refused(_Answer, frozen=True):
+    """An error for the caller."""
+
+    code: str
+    facts: dict[str, Any]
+    message: str
+
+    @classmethod
+    def of(cls, error: MillpondError) -> Refused:
+        facts = {name: it for name, it in error.facts().items() if name != "outcome"}
+        return cls(error.code, facts, str(error))
+
+    @property
+    def error(self) -> MillpondError:
+        return ERRORS[ErrorCode(self.code)](**self.facts)
+
+
+class Accepted(_Answer, frozen=True):
+    """This job stands for the call."""
+
+    job: str
+    is_new: bool = False
+
+
+class Described(_Answer, frozen=True):
+    """The job's status, without its arguments and its result."""
+
+    status: Status
+
+
+class Signalled(_Answer, frozen=True):
+    """The signal is stored. It does not count if an earlier one had another value."""
+
+    counts: bool
+
+
+class Page(_Answer, frozen=True):
+    """Some slots of a journal, which has `length` of them."""
+
+    now_ms: int
+    slots: tuple[Raw, ...] = ()
+    length: int = 0
+    wakes: int = 0
+    """How many signals and completed groups the job has got."""
+    advanced_at: int = 0
+    """The attempt that has stored the latest result."""
+    is_overfull: bool = False
+    has_released_steps: bool = False
+
+
+class Admitted(_Answer, frozen=True):
+    """The delivery is to run. `status` is None if the job has no record."""
+
+    status: Status | None
+    page: Page
+
+
+class Members(_Answer, frozen=True):
+    """The finished members of a batch."""
+
+    count: int
+    ids: tuple[str, ...] = ()
+
+
+class Taken(_Answer, frozen=True):
+    """The job has the unique key now, or could have it."""
+
+    grant: str = ""
+
+
+class Occupied(_Answer, frozen=True):
+    """The unique key names another job."""
+
+    job: str
+    grant: str
+
+
+class Unchecked(_Answer, frozen=True):
+    """The holder of a key has this message, which may have been purged. The applicant asks the queue."""
+
+    message: MessageName
+    stamp: str
+    may_be_scheduled: bool = False
+
+
+class Vacated(_Answer, frozen=True):
+    """The job does not need its unique key any more, since this time."""
+
+    at_ms: int = 0
+
+
+class Watched(_Answer, frozen=True):
+    """The job will tell its watcher of its end, or is about to."""
+
+    state: Literal["unfinished", "ended"]
+
+
+Answer: TypeAlias = (
+    Done
+    | Later
+    | Unknown
+    | Unconverted
+    | Overtaken
+    | Refused
+    | Accepted
+    | Described
+    | Signalled
+    | Page
+    | Admitted
+    | Members
+    | Taken
+    | Occupied
+    | Unchecked
+    | Vacated
+    | Watched
+)
+
+decode_command: Final[Callable[[bytes], Command]] = json.Decoder(Command).decode
+decode_client_command: Final[Callable[[bytes], OfClient]] = json.Decoder(OfClient).decode
+decode_answer: Final[Callable[[bytes], Answer]] = json.Decoder(Answer).decode
+"""All three raise ValueError."""

@@ -1,0 +1,166 @@
+"""The end of a job, however it comes about, and what follows from it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.journal import run_of
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import (
+    Answer,
+    Cancel,
+    Done,
+    Later,
+    Report,
+    Sighting,
+    Unconverted,
+    Unknown,
+    Withdrawn,
+)
+from millpond._core.tasks.owner.effects import edit_key, message_name
+from millpond._core.tasks.owner.records import (
+    described,
+    is_restored,
+    load,
+    owned_of,
+    posting,
+    save,
+    with_owned,
+    without_message,
+    woken,
+)
+from millpond._core.tasks.owner.steps import HEAD, Steps
+from millpond._core.tasks.ownership import Children
+from millpond._core.tasks.port import Found
+from millpond._core.tasks.status import FAILED_MS, Status, cancelled, concluded, kept_ms
+
+BULK_MS: Final = 60_000
+"""How long a caller that cancels many jobs has to take their messages back. Then the owner does."""
+
+
+def void_key(job: str) -> str:
+    """Return the key that says that a child was cancelled before it came."""
+    return f"void:{job}"
+
+
+def end(change: Change, status: Status) -> Status:
+    """Store a status that has just become final. Its journal will go with it, and its children are cancelled
+    with it. The effects of the new record free its key and tell its watchers.
+    """
+    status = replace(status, withdraw_ms=None)
+    if status.is_plain:
+        return save(change, status)
+    status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
+    if change.has(HEAD + run_of(status.call)):
+        steps = Steps.of(change, status)
+        steps.head.remove_ms = change.now_ms + (kept_ms(status, change.now_ms) or 0) + 1000
+        steps.save()
+        if status.phase == "cancelled":
+            status = with_owned(status, uncancelled=tuple(_children_of(steps)))
+    return save(change, status)
+
+
+def _children_of(steps: Steps) -> list[Children]:
+    groups = ((batch, steps.group(name)) for name, batch in steps.head.groups.items() if name)
+    return [Children(batch, 0, group.size) for batch, group in groups if group is not None]
+
+
+def end_unbegun(change: Change, status: Status) -> Status:
+    """As `end`, for an owned job that no worker has. Its message is taken out of the queue."""
+    return end(change, with_owned(status, stale=(*owned_of(status).stale, message_name(status))))
+
+
+def is_undecided(status: Status) -> bool:
+    """Whether the owner does not know yet if this job will stay or run. Other commands wait for that."""
+    return status.owned is not None and (status.owned.application is not None or status.owned.is_refusable)
+
+
+def lacks_import(change: Change, status: Status) -> bool:
+    """Whether the steps of a released SDK have to be imported first. If so, a waiting job gets a pass, which
+    imports them for callers that cannot.
+    """
+    if not owned_of(status).has_released_steps:
+        return False
+    if (awake := woken(change, status)) is not status:
+        save(change, awake)
+    return True
+
+
+def cancel(change: Change, command: Cancel) -> Answer:
+    """Cancel a job. One that a worker may have is cancelled when its queue has decided that (rule Q15)."""
+    status = load(change, command.job)
+    if status is None and command.is_child:
+        change.write(void_key(command.job), b"true", FAILED_MS)
+        return Done()
+    if status is None and command.call is not None:
+        status = Status(command.call)
+    if status is None or status.is_forgotten(change.now_ms):
+        return Unknown()
+    if is_undecided(status):
+        return Later()
+
+    if status.owned is not None and status.owned.edit_ms is not None:
+        change.require("send", status.call)
+        change.delete(edit_key(command.job))
+        status = save(change, with_owned(status, edit_ms=None))
+    if not status.is_final:
+        change.require("consume" if status.has_message else "send", status.call)
+        if not (command.has_imported or command.is_child) and lacks_import(change, status):
+            return Unconverted()
+        status = _cancelling(change, status, withdraws=command.withdraws)
+
+    is_at_work = bool(owned_of(status).stale) if status.is_final else not status.is_cancel_told
+    waits = not (command.is_child or command.withdraws)
+    return Later() if waits and is_at_work else described(status)
+
+
+def _cancelling(change: Change, status: Status, *, withdraws: bool) -> Status:
+    is_unbegun = status.has_owned_message and status.phase == "open" and not status.has_begun
+    if is_unbegun or not status.has_message:
+        ended = cancelled(with_owned(status), change.now_ms, may_have_run=False)
+        return end_unbegun(change, ended) if is_unbegun and not withdraws else end(change, ended)
+    withdraw_ms = change.now_ms + BULK_MS if withdraws else 0
+    if status.withdraw_ms is not None and status.withdraw_ms <= withdraw_ms:
+        return status
+    return save(change, replace(status, cancel_ms=status.cancel_ms or change.now_ms, withdraw_ms=withdraw_ms))
+
+
+def withdrawn(change: Change, command: Withdrawn) -> Answer:
+    """End a job whose message was settled for its cancellation."""
+    if (status := load(change, command.job)) is None:
+        return Unknown()
+    if status.cancel_ms is not None and not status.is_final and status.call.message_key == command.message:
+        may_have_run = status.holder is not None if status.has_owned_message else command.may_have_run
+        status = end(change, cancelled(status, change.now_ms, may_have_run=may_have_run))
+    return described(status)
+
+
+def report(change: Change, command: Report) -> Answer:
+    """Bring a job in line with its queue, unless the job has changed since the queue was asked (rule J7)."""
+    status = load(change, command.job)
+    if command.stamp != ("" if status is None else status.stamp):
+        return Done()
+    if status is None and command.call is not None:
+        status = Status(command.call)
+    if status is None or status.is_final or not status.has_message:
+        return Done()
+    if command.sighting is None and status.has_owned_message:  # only the owner's check tells why it is gone
+        return Done()
+    return described(reconciled(change, status, command.sighting))
+
+
+def reconciled(change: Change, status: Status, sighting: Sighting | None) -> Status:
+    """End a job whose message is settled or dead, and send a message again that its queue has never had."""
+    if sighting is not None and sighting.topic != "same" and is_restored(change, status):
+        if sighting.topic == "missing":
+            return status
+        sighting = None
+    is_lost = sighting is None and status.has_owned_message
+    if is_lost and status.phase == "open" and status.cancel_ms is None:
+        again = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0)
+        return save(change, posting(change, without_message(again, status.call, discards=False)))
+    found = None if sighting is None else Found(sighting.place, b"", sighting.failures, sighting.reason)
+    final = concluded(status, found, change.now_ms)
+    return status if final is None else end(change, final)

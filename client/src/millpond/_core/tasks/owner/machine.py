@@ -1,0 +1,354 @@
+"""The one function that decides every change of a job, and the changes that come from the owner itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import check_call, is_id
+from millpond._core.tasks.owner import batches, ending, running, starting, unique
+from millpond._core.tasks.owner import commands as c
+from millpond._core.tasks.owner.change import Change, Cold, Rights, allow_all
+from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Sighting
+from millpond._core.tasks.owner.effects import (
+    CANCELLED_TOGETHER,
+    Discard,
+    Effect,
+    Find,
+    Post,
+    Send,
+    Withdraw,
+    counts_for,
+    effects_of,
+    message_name,
+    timer_of,
+)
+from millpond._core.tasks.owner.records import (
+    is_restored,
+    load,
+    may_be_scheduled,
+    owned_of,
+    posted,
+    posting,
+    save,
+    with_owned,
+    with_watcher,
+    woken,
+)
+from millpond._core.tasks.owner.steps import HEAD, remove_if_forgotten
+from millpond._core.tasks.ownership import Request
+from millpond._core.tasks.port import Withdrawal
+from millpond._core.tasks.status import JOB, Status
+from millpond.wire.errors import InvalidRequest, MillpondError
+
+LOCAL_ROUNDS_MAX: Final = 16
+LOCAL_BYTES_MAX: Final = 1 << 20
+"""Commands for the same partition are decided within the change that makes them, up to these bounds."""
+
+
+class Posted(NamedTuple):
+    """The queue has a message."""
+
+    place: str
+
+
+class Unsure(NamedTuple):
+    """It is not known whether the queue has a message."""
+
+
+class Searched(NamedTuple):
+    """Where a message is, and what a withdrawal has done to it."""
+
+    sighting: Sighting | None
+    withdrawal: Withdrawal | None = None
+
+
+Outcome: TypeAlias = Answer | Posted | Unsure | Searched
+
+
+class Performed(NamedTuple):
+    """The outcome of an effect of the record with this key."""
+
+    key: str
+    effect: Effect
+    outcome: Outcome
+
+
+class Tick(NamedTuple):
+    """The record with this key is due."""
+
+    key: str
+
+
+Input: TypeAlias = Command | Performed | Tick
+
+
+def decide(change: Change, given: Input, rights: Rights = allow_all) -> Answer:
+    """Decide a command, and the commands that follow from it within the partition. An error is an answer, and
+    leaves no write. Raises Cold.
+    """
+    savepoint = change.savepoint
+    try:
+        answer = _decide_one(change, given, rights)
+        if _decide_local_effects(change, savepoint) and isinstance(answer, Later):
+            answer = _decide_one(change, given, rights)
+    except Cold:
+        change.roll_back(savepoint)
+        raise
+    except MillpondError as error:
+        change.roll_back(savepoint)
+        return Refused.of(error)
+    except (ValueError, OverflowError, RecursionError) as error:  # any writer of the topic can spoil a record
+        change.roll_back(savepoint)
+        return Refused.of(
+            InvalidRequest(reason=f"the command or the record of {given.key} is not valid: {error}")
+        )
+    return answer
+
+
+def _decide_one(change: Change, given: Input, rights: Rights) -> Answer:
+    if not isinstance(given, Performed | Tick):
+        _check(given)
+    change.require = rights
+    try:
+        return _HANDLERS[type(given)](change, given) or c.Done()
+    finally:
+        change.require = allow_all
+
+
+def _check(command: Command) -> None:
+    """Raise ValueError unless a command is about one job with a valid id and queue."""
+    delivery = getattr(command, "delivery", None)
+    call = getattr(command if delivery is None else delivery, "call", None)
+    if not is_id(command.job):
+        raise ValueError("it names no job")
+    if call is not None:
+        check_call(call)
+        if call.id != command.job and not isinstance(command, c.Offer):
+            raise ValueError("it names two jobs")
+
+
+def _decide_local_effects(change: Change, savepoint: int) -> bool:
+    """Decide the outgoing commands that stay in this partition. Returns whether there were any."""
+    has_decided = False
+    for _ in range(LOCAL_ROUNDS_MAX):
+        keys, savepoint = change.keys_since(savepoint), change.savepoint
+        for key in keys:
+            for effect in effects_for(change, key):
+                is_local = isinstance(effect, Send) and len(effect.commands) == 1
+                if (
+                    isinstance(effect, Send)
+                    and is_local
+                    and change.partition.is_local(effect.commands[0].key)
+                ):
+                    has_decided |= _decide_locally(change, key, effect)
+        if change.savepoint == savepoint:
+            break
+    return has_decided
+
+
+def _decide_locally(change: Change, key: str, effect: Send) -> bool:
+    if change.size_bytes > LOCAL_BYTES_MAX:
+        return False
+    savepoint = change.savepoint
+    try:
+        answer = _decide_one(change, effect.commands[0], allow_all)
+    except (MillpondError, ValueError, Cold):  # the effect stays, and is sent as to any other owner
+        change.roll_back(savepoint)
+        return False
+    if isinstance(answer, Later | c.Unchecked):
+        return False
+    _performed(change, Performed(key, effect, answer))
+    return True
+
+
+def effects_for(change: Change, key: str) -> list[Effect]:
+    """Return what is to be done now for the record with this key. Raises Cold and ValueError."""
+    write = change.written.get(key)
+    if not key.startswith(JOB) or (write is not None and (write.mark is None or write.mark.due_ms)):
+        return []
+    status = load(change, key.removeprefix(JOB))
+    return [] if status is None else effects_of(change, status)[0]
+
+
+def checks_for(change: Change, key: str) -> list[Effect]:
+    """Return the questions that show whether a job still has what it waits for (rules J6 and J7). Raises Cold
+    and ValueError.
+    """
+    status = load(change, key.removeprefix(JOB))
+    if status is None or status.is_final:
+        return []
+    if status.has_message:
+        return [Find(message_name(status), status.stamp)]
+    return batches.checks_of(change, status)
+
+
+# --- the owner's own inputs -----------------------------------------------------------------------------
+
+
+def _tick(change: Change, tick: Tick) -> None:
+    if tick.key.startswith(HEAD):
+        remove_if_forgotten(change, tick.key.removeprefix(HEAD))
+        return
+    status = load(change, tick.key.removeprefix(JOB))
+    if status is None or status.is_final or status.owned is None:
+        return
+    if timer_of(status, status.owned) > change.now_ms:
+        return
+    if status.has_message:
+        ending.end_unbegun(change, status.ended("expired", change.now_ms))
+    else:
+        save(change, woken(change, status) if status.is_suspended else posting(change, status))
+
+
+def _performed(change: Change, performed: Performed) -> None:
+    """Store the outcome of an effect, unless the job has changed so that it no longer matters."""
+    key, effect, outcome = performed
+    if (status := load(change, key.removeprefix(JOB))) is None:
+        return
+    owned = owned_of(status)
+    match effect:
+        case Post() if owned.stage == "posting" and owned.token == effect.message.key:
+            _after_post(change, status, outcome)
+        case Post() if isinstance(outcome, Posted) and _lacks_place(status, effect, outcome):
+            save(change, with_owned(status, place=outcome.place))
+        case Discard() if effect.message in owned.stale:
+            save(change, with_owned(status, stale=tuple(it for it in owned.stale if it != effect.message)))
+        case Withdraw() if isinstance(outcome, Searched):
+            _after_withdrawal(change, status, effect, outcome)
+        case Find() if isinstance(outcome, Searched) and status.stamp == effect.stamp and not status.is_final:
+            if outcome.sighting is not None or not may_be_scheduled(status):
+                ending.reconciled(change, status, outcome.sighting)
+        case Send() if not isinstance(outcome, Posted | Unsure | Searched):
+            _after_send(change, status, effect, outcome)
+
+
+def _lacks_place(status: Status, post: Post, outcome: Posted) -> bool:
+    """Whether a worker has begun a job before its queue's answer said where the message is."""
+    owned = owned_of(status)
+    return owned.token == post.message.key and owned.place != outcome.place and not status.is_final
+
+
+def _after_post(change: Change, status: Status, outcome: Outcome) -> None:
+    if isinstance(outcome, Posted):
+        save(change, posted(change, status, outcome.place))
+    elif isinstance(outcome, Refused) and owned_of(status).is_refusable:
+        starting.refuse(change, status, outcome)
+    elif isinstance(outcome, Refused):  # the topic of its queue is missing
+        if status.is_final:
+            ending.end(change, status)
+        elif not is_restored(change, status):
+            ending.end(change, status.ended("expired", change.now_ms))
+    else:  # the message may have arrived, so the next one must not have the same key
+        save(change, posting(change, status))
+
+
+def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome: Searched) -> None:
+    sighting, withdrawal = outcome
+    if status.is_final or status.call.message_key != effect.message.key or withdrawal is None:
+        return
+    if withdrawal.is_cancelled or sighting is None or sighting.place == "settled":
+        is_unposted = not withdrawal.is_cancelled and sighting is None and may_be_scheduled(status)
+        may_have_run = withdrawal.may_have_run and not is_unposted
+        ending.withdrawn(change, c.Withdrawn(status.call.id, effect.message.key, may_have_run))
+    elif sighting.place == "dead" and status.stamp == effect.stamp:
+        ending.reconciled(change, status, sighting)
+    elif not status.is_cancel_told:
+        save(change, replace(status, is_cancel_told=True))
+
+
+def _after_send(change: Change, status: Status, effect: Send, answer: Answer) -> None:
+    owned, command = owned_of(status), effect.commands[0]
+    if isinstance(command, c.Watch):
+        if isinstance(answer, c.Unknown):
+            batches.member_missing(change, status, command, was_sent=effect.was_sent)
+        return
+    if effect not in effects_of(change, status)[0]:
+        return
+    match command:
+        case c.Take() | c.Offer() if owned.application is not None:
+            starting.application_answered(change, status, owned.application, answer)
+        case _ if isinstance(answer, Refused):  # accepted work waits until its target has room
+            return
+        case c.Free():
+            save(change, with_owned(status, grant=""))
+        case c.MemberEnded():
+            save(
+                change,
+                with_owned(status, watchers=tuple(it for it in owned.watchers if it != command.watcher)),
+            )
+        case c.Cancel():
+            first, *others = owned.uncancelled
+            rest = replace(first, start=first.start + CANCELLED_TOGETHER)
+            save(
+                change,
+                with_owned(status, uncancelled=(rest, *others) if rest.start < rest.size else (*others,)),
+            )
+        case c.Enqueue():
+            starting.edit_handed_over(change, status, command, answer)
+
+
+# --- small commands -------------------------------------------------------------------------------------
+
+
+def _watch(change: Change, command: c.Watch) -> Answer:
+    """Add a watcher. The answer is Accepted if another job stands for this one, and Unknown if none does."""
+    if (status := load(change, command.job)) is None:
+        return starting.recall(change, c.Recall(command.job, command.enqueued_ms))
+    if ending.is_undecided(status):
+        return c.Watched("unfinished")
+    has_ended = counts_for(status, command.watcher)
+    if not has_ended and status.is_forgotten(change.now_ms):
+        return c.Unknown()
+    if (watched := with_watcher(status, command.watcher)) is not status:
+        save(change, watched)
+    return c.Watched("ended" if has_ended else "unfinished")
+
+
+def _keep(change: Change, command: c.Keep) -> None:
+    if (status := load(change, command.job)) is not None and status.is_final:
+        save(change, status)
+
+
+def _report(change: Change, command: c.Report) -> Answer:
+    """As `ending.report`, and open a failed job again whose dead letter was redriven."""
+    status, sighting = load(change, command.job), command.sighting
+    is_failed = status is not None and status.phase == "failed" and status.stamp == command.stamp
+    if status is None or not is_failed or sighting is None or sighting.place in ("dead", "settled"):
+        return ending.report(change, command)
+    request = Request(f"{command.job}:{command.stamp}")
+    if note := starting.take_note(change, starting.request_note_key(request.id)):
+        return note
+    if not ending.is_undecided(status):
+        starting.apply_again(change, status, "redrive", request)
+    return Later() if status.call.is_unique else c.Done()
+
+
+_HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
+    c.Enqueue: starting.enqueue,
+    c.Retry: starting.retry,
+    c.Offer: starting.offer,
+    c.Recall: starting.recall,
+    c.Take: unique.take,
+    c.Free: unique.free,
+    c.Begin: running.begin,
+    c.Store: running.store,
+    c.ReadSteps: running.read_steps,
+    c.Import: running.import_steps,
+    c.Suspend: running.suspend,
+    c.Signal: running.signal,
+    c.Finish: running.finish,
+    c.Cancel: ending.cancel,
+    c.Withdrawn: ending.withdrawn,
+    c.Report: _report,
+    c.Keep: _keep,
+    c.Hold: batches.hold,
+    c.MemberEnded: batches.member_ended,
+    c.ReadMembers: batches.read_members,
+    c.Wake: batches.wake,
+    c.Watch: _watch,
+    Tick: _tick,
+    Performed: _performed,
+}

@@ -1,0 +1,98 @@
+"""Does the effects of committed records, through whatever a backend has for queues and for other owners."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.owner.commands import (
+    Accepted,
+    Answer,
+    Command,
+    Done,
+    Later,
+    Offer,
+    Refused,
+    Report,
+    Sighting,
+    Unchecked,
+    Watch,
+)
+from millpond._core.tasks.owner.effects import Discard, Effect, Find, Post, Send, Withdraw
+from millpond._core.tasks.owner.machine import Outcome, Posted, Searched
+from millpond._core.tasks.ownership import MessageName
+from millpond._core.tasks.port import Found, Withdrawal
+
+OFFERS_MAX: Final = 4
+"""How often the holder of a key is asked in a row while a worker keeps changing it."""
+
+
+class Surroundings(Protocol):
+    """What an owner reaches outside its partition. A method that raises has decided nothing, except that
+    `post` may have posted unless its error says otherwise.
+    """
+
+    async def post(self, post: Post) -> str:
+        """Append a message once, and return its place."""
+
+    async def find(self, message: MessageName) -> Sighting | None:
+        """Return where a message is. None: its topic does not have it."""
+
+    async def withdraw(self, message: MessageName) -> Withdrawal:
+        """Cancel a message that is in its queue, and wait a moment for its handler to stop."""
+
+    async def discard(self, message: MessageName) -> None:
+        """Cancel a message that is in its queue, or remove its dead letter."""
+
+    async def send(self, commands: Sequence[Command]) -> list[Answer]:
+        """Have commands decided by their owners."""
+
+
+def sighting_of(found: Found | None) -> Sighting | None:
+    """Return what an owner has to know about a message that was found."""
+    return None if found is None else Sighting(found.place, found.failures, found.reason)
+
+
+async def perform(surroundings: Surroundings, effect: Effect) -> Outcome:
+    """Do one effect. Later means that it has to be done again. Raises the errors of the surroundings."""
+    match effect:
+        case Post():
+            return Posted(await surroundings.post(effect))
+        case Find():
+            return Searched(await surroundings.find(effect.message))
+        case Withdraw():
+            withdrawal = await surroundings.withdraw(effect.message)
+            return Searched(
+                None if withdrawal.is_cancelled else await surroundings.find(effect.message), withdrawal
+            )
+        case Discard():
+            await surroundings.discard(effect.message)
+            return Done()
+        case Send():
+            return await _send(surroundings, effect.commands)
+
+
+async def _send(surroundings: Surroundings, commands: Sequence[Command]) -> Answer:
+    answers = await surroundings.send(commands)
+    last, answer = commands[-1], answers[-1]
+    if isinstance(last, Offer) and isinstance(answer, Unchecked):
+        return await _offer_again(surroundings, last, answer)
+    if isinstance(last, Watch) and isinstance(answer, Accepted):  # a unique job stands for this member
+        (answer,) = await surroundings.send([replace(last, job=answer.job)])
+        return answer
+    return next((each for each in answers if isinstance(each, Later | Refused)), answer)
+
+
+async def _offer_again(surroundings: Surroundings, offer: Offer, holder: Unchecked) -> Answer:
+    """Compare the holder of a key with its queue, and then ask it again (rules J5 and J7)."""
+    for _ in range(OFFERS_MAX):
+        sighting = await surroundings.find(holder.message)
+        is_news = sighting is not None or not holder.may_be_scheduled
+        reports = [Report(offer.job, holder.stamp, sighting)] if is_news else []
+        *_, answer = await surroundings.send([*reports, replace(offer, seen=holder.stamp)])
+        if not isinstance(answer, Unchecked):
+            return answer
+        holder = answer
+    return Later()

@@ -1,0 +1,148 @@
+"""Reads and writes the record of a job, and makes the transitions that several commands share."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import Described
+from millpond._core.tasks.owner.effects import effects_of, message_name, owed_effects
+from millpond._core.tasks.ownership import Owned, Watcher
+from millpond._core.tasks.status import JOB, Status, decode_status, put_of
+from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
+
+RELEASED_GRANT: Final = "released"
+"""Stands for the grant of a job that took its unique key with a released SDK."""
+WATCHERS_MAX: Final = 100
+"""How many watchers an unfinished job stores. Further ones learn of its end by their checks (rule J6)."""
+
+
+def load(change: Change, job: str) -> Status | None:
+    """Return a job's status. An owner's part that a client may have forged is left out."""
+    if (kept := change.read(JOB + job)) is None:
+        return None
+    status = decode_status(kept.value)
+    if status.call.id != job:
+        raise ValueError(f"the record of job {job} is that of {status.call.id}")
+    is_trusted = kept.is_protected or status.owned is None or _is_closed(status)
+    return status if is_trusted else replace(status, owned=None)
+
+
+def _is_closed(status: Status) -> bool:
+    """Whether a job is done, and nothing more follows from that. Its record needs no protection."""
+    owned = owned_of(status)
+    return status.phase == "done" and owned.edit_ms is None and not owed_effects(status, owned)
+
+
+def save(change: Change, status: Status) -> Status:
+    """Write a status with its mark. It does not expire while something is still to be done for it."""
+    effects, due_ms = effects_of(change, status)
+    due_ms = 0 if effects else due_ms
+    owned, mark = status.owned, None
+    if (owned is not None and not _is_closed(status)) or due_ms != NEVER_MS:
+        is_waiting = owned is not None and owned.stage == "asleep" and owned.has_groups
+        is_checked = owned is not None and not status.is_final and (owned.stage == "sent" or is_waiting)
+        mark = Mark(owned is not None, is_checked, due_ms)
+    put = put_of(status, 0, change.now_ms)
+    change.write(put.key, put.value, put.ttl_ms if due_ms == NEVER_MS else None, mark)
+    return status
+
+
+def described(status: Status) -> Described:
+    """Return the answer that describes a job."""
+    return Described(without_values(status))
+
+
+def without_values(status: Status) -> Status:
+    """Leave out what may be large, and what the sender of a command has or does not need."""
+    return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
+
+
+def owned_of(status: Status) -> Owned:
+    """Return the owner's part of a status, or the one that takes over a job without an owner (rule J9)."""
+    if status.owned is not None:
+        return status.owned
+    call = status.call
+    return Owned(
+        "asleep" if status.phase == "held" else "sent",
+        grant=RELEASED_GRANT if call.key else "",
+        awaits_batch=call.batch_size is not None and not call.token,
+        has_released_steps=status.has_steps,
+    )
+
+
+def with_owned(status: Status, **changes: Any) -> Status:
+    """Change the owner's part of a status. A job without an owner gets one."""
+    return replace(status, owned=replace(owned_of(status), **changes))
+
+
+def may_be_with_released_worker(status: Status) -> bool:
+    """Whether a released worker may be running a job. It could not store the end in a protected record."""
+    return status.owned is None and status.phase in ("open", "failing") and not status.is_suspended
+
+
+def with_watcher(status: Status, watcher: Watcher) -> Status:
+    """Make a job tell a watcher of its end. If it stays as it is, the watcher's checks find out (rule J6)."""
+    watchers = owned_of(status).watchers
+    if may_be_with_released_worker(status):
+        return status
+    if watcher in watchers or (len(watchers) >= WATCHERS_MAX and not status.is_final):
+        return status
+    is_adopted = status.is_adopted or status.call.member != watcher.member
+    return replace(with_owned(status, watchers=(*watchers, watcher)), is_adopted=is_adopted)
+
+
+def without_message(status: Status, call: Call, *, discards: bool) -> Status:
+    """Give a job this call, and let its current message count no longer."""
+    stale = owned_of(status).stale
+    if discards and status.has_message:
+        stale = (*stale, message_name(status))
+    status = with_owned(status, stage="asleep", wake_ms=None, token="", place="", stale=stale)
+    call = replace(call, token=NO_MESSAGE, claim=None)
+    return replace(status, call=call, phase="held", holder=None, has_begun=False)
+
+
+def posting(change: Change, status: Status) -> Status:
+    """Give a job without a message a new token, under which the owner then posts one."""
+    token = change.tokens[JOB + status.call.id] = change.new_id()
+    return with_owned(status, stage="posting", token=token, wake_ms=None)
+
+
+def posted(change: Change, status: Status, place: str) -> Status:
+    """Note that a job's message is in its queue."""
+    status = with_owned(status, stage="sent", place=place, home=change.partition.home, is_refusable=False)
+    call = replace(status.call, token=owned_of(status).token)
+    return replace(status, call=call, phase="open" if status.phase == "held" else status.phase)
+
+
+def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
+    """Let a job without a message sleep until this time, or post its message at once."""
+    if wake_ms is not None and wake_ms > change.now_ms:
+        return with_owned(status, stage="asleep", wake_ms=wake_ms, is_refusable=False)
+    return posting(change, status)
+
+
+def resumed(call: Call, due_ms: int | None) -> Call:
+    """Return the call of a job's next pass."""
+    planned_ms = call.first_due_ms
+    return replace(call, due_ms=due_ms, planned_ms=planned_ms, expires_ms=None, is_resumed=True, pause=None)
+
+
+def woken(change: Change, status: Status) -> Status:
+    """Give a job that waits in a step its next pass. Any other job stays as it is."""
+    if not status.is_suspended:
+        return status
+    return posting(change, without_message(status, resumed(status.call, change.now_ms), discards=True))
+
+
+def may_be_scheduled(status: Status) -> bool:
+    """Whether a job's message may still wait for its time outside its queue, where owners do not look."""
+    return status.call.due_ms is not None and not status.has_owned_message and status.holder is None
+
+
+def is_restored(change: Change, status: Status) -> bool:
+    """Whether a record comes from a backup. The topic of its queue may then be restored later (rule J7)."""
+    return owned_of(status).home != change.partition.home

@@ -1,0 +1,309 @@
+"""The commands of workers, and signals: what happens between a job's first delivery and its end (rule J4)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call
+from millpond._core.tasks.endings import after_attempt
+from millpond._core.tasks.journal import JOURNAL_BYTES_MAX, STEPS_MAX, Entry, digest_of, journal_too_large
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import (
+    Admitted,
+    Answer,
+    Begin,
+    Delivery,
+    Done,
+    Finish,
+    Import,
+    Later,
+    Overtaken,
+    ReadSteps,
+    Signal,
+    Signalled,
+    Store,
+    Suspend,
+    Unconverted,
+    Unknown,
+)
+from millpond._core.tasks.owner.ending import end, is_undecided, lacks_import
+from millpond._core.tasks.owner.records import (
+    described,
+    load,
+    owned_of,
+    planned,
+    posted,
+    posting,
+    resumed,
+    save,
+    with_owned,
+    without_message,
+    without_values,
+    woken,
+)
+from millpond._core.tasks.owner.starting import apply_again, request_note_key, take_note, with_waiting_edit
+from millpond._core.tasks.owner.steps import Steps
+from millpond._core.tasks.ownership import Request
+from millpond._core.tasks.status import Status, View, cancelled, has_expired, remembered_ms
+from millpond.wire.errors import Forbidden, InvalidRequest, RecordTooLarge
+
+
+def _status_for(change: Change, delivery: Delivery) -> tuple[Status | None, Status | None]:
+    """Return what is stored about a delivery's job, and its status if the delivery's message counts."""
+    call = delivery.call
+    stored = load(change, call.id)
+    if stored is None or stored.owned is None:  # a client may have written it
+        change.require("consume", call if stored is None else stored.call)
+    if stored is None:
+        is_plain = not call.token and call.arguments != NULL
+        return None, Status(call) if is_plain else None
+    owned = stored.owned
+    if owned is not None and owned.stage == "posting" and owned.token == call.token:
+        return stored, posted(change, stored, "")  # the worker is quicker than the queue's answer
+    is_current = stored.call.token == call.token and stored.phase != "held"
+    return stored, stored if is_current else None
+
+
+def _plain(call: Call | None) -> Status | None:
+    """Return the status of a job that has only its message, if a caller has brought that."""
+    return None if call is None else Status(call)
+
+
+def _may_change(status: Status, delivery: Delivery) -> bool:
+    """Whether a delivery is the one that has begun last, or a later one."""
+    return status.holder is None or status.holder[2] == delivery.id or status.holder[:2] < delivery.rank
+
+
+def _held_by(status: Status, delivery: Delivery) -> Status:
+    return replace(status, has_begun=True, holder=(*delivery.rank, delivery.id))
+
+
+def _with_steps(status: Status, trace: tuple[str, str] | None) -> Status:
+    """Return the status of a job that gets a journal, and so an owner."""
+    owned = owned_of(status)
+    return replace(status, has_steps=True, owned=owned if owned.trace else replace(owned, trace=trace))
+
+
+# --- beginning ------------------------------------------------------------------------------------------
+
+
+def begin(change: Change, command: Begin) -> Answer:
+    """Decide whether a delivery runs. If not, the answer is Unknown, Overtaken or the job's status."""
+    delivery = command.delivery
+    if note := take_note(change, request_note_key(delivery.id)):
+        return note
+    stored, status = _status_for(change, delivery)
+    if status is None:
+        return Unknown()
+    if owned_of(status).application is not None:
+        return Later()
+    if _is_new_redrive(stored, delivery):
+        apply_again(change, status, "redrive", Request(delivery.id))
+        stored, status = _status_for(change, delivery)
+        if status is None or is_undecided(status):
+            return Later()
+
+    if status.phase != "open":
+        return described(status if status is stored else save(change, status))
+    if status.holder is not None and status.holder[:2] > delivery.rank:
+        return Overtaken()
+    if status.cancel_ms is not None:
+        return described(end(change, cancelled(status, change.now_ms, may_have_run=command.may_have_run)))
+    if has_expired(status.call, change.now_ms) and not delivery.is_redriven and not _is_own(status, delivery):
+        return described(end(change, status.ended("expired", change.now_ms)))
+
+    if not status.is_plain:
+        status = with_owned(status)
+    if (status.owned is not None or command.stores_start) and not _is_own(status, delivery):
+        stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
+    return Admitted(stored and without_values(stored), Steps.of(change, status).page(status, 0))
+
+
+def _is_own(status: Status, delivery: Delivery) -> bool:
+    return status.holder is not None and status.holder[2] == delivery.id
+
+
+def _is_new_redrive(stored: Status | None, delivery: Delivery) -> bool:
+    """Whether a delivery is of a dead letter that was redriven after its job had failed."""
+    if not delivery.is_redriven or stored is None:
+        return delivery.is_redriven
+    if stored.phase not in ("failing", "failed") or _is_own(stored, delivery):
+        return False
+    if stored.phase == "failing" and stored.holder is not None:
+        was_redriven, attempt, _ = stored.holder
+        return not (was_redriven and attempt < delivery.attempt)  # or its worker died before it said so
+    return True
+
+
+def _without_unbegun_attempts(change: Change, status: Status, command: Begin) -> Status:
+    """Take off the attempts that the queue has counted for workers that died before the start (rule Q6)."""
+    call, lost, since_ms = status.call, command.delivery.attempt - 1, command.starts_stored_since_ms
+    if since_ms is None or status.holder is not None or status.attempts > status.earlier_attempts:
+        return status
+    if not status.has_owned_message:
+        may_be_forgotten = change.now_ms >= remembered_ms(call)
+        if may_be_forgotten or max(call.enqueued_ms, call.due_ms or 0) <= since_ms:
+            return status
+    return replace(status, unbegun_attempts=lost, earlier_attempts=status.earlier_attempts - lost)
+
+
+# --- steps ----------------------------------------------------------------------------------------------
+
+
+def store(change: Change, command: Store) -> Answer:
+    """Add to the journal for the delivery that has the job. Without entries, only check that it has."""
+    delivery, entries = command.delivery, command.entries
+    stored, status = _status_for(change, delivery)
+    if status is None or status.phase != "open":
+        return Overtaken()
+    if command.takes_over and (status.holder is None or status.holder[:2] <= delivery.rank):
+        stored = status = save(change, _held_by(status, delivery))
+    if not _may_change(status, delivery):
+        return Overtaken()
+    goes_on = not entries or any(entry.kind == "jobs" and entry.state == "waiting" for entry in entries)
+    if goes_on and status.cancel_ms is not None:  # a result that it has computed is still worth keeping
+        return Overtaken()
+
+    steps, name = Steps.of(change, status), f"{delivery.id}:{command.seen}"
+    if entries and steps.head.last_store != name:
+        change.partition.check_room()
+        if steps.head.size_bytes + sum(len(entry.value) for entry in entries) > JOURNAL_BYTES_MAX:
+            raise journal_too_large()
+        steps.head.last_store = name
+        steps.append(entries, command.attempt)
+        steps.save()
+        if (status := _with_steps(_held_by(status, delivery), delivery.trace)) != stored:
+            save(change, status)
+    return steps.page(status, command.seen)
+
+
+def read_steps(change: Change, command: ReadSteps) -> Answer:
+    """Return a page of a job's journal."""
+    status = load(change, command.job)
+    return Unknown() if status is None else Steps.of(change, status).page(status, command.start)
+
+
+def import_steps(change: Change, command: Import) -> Answer:
+    """Add what a released SDK has stored to a job's journal."""
+    status = load(change, command.job) or _plain(command.call)
+    if status is None:
+        return Unknown()
+    if status.owned is None:
+        _require_use(change, status.call)
+    if command.entries:
+        status = _appended(change, status, command.entries, None)
+    if status.owned is not None or status.has_steps:
+        is_left = owned_of(status).has_released_steps and not command.is_last
+        status = with_owned(status, has_released_steps=is_left)
+        (end if status.is_final else save)(change, status)
+    return Done()
+
+
+def _require_use(change: Change, call: Call) -> None:
+    """Raise Forbidden unless the sender of a command is a caller or a worker of a job's queue."""
+    try:
+        change.require("send", call)
+    except Forbidden:
+        change.require("consume", call)
+
+
+def _appended(
+    change: Change, status: Status, entries: Sequence[Entry], trace: tuple[str, str] | None
+) -> Status:
+    steps = Steps.of(change, status)
+    steps.append(entries)
+    steps.save()
+    return _with_steps(status, trace)
+
+
+def suspend(change: Change, command: Suspend) -> Answer:
+    """Let a job wait without a message. It goes on at once if its pass has missed a signal or a child."""
+    delivery, pause, outcome = command.delivery, command.pause, command.outcome
+    _, status = _status_for(change, delivery)
+    if status is None:
+        return Done()
+    if status.phase != "open" or not _may_change(status, delivery):
+        return Overtaken()
+    change.require("send", status.call)
+    status = _with_steps(status, delivery.trace)
+    if outcome.entries:
+        status = _appended(change, status, outcome.entries, None)
+    status = replace(status, progress=outcome.progress or status.progress)
+    if status.cancel_ms is not None:
+        end(change, cancelled(status, change.now_ms, may_have_run=True))
+        return Done()
+
+    head = Steps.of(change, status).head
+    wake_ms = pause.wake_ms or None
+    status = without_message(status, resumed(status.call, wake_ms), discards=False)
+    # The queue counts the attempts of the next message from 1.
+    status = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0, unfit_since_ms=None)
+    status = with_owned(status, has_groups=any(head.groups), home=change.partition.home)
+    if head.wakes > pause.seen or (wake_ms is not None and wake_ms <= change.now_ms):
+        status = posting(change, status)
+    else:
+        status = replace(status, call=replace(status.call, pause=pause))
+        status = status if wake_ms is None else planned(change, status, wake_ms)
+    save(change, status)
+    return Done()
+
+
+def signal(change: Change, command: Signal) -> Answer:
+    """Store a signal, unless an earlier one of its name or its deadline has come first."""
+    name, value = command.name, command.value
+    if len(value) > VALUE_BYTES_MAX:
+        raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+    stored = load(change, command.job)
+    status = stored or _plain(command.call)
+    if status is None or status.is_forgotten(change.now_ms):
+        return Unknown()
+    if is_undecided(status):
+        return Later()
+    if not status.is_final:
+        change.require("send", status.call)
+    if not command.has_imported and lacks_import(change, status):
+        return Unconverted()
+
+    steps = Steps.of(change, status)
+    known = steps.signal(name)
+    if known is not None and known.state == "sent":
+        return Signalled(known.digest == digest_of(value))
+    is_late = known is not None and known.until_ms is not None and known.until_ms <= change.now_ms
+    if status.is_final or is_late or (known is not None and known.state == "timed_out"):
+        why = f"job {command.job} is {View(status).state}" if status.is_final else "its wait has timed out"
+        raise InvalidRequest(reason=f"the signal {name!r} comes too late: {why}")
+    if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > JOURNAL_BYTES_MAX:
+        raise InvalidRequest(reason=f"job {command.job} has as many signals, or bytes of steps, as it may")
+    change.partition.check_room()
+
+    entry = Entry(name, "sent", change.now_ms, "signal", value=value)
+    if (status := woken(change, _appended(change, status, [entry], command.trace))) != stored:
+        save(change, status)
+    return Signalled(counts=True)
+
+
+# --- finishing ------------------------------------------------------------------------------------------
+
+
+def finish(change: Change, command: Finish) -> Answer:
+    """Store the end of an attempt. The answer is Unknown, Overtaken or the job's status."""
+    delivery, outcome = command.delivery, command.outcome
+    stored, status = _status_for(change, delivery)
+    if status is None:
+        return Unknown()
+    if status.is_final:
+        return described(status)
+    if outcome.is_fenced and not _may_change(status, delivery):
+        return Overtaken()
+
+    if outcome.entries:
+        status = _appended(change, status, outcome.entries, delivery.trace)
+    status = after_attempt(status, outcome, delivery.attempt)
+    if status.is_final:
+        return described(end(change, status))
+    if (replaced := with_waiting_edit(change, status)) is not status:
+        save(change, replaced)
+        return Unknown()
+    return described(status if status == stored else save(change, status))

@@ -1,0 +1,455 @@
+"""How a job starts or starts again: its id, its unique key, `debounce`, a retry and a redrive (rule J5).
+
+A job that needs a key is stored first, with an application, and cannot run yet. If another job turns out to
+stand for the call, the record goes, and a *note* keeps the answer for the command that waits for it.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.owner.batches import waiting_again
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import (
+    Accepted,
+    Answer,
+    Enqueue,
+    Free,
+    Later,
+    Occupied,
+    Offer,
+    Recall,
+    Refused,
+    Retry,
+    Taken,
+    Unchecked,
+    Unknown,
+    Vacated,
+    decode_answer,
+)
+from millpond._core.tasks.owner.effects import Edit, edit_key, edit_of, message_name, owed_effects
+from millpond._core.tasks.owner.ending import end, is_undecided, void_key
+from millpond._core.tasks.owner.records import (
+    described,
+    load,
+    may_be_scheduled,
+    may_be_with_released_worker,
+    owned_of,
+    planned,
+    posting,
+    save,
+    with_owned,
+    with_watcher,
+    without_message,
+)
+from millpond._core.tasks.owner.steps import Steps
+from millpond._core.tasks.owner.unique import free
+from millpond._core.tasks.ownership import Application, Owned, Request
+from millpond._core.tasks.status import DONE_MS_MIN, JOB, Status, cancelled
+from millpond.wire.errors import InvalidRequest
+from millpond.wire.jobs import NO_MESSAGE
+
+RESENT_MS: Final = 600_000
+"""How long the note of a call stays that only its own caller can send again."""
+
+
+# --- notes ----------------------------------------------------------------------------------------------
+
+
+def stored_note_key(job: str, enqueued_ms: int) -> str:
+    """Return the key that says which job a stored call has found."""
+    return f"note:{enqueued_ms}:{job}"
+
+
+def _note_key(call: Call, request: Request) -> str:
+    if not request.is_stored or request.is_edit:
+        return request_note_key(request.id)
+    key = stored_note_key(call.id, call.enqueued_ms)
+    shares_id = request.is_named and call.is_debounced  # two such calls may have the same millisecond
+    return f"{key}:{zlib.crc32(call.arguments)}" if shares_id else key
+
+
+def request_note_key(request: str) -> str:
+    """Return the key of the answer to one request."""
+    return f"note:{request}"
+
+
+def take_note(change: Change, key: str, *, keeps: bool = False) -> Answer | None:
+    """Return a noted answer, if there is one. Unless the note `keeps`, it has served its purpose."""
+    if (value := change.value(key)) is None:
+        return None
+    if not keeps:
+        change.delete(key)
+    return decode_answer(value)
+
+
+def _is_note_kept(call: Call, request: Request) -> bool:
+    """Whether deciding the same call a second time could run its task once more."""
+    return request.is_stored or call.is_debounced
+
+
+def _note(change: Change, call: Call, request: Request, answer: Accepted) -> Accepted:
+    ttl_ms = max(request.noted_ms, DONE_MS_MIN) + call.keep_ms if request.is_stored else RESENT_MS
+    change.write(_note_key(call, request), encode(answer), ttl_ms)
+    return answer
+
+
+def recall(change: Change, command: Recall) -> Answer:
+    """Say which other job stands for a stored call."""
+    return take_note(change, stored_note_key(command.job, command.enqueued_ms), keeps=True) or Unknown()
+
+
+# --- enqueueing -----------------------------------------------------------------------------------------
+
+
+def enqueue(change: Change, command: Enqueue) -> Answer:
+    """Make a job, or find the one that stands for the call."""
+    return _once_replaced(change, command.job, command.call, _enqueue(change, command))
+
+
+def _once_replaced(change: Change, job: str, call: Call | None, answer: Answer) -> Answer:
+    """Put off the answer to a debounced call until the message that it has replaced has left its queue."""
+    if call is None or not call.is_debounced or answer != Accepted(job):
+        return answer
+    status = load(change, job)
+    return Later() if status is not None and owned_of(status).stale else answer
+
+
+def _enqueue(change: Change, command: Enqueue) -> Answer:
+    call, request = command.call, command.request
+    change.require("start", call)
+    note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
+    if note := note or take_note(change, f"refusal:{request.id}"):
+        return note
+
+    if (status := load(change, call.id)) is not None:
+        if is_undecided(status):
+            return Later()
+        if owned_of(status).request == request.id:
+            return Accepted(call.id, is_new=True)
+        if _has_later_edit(status, call, request):
+            return _note(change, call, request, Accepted(call.id))
+        is_late_edit = _is_late_edit(status, call, request)
+        if not is_late_edit and _stands_for(change, status, call, request):
+            return _found_by_id(change, status, call, request)
+        if status.owned is not None and owed_effects(status, status.owned):
+            return Later()
+        if is_late_edit:
+            _note(change, call, request, Accepted(call.id))
+            call, request = _after(status.call, call), replace(request, passes_depth=True)
+        change.delete(edit_key(call.id))
+    change.partition.check_room()
+    _create(change, call, request)
+    return Later() if is_undecided(load(change, call.id) or Status(call)) else Accepted(call.id, is_new=True)
+
+
+def _covers(known: Call, call: Call) -> bool:
+    """Whether a known call is the same as this one, or a later one."""
+    if known.enqueued_ms == call.enqueued_ms:
+        return known.arguments == call.arguments
+    return known.enqueued_ms > call.enqueued_ms
+
+
+def _has_later_edit(status: Status, call: Call, request: Request) -> bool:
+    """Whether a stored debounced call is older than the one that waits to replace the job with its id."""
+    return call.is_debounced and request.is_stored and (owned_of(status).edit_ms or 0) > call.enqueued_ms
+
+
+def _is_late_edit(status: Status, call: Call, request: Request) -> bool:
+    """Whether a stored debounced call comes after the job of a later call with its id has ended."""
+    is_older = status.call.enqueued_ms > call.enqueued_ms
+    return (
+        status.is_final
+        and is_older
+        and call.is_debounced
+        and request.is_stored
+        and not request.is_edit
+        and request.is_named
+    )
+
+
+def _after(later: Call, call: Call) -> Call:
+    """Return a call that repeats a later one. That job may have begun before this call was committed."""
+    return replace(call, arguments=later.arguments, enqueued_ms=later.enqueued_ms + 1)
+
+
+def _stands_for(change: Change, status: Status, call: Call, request: Request) -> bool:
+    """Whether the job that has a call's id stands for that call."""
+    if not request.is_named:  # nobody else has this id
+        return True
+    is_over = status.is_final if call.is_debounced else status.is_forgotten(change.now_ms)
+    return not is_over or (request.is_stored and _covers(status.call, call))
+
+
+def _found_by_id(change: Change, status: Status, call: Call, request: Request) -> Answer:
+    if call.is_debounced and request.is_named and not status.is_final:
+        if _cannot_take_edit(status):
+            return Later()
+        return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
+    if request.watcher is not None:
+        _watch(change, status, request)
+    is_repeat = status.call.enqueued_ms == call.enqueued_ms
+    if request.is_stored and request.is_named and not is_repeat:  # that job may be forgotten before a repeat
+        _note(change, call, request, Accepted(call.id))
+    return Accepted(call.id)
+
+
+def _watch(change: Change, status: Status, request: Request) -> None:
+    if request.watcher is not None and (watched := with_watcher(status, request.watcher)) is not status:
+        save(change, watched)
+
+
+def _create(change: Change, call: Call, request: Request) -> None:
+    watchers = () if request.watcher is None else (request.watcher,)
+    owned = Owned(
+        request=request.id,
+        home=change.partition.home,
+        is_refusable=not request.passes_depth,
+        trace=request.trace,
+        watchers=watchers,
+    )
+    status = Status(replace(call, token=NO_MESSAGE, claim=None), "held", owned=owned)
+    if watchers and change.has(void_key(call.id)):
+        end(change, cancelled(status, change.now_ms, may_have_run=False))
+    elif call.key:
+        application = Application("enqueue", request, call.former_keys)
+        save(change, with_owned(status, stage="applying", application=application))
+    else:
+        save(change, planned(change, status, _wake_ms(change, call, request)))
+
+
+def _wake_ms(change: Change, call: Call, request: Request) -> int | None:
+    """Return when a call is due by the owner's clock."""
+    if call.due_ms is None or not request.sent_ms:
+        return call.due_ms
+    return change.now_ms + call.due_ms - request.sent_ms
+
+
+def refuse(change: Change, status: Status, refusal: Refused) -> None:
+    """Remove a new job whose queue has refused its message, and keep the error for its caller."""
+    call, owned = status.call, owned_of(status)
+    change.delete(JOB + call.id)
+    change.write(f"refusal:{owned.request}", encode(refusal), RESENT_MS)
+    # Elsewhere the key stays until its next applicant finds that it names no job.
+    if owned.grant and change.partition.is_local((freeing := Free(call.id, call.key, owned.grant, 0)).key):
+        free(change, freeing)
+
+
+# --- debounce -------------------------------------------------------------------------------------------
+
+
+def _is_replaceable(status: Status) -> bool:
+    """Whether a debounced call can take the place of a job, because that still waits."""
+    call = status.call
+    is_waiting = status.phase in ("held", "open") and not status.has_begun and status.cancel_ms is None
+    is_fenced = bool(call.token)  # the first delivery of a plain message would not ask the owner
+    return is_waiting and is_fenced and not (status.has_steps or call.is_fixed or call.batch_size is not None)
+
+
+def _cannot_take_edit(status: Status) -> bool:
+    """Whether a debounced call has to wait until a released worker has stored the job's end (rule J9)."""
+    return may_be_with_released_worker(status) and not _is_replaceable(status)
+
+
+def _debounce(change: Change, status: Status, call: Call, request: Request) -> Accepted | None:
+    """Let an unfinished job stand for a debounced call. None: the call needs a job of its own."""
+    known, edit_ms, found = status.call, owned_of(status).edit_ms or 0, Accepted(status.call.id)
+    if not request.is_stored:  # it is the latest call, whatever the clocks of other callers have said
+        call = replace(call, enqueued_ms=max(call.enqueued_ms, known.enqueued_ms + 1, edit_ms + 1))
+    elif edit_ms > call.enqueued_ms:
+        return found
+    elif _covers(known, call):
+        if _is_replaceable(status) or known.enqueued_ms == call.enqueued_ms or request.is_edit:
+            return found
+        call = _after(known, call)
+
+    if _is_replaceable(status):
+        save(change, _replaced(change, status, call, request))
+    elif call.is_unique or call.id == known.id:
+        waiting = replace(
+            request, id=change.new_id(), is_stored=True, is_edit=True, passes_depth=True, sent_ms=0
+        )
+        change.write(edit_key(known.id), encode(Edit(call, waiting)))
+        save(change, with_owned(status, edit_ms=call.enqueued_ms))
+    else:
+        return None
+    return found
+
+
+def _replaced(change: Change, status: Status, call: Call, request: Request) -> Status:
+    """Give a waiting job the arguments and the time of a call."""
+    old = status.call
+    change.delete(edit_key(old.id))
+    call = replace(call, id=old.id, key=old.key, member=old.member, former_due_ms=old.former_due_ms)
+    held = without_message(status, call, discards=True)
+    fresh = Status(held.call, "held", is_adopted=held.is_adopted, owned=held.owned)
+    fresh = with_owned(fresh, edit_ms=None, trace=request.trace)
+    return planned(change, fresh, _wake_ms(change, call, request))
+
+
+def with_waiting_edit(change: Change, status: Status) -> Status:
+    """Let the edit that waits for a job replace it, now that the job waits for a retry."""
+    if owned_of(status).edit_ms is None or not _is_replaceable(status):
+        return status
+    edit = edit_of(change, status.call.id)
+    return _replaced(change, status, edit.call, edit.request)
+
+
+def edit_handed_over(change: Change, status: Status, command: Enqueue, answer: Answer) -> None:
+    """Note which job the edit of an ended job has got."""
+    if status.is_final and owned_of(status).edit_ms == command.call.enqueued_ms:
+        change.delete(edit_key(status.call.id))
+        successor = answer.job if isinstance(answer, Accepted) else ""
+        save(change, with_owned(status, edit_ms=None, successor=successor))
+
+
+# --- unique keys ----------------------------------------------------------------------------------------
+
+
+def offer(change: Change, command: Offer) -> Answer:
+    """Say whether the job that a key names stands for another call."""
+    return _once_replaced(change, command.job, command.call, _offer(change, command))
+
+
+def _offer(change: Change, command: Offer) -> Answer:
+    call, request = command.call, command.request
+    if call is not None and (note := take_note(change, _note_key(call, request), keeps=True)):
+        return note
+    status = load(change, command.job)
+    if status is None or status.call.key != command.unique:
+        return Vacated()
+    if is_undecided(status):
+        return Later()
+    if status.is_final:
+        return Vacated(status.finished_ms or 0)
+    if status.has_message and status.stamp != command.seen:
+        return Unchecked(message_name(status), status.stamp, may_be_scheduled(status))
+
+    if call is None:
+        _watch(change, status, request)
+        return Accepted(command.job)
+    if call.is_unique and _cannot_take_edit(status):
+        return Later()
+    found = _debounce(change, status, call, request)
+    return Vacated() if found is None else _note(change, call, request, found)
+
+
+def application_answered(change: Change, status: Status, application: Application, answer: Answer) -> None:
+    """Take the next step towards a unique key."""
+    former_keys, request = application.former_keys, application.request
+    if isinstance(answer, Vacated) and request.skips_overlap and answer.at_ms > (status.call.due_ms or 0):
+        answer = Accepted(status.call.id)
+    match answer:
+        case Occupied():
+            application = replace(application, holder=answer.job, grant=answer.grant)
+        case Taken() | Vacated() if former_keys:
+            application = replace(application, former_keys=former_keys[1:], holder="", grant="")
+        case Vacated():
+            application = replace(application, holder="")
+        case Taken():
+            _start_with_key(change, with_owned(status, application=None, grant=answer.grant), application)
+            return
+        case Accepted() | Refused():
+            _give_up_application(change, status, application, answer)
+            return
+        case _:
+            return
+    save(change, with_owned(status, application=application))
+
+
+def _start_with_key(change: Change, status: Status, application: Application) -> None:
+    if application.purpose == "enqueue":
+        save(change, planned(change, status, _wake_ms(change, status.call, application.request)))
+    else:
+        _start_again(change, status, application.purpose, application.request)
+
+
+def _give_up_application(
+    change: Change, status: Status, application: Application, answer: Accepted | Refused
+) -> None:
+    call, request = status.call, application.request
+    if application.purpose != "enqueue":
+        error = InvalidRequest(reason=f"an unfinished job has the unique key of job {call.id}")
+        change.write(request_note_key(request.id), encode(Refused.of(error)), RESENT_MS)
+        save(change, with_owned(status, application=None))
+    elif isinstance(answer, Refused):
+        refuse(change, status, answer)
+    else:
+        change.delete(JOB + call.id)
+        _note(change, call, request, answer)
+
+
+# --- starting again -------------------------------------------------------------------------------------
+
+
+def retry(change: Change, command: Retry) -> Answer:
+    """Run a job again, with a new message. The answer waits until that is in its queue."""
+    request = command.request
+    if note := take_note(change, request_note_key(request.id)):
+        return note
+    status = load(change, command.job)
+    if status is None or status.is_forgotten(change.now_ms):
+        return Unknown()
+    owned = owned_of(status)
+    if is_undecided(status):
+        return Later()
+    if owned.request == request.id:
+        return Later() if owned.stage == "posting" or owned.stale else described(status)
+    if not status.is_final and command.drop is None:
+        return described(status)
+    if status.phase == "done":
+        raise InvalidRequest(reason=f"job {command.job} is done, and does not run again; enqueue a new one")
+
+    change.require("administer" if status.phase == "failed" else "start", status.call)
+    if (drop := command.drop) is not None:
+        steps = Steps.of(change, status)
+        if not status.is_final or steps.head.slots != drop.slots:
+            raise InvalidRequest(reason=f"somebody else has just retried job {command.job}")
+        steps.drop(drop.names)
+        steps.append([drop.entry])
+        steps.save()
+    if status.owned is None and status.attempts:  # a released worker that dies leaves no sign of its steps
+        status = with_owned(status, has_released_steps=True)
+    apply_again(change, status, "retry", request)
+    return Later()
+
+
+def apply_again(
+    change: Change, status: Status, purpose: Literal["retry", "redrive"], request: Request
+) -> None:
+    """Open an ended job again, once it has its unique key."""
+    if status.call.is_unique:
+        save(change, with_owned(status, application=Application(purpose, request)))
+    else:
+        _start_again(change, status, purpose, request)
+
+
+def _start_again(
+    change: Change, ended: Status, purpose: Literal["retry", "redrive"], request: Request
+) -> None:
+    call, attempts = replace(ended.call, expires_ms=None), ended.attempts
+    status = Status(
+        call,
+        "open",
+        attempts,
+        attempts,
+        ended.errors,
+        is_adopted=ended.is_adopted,
+        has_steps=ended.has_steps,
+        owned=ended.owned,
+    )
+    if purpose == "redrive":  # it keeps its message
+        save(change, status)
+        return
+    owned = owned_of(ended)
+    stale = (*owned.stale, message_name(ended)) if ended.phase == "failed" else owned.stale
+    status = replace(status, owned=replace(owned, request=request.id, stale=stale, successor=""))
+    if owned.awaits_batch:
+        save(change, waiting_again(change, without_message(status, ended.call, discards=False)))
+        return
+    call = replace(call, due_ms=None, pause=None, former_due_ms=call.former_due_ms or call.last_due_ms)
+    save(change, posting(change, without_message(status, call, discards=False)))

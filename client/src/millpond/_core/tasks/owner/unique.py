@@ -1,0 +1,73 @@
+"""The owner of a unique key (rule J5).
+
+A key names a job and a grant. That the job has ended is known to the job's owner, so an applicant asks there,
+and then takes the key on the condition that it still has that grant. Freeing a key only lets it expire.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct, json
+
+from millpond._core.tasks.call import NULL, Call, Claim, encode
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import Accepted, Answer, Done, Free, Occupied, Take, Taken
+from millpond._core.tasks.owner.records import RELEASED_GRANT
+from millpond.wire.jobs import OWNED_VERSION
+
+FREE_MS: Final = 86_400_000
+"""How long a free key remembers its last job."""
+
+
+class UniqueKey(Struct, frozen=True, omit_defaults=True):
+    """The value of a unique key. Released SDKs read and write it too."""
+
+    call: Call | None = None
+    """Its `id` is the job that has the key, and its `token` is the grant."""
+    freed_ms: int = 0
+    last_debounced: tuple[int, str] | None = None
+    """The time and the job of the latest debounced call that has taken the key."""
+
+
+decode_key: Final = json.Decoder(UniqueKey).decode
+
+
+def take(change: Change, command: Take) -> Answer:
+    """Give a key to a job, or say which job to ask."""
+    key = decode_key(change.value(command.key) or b"{}")
+    holder = key.call
+    is_replaced = holder is not None and command.replaces and holder.token == command.replaces
+    if holder is not None and holder.id != command.job and not is_replaced:
+        return Occupied(holder.id, holder.token)
+    if command.only_looks:
+        return Taken()
+    if command.unless_freed_after_ms is not None and key.freed_ms > command.unless_freed_after_ms:
+        return Accepted(command.job)
+
+    last = key.last_debounced
+    if command.debounced_ms is not None:
+        is_outdated = last is not None and last[0] > command.debounced_ms
+        if last is not None and is_outdated and command.is_edit:
+            return Accepted(last[1])
+        last = last if is_outdated else (command.debounced_ms, command.job)
+    grant = change.new_id()
+    holder = Call(command.job, "", "", NULL, 0, 0, token=grant, claim=Claim(OWNED_VERSION))
+    change.write(command.key, encode(UniqueKey(holder, last_debounced=last)))
+    return Taken(grant)
+
+
+def free(change: Change, command: Free) -> Answer:
+    """Let a key expire, unless it was taken again."""
+    key = decode_key(change.value(command.key) or b"{}")
+    if (holder := key.call) is None:
+        return Done()
+    grant = holder.token if holder.is_owned else RELEASED_GRANT
+    if (holder.id, grant) != (command.job, command.grant):
+        return Done()
+
+    last = key.last_debounced
+    if command.debounced_ms is not None and (last is None or last[0] < command.debounced_ms):
+        last = command.debounced_ms, command.job
+    change.write(command.key, encode(UniqueKey(None, command.freed_ms, last)), FREE_MS)
+    return Done()

@@ -1,0 +1,110 @@
+"""What the owner of a job stores in its status, besides what callers see. `owner` has the rules."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+from millpond._core.tasks.call import Member
+from millpond.wire.companions import Priority
+
+
+class Watcher(Struct, frozen=True, omit_defaults=True):
+    """A job that waits for the end of this one: its parent, or the continuation of its batch."""
+
+    job: str
+    member: Member
+    step: str = ""
+    """The name of the parent's step. It is empty for a continuation."""
+
+
+class Request(Struct, frozen=True, omit_defaults=True):
+    """One call that wants a job to run, and its options."""
+
+    id: str
+    """It is the same when the command is sent again, and differs between calls."""
+    sent_ms: int = 0
+    """The caller's time. A delay lasts as long as the caller means it, whatever the clocks differ by."""
+    is_named: bool = False
+    """Whether the caller has chosen the job's id."""
+    is_stored: bool = False
+    """Whether the same call may come again from another process, and after later calls."""
+    is_edit: bool = False
+    """Whether it is a debounced call that has waited for the end of a job. A later call replaces it."""
+    skips_overlap: bool = False
+    """Whether to make no job if another one still had its key when it was due."""
+    passes_depth: bool = False
+    """Whether it continues accepted work, so that a full queue takes its message."""
+    noted_ms: int = 0
+    """How long to remember which other job stands for the call."""
+    trace: tuple[str, str] | None = None
+    """The values of the headers `traceparent` and `tracestate`."""
+    watcher: Watcher | None = None
+
+
+class Application(Struct, frozen=True, omit_defaults=True):
+    """How far a job has got with asking for its unique key (rule J5)."""
+
+    purpose: Literal["enqueue", "retry", "redrive"]
+    request: Request
+    former_keys: tuple[str, ...] = ()
+    """The keys under the task's earlier names that are still to be looked at."""
+    holder: str = ""
+    """The job that the key names. It is asked next whether it still needs the key."""
+    grant: str = ""
+    """The grant of that job. Without a `holder`, the job has let go, and this grant may be replaced."""
+
+
+class MessageName(Struct, frozen=True, omit_defaults=True):
+    """Names a message. `place` says where it was posted, if that is known, which makes a search cheaper."""
+
+    lane: str
+    key: str
+    priority: Priority = "normal"
+    place: str = ""
+
+
+class Children(Struct, frozen=True):
+    """The children from the index `start` on, of the batch of one step."""
+
+    batch: str
+    start: int
+    size: int
+
+
+class Owned(Struct, frozen=True, omit_defaults=True):
+    """The owner's part of a status. What the owner still has to send follows from it (rule J2)."""
+
+    stage: Literal["applying", "asleep", "posting", "sent"] = "sent"
+    """An unfinished job asks for its key, waits without a message, has a message that is still to be posted,
+    or has one in its queue.
+    """
+    request: str = ""
+    """The id of the request that has made the job, or has last retried it."""
+    token: str = ""
+    """The key of the latest message that the owner has made. Each is posted at most once (rule J3)."""
+    place: str = ""
+    home: str = ""
+    """Names the state topic in which the job was made, or has last had a message posted."""
+    is_refusable: bool = False
+    """Whether the caller still waits for the first message, and a refusal of that removes the job."""
+    wake_ms: int | None = None
+    trace: tuple[str, str] | None = None
+    application: Application | None = None
+    grant: str = ""
+    """Names this job's hold on its unique key, until that is freed."""
+    stale: tuple[MessageName, ...] = ()
+    """Messages that no longer count, and are still to be taken out of their queue."""
+    watchers: tuple[Watcher, ...] = ()
+    awaits_batch: bool = False
+    """Whether it is a continuation whose batch is not complete."""
+    has_groups: bool = False
+    """Whether the owner counts other jobs for it: children, or the members of its batch."""
+    uncancelled: tuple[Children, ...] = ()
+    edit_ms: int | None = None
+    """When the debounced call was made that waits for this job's end."""
+    successor: str = ""
+    """The job that this call has got."""
+    has_released_steps: bool = False
+    """Whether a released SDK may have stored steps that are not imported yet (rule J9)."""

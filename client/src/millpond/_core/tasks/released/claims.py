@@ -1,0 +1,59 @@
+"""Decides whether a released SDK's message counts. It has a claim: the versions that its sender saw.
+
+The sender writes the job's status after it has sent the message, and may die in between. So the worker
+repeats that step. Versions never come back, and both reach the same verdict.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.asking import ask
+from millpond._core.tasks.batches import read_record
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.ids import UNIQUE
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.owner.commands import Cancel
+from millpond._core.tasks.owner.unique import UniqueKey, decode_key
+from millpond._core.tasks.port import Lease, Port, Put
+from millpond._core.tasks.status import JOB, Status, put_of, status_in
+
+
+async def counts(jobs: Jobs, call: Call, lease: Lease) -> bool:
+    """Return whether the job's status names this message, after completing its claim."""
+    port, claim = jobs.port, call.claim
+    assert claim is not None, "a plain message counts anyway"
+    (stored,) = await port.get([JOB + call.id])
+    before = status_in(stored)
+    is_open = stored.version == claim.version and (before is None or before.owned is None)
+    if is_open and await _has_key(port, call):
+        (stored,) = await port.put([put_of(_opened(call, before), claim.version, port.now_ms())])
+    status = status_in(stored)
+    if status is None or status.call.token != call.token:
+        return False
+
+    # A member may be sent after its batch was cancelled, by somebody who dies before taking it back.
+    if call.member is not None and call.is_fixed and not (claim.is_retry or lease.is_redriven):
+        record = await read_record(port, call.member.batch)
+        if record is not None and record.is_cancelled:
+            await ask(port, Cancel(call.id, withdraws=True, has_imported=True))
+    return True
+
+
+async def _has_key(port: Port, call: Call) -> bool:
+    assert call.claim is not None, "it is being claimed"
+    if call.claim.key_version is None:
+        return True
+    (stored,) = await port.put([Put(UNIQUE + call.key, encode(UniqueKey(call)), call.claim.key_version)])
+    taker = decode_key(stored.value or b"{}").call
+    return taker is not None and (taker.token, taker.claim) == (call.token, call.claim)
+
+
+def _opened(call: Call, before: Status | None) -> Status:
+    """Return the status of a job whose message has just won its claim."""
+    if before is None or call.claim is None or not call.claim.is_retry:
+        return Status(call)
+    status = Status(
+        call, "open", before.attempts, before.attempts, before.errors, is_adopted=before.is_adopted
+    )
+    return replace(status, has_steps=before.has_steps, has_begun=call.is_resumed)

@@ -1,0 +1,115 @@
+"""The errands of released SDKs: messages that ask a worker to finish what their sender may not have.
+
+An `edit` is a debounced call that waits for the end of a running job. A `wake` repeats a signal or a
+cancellation, or says that a job's children have ended. Each becomes a command to the job's owner.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from msgspec import Struct, json
+
+from millpond._core.tasks.asking import ask
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.describing import whole_journal
+from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Entry, run_of
+from millpond._core.tasks.owner.commands import Enqueue, Wake
+from millpond._core.tasks.port import update
+from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.status import FAILED_MS, JOB, status_in
+from millpond.wire.errors import Forbidden, InvalidRequest, UnknownJob
+
+
+class _Edit(Struct, frozen=True):
+    call: Call
+    number: int
+    """It orders the edits of one millisecond."""
+
+
+class _Latest(Struct, frozen=True):
+    """The latest edit of a job. A released caller reads it to learn which job its call has got."""
+
+    order: tuple[int, int] = (0, 0)
+    job: str = ""
+    """It is empty while the edit waits."""
+    errand: tuple[str, str] | None = None
+    after: str = ""
+    """The job for whose end it waits, or has waited."""
+
+    def outdates(self, order: tuple[int, int]) -> bool:
+        return (self.order, bool(self.job)) > (order, False)
+
+
+class _Wake(Struct, frozen=True):
+    job: str
+    lane: str
+    run: str
+    entry: Entry | None
+    timer: str = ""
+    """The key of the job's scheduled message, which the sender has replaced."""
+    cancels: int | None = None
+    """The version of the status on which the sender cancels the job."""
+
+
+_decode_edit: Final = json.Decoder(_Edit).decode
+_decode_latest: Final = json.Decoder(_Latest).decode
+_decode_wake: Final = json.Decoder(_Wake).decode
+
+
+async def handle(jobs: Jobs, errand: Call) -> bool:
+    """Do what an errand asks for. Returns False if it has to come again."""
+    match purpose_of(errand):
+        case "edit":
+            return await _enqueue_edit(jobs, _decode_edit(errand.arguments))
+        case "wake":
+            await _wake(jobs, _decode_wake(errand.arguments))
+            return True
+    return False  # it is for a later millpond
+
+
+async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
+    call, port = edit.call, jobs.port
+    key, order = f"edit:{call.key or call.id}", (call.enqueued_ms, edit.number)
+    (stored,) = await port.get([key])
+    latest = _decode_latest(stored.value or b"{}")
+    if latest.outdates(order):
+        return True
+    with suppress(UnknownJob):
+        status = (await jobs.look(latest.after)).status
+        if not status.is_final and (status.has_begun or status.has_steps):
+            return False
+
+    request = jobs.request(is_named=True, is_stored=True, is_edit=True, sent_ms=0)
+    (job,) = await jobs.enqueue_owned([Enqueue(call.id, call, request)])
+
+    def with_job(value: bytes | None) -> bytes | None:
+        known = _decode_latest(value or b"{}")
+        return None if known.outdates(order) else encode(_Latest(order, job.id, after=known.after))
+
+    await update(port, key, with_job, stored, FAILED_MS)
+    return True
+
+
+async def _wake(jobs: Jobs, wanted: _Wake) -> None:
+    port, entry = jobs.port, wanted.entry
+    (stored,) = await port.get([JOB + wanted.job])
+    if (status := status_in(stored)) is None or run_of(status.call) != wanted.run:
+        return
+    if wanted.timer and status.call.token != wanted.timer:
+        with suppress(Forbidden):  # it then comes once, in vain
+            await port.unschedule(wanted.lane, wanted.timer)
+
+    with suppress(UnknownJob):
+        if stored.version == wanted.cancels or (status.cancel_ms is not None and not status.is_final):
+            await jobs.cancel(wanted.job, wanted.lane)
+        elif status.phase == "cancelled" and status.owned is None:  # the owner then cancels its children
+            await import_journal(port, status.call, is_last=True)
+        elif entry is not None and not status.is_final:
+            if entry.state == "sent" and entry.index == (await whole_journal(port, status)).generation:
+                with suppress(InvalidRequest):  # its wait has timed out
+                    await jobs.signal(wanted.job, wanted.lane, name=entry.name, value=bytes(entry.value))
+            await ask(port, Wake(wanted.job))

@@ -1,0 +1,88 @@
+"""Reads the journal that a released SDK has stored, and gives it to the job's owner.
+
+That journal is a row of keys, each with some entries. It stays as it is until it expires.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import Struct, json
+from msgspec.structs import replace
+
+from millpond._core.tasks.asking import ask, read_journal
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.ids import STATE_PARTITIONS, placed
+from millpond._core.tasks.journal import Entry, Journal, first_slot_of, run_of
+from millpond._core.tasks.owner.commands import Import
+from millpond._core.tasks.port import Port
+
+READ_SLOTS: Final = (4, 1000)
+"""How many slots the first read asks for, and the most that a later one does."""
+
+
+class _Slot(Struct, frozen=True):
+    entries: tuple[Entry, ...]
+
+
+_decode: Final = json.Decoder(_Slot).decode
+
+
+def _slot_key(run: str, number: int) -> str:
+    return placed(f"step:{run}:{number}:", int(run[:8], 16) % STATE_PARTITIONS, prefix="")
+
+
+async def _read(port: Port, call: Call) -> Journal:
+    journal, run, count = Journal(call), run_of(call), READ_SLOTS[0]
+    while True:
+        for stored in await port.get([_slot_key(run, journal.slots + at) for at in range(count)]):
+            if stored.value is None:
+                return journal
+            journal.slots += 1
+            for entry in _decode(stored.value).entries:
+                if _counts(journal, entry):
+                    journal.apply(entry)
+        count = min(4 * count, READ_SLOTS[1])
+
+
+def _counts(journal: Journal, entry: Entry) -> bool:
+    """No owner has kept out what came too late, so signals and drops name their generation."""
+    if entry.state == "drop":
+        is_known = entry.name in journal.steps or entry.name in journal.signals
+        return is_known and entry.index == journal.generation
+    return entry.state != "ended" and (entry.state != "sent" or entry.index == journal.generation)
+
+
+def _entries_of(journal: Journal) -> Iterator[Entry]:
+    """Yield entries that give an empty journal the same state."""
+    if journal.generation:
+        yield Entry(journal.dropped, "drop", 0, index=journal.generation - 1)
+    yield from journal.signals.values()
+    for name, entry in journal.steps.items():
+        if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
+            yield replace(entry, state="waiting", error=None)
+            yield from journal.children.get(name, {}).values()
+        yield entry
+
+
+async def entries_of_released(port: Port, call: Call) -> list[Entry]:
+    """Return what a released SDK has stored of a job's steps."""
+    return list(_entries_of(await _read(port, call)))
+
+
+async def import_journal(port: Port, call: Call, known: Journal | None = None, *, is_last: bool) -> bool:
+    """Give the owner the entries that it lacks, and return whether there were any. `known`: what it has.
+    `is_last`: no released worker can store further ones.
+    """
+    if entries := await entries_of_released(port, call):
+        known = known or await read_journal(port, call)
+        entries = [entry for entry in entries if known.takes(entry)]
+    left, plain = entries, None if call.token else call
+    while left:
+        slot = first_slot_of(left)
+        await ask(port, Import(call.id, tuple(slot), call=plain))
+        left = left[len(slot) :]
+    if is_last:
+        await ask(port, Import(call.id, (), is_last=True))
+    return bool(entries)

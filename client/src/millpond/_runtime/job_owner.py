@@ -1,0 +1,450 @@
+"""Runs the owner of one partition's jobs on an event loop, for a broker or for a directory (rules J1 to J7).
+
+Commands of one turn share a change, and so a batch. An answer leaves, and an effect begins, only once that
+batch is committed. Whatever is dropped here, by an error or by the end of the owner, is still in the records:
+the index makes them due again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar
+
+from millpond._core.tasks.owner.change import Change, Cold, Partition, Rights, Write, allow_all
+from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Watched
+from millpond._core.tasks.owner.effects import Effect, Post
+from millpond._core.tasks.owner.machine import (
+    Outcome,
+    Performed,
+    Tick,
+    Unsure,
+    checks_for,
+    decide,
+    effects_for,
+)
+from millpond._core.tasks.owner.performing import Surroundings, perform
+from millpond._runtime.tasks import Tasks
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
+from millpond.wire.errors import Outcome as Written
+from millpond.wire.jobs import NEVER_MS
+
+T = TypeVar("T")
+
+CHANGE_BYTES: Final = 256 << 10
+CHANGE_INPUTS: Final = 100
+"""A change takes no further input at this size, or after this many. That is some milliseconds of work."""
+INPUTS_MAX: Final = 100_000
+"""How many commands may wait to be decided, or for a later answer. Others are refused, and sent again."""
+LATER_SECONDS: Final = 2.0
+"""How long a command waits for a final answer. Then its sender gets `Later`, and sends it again."""
+BUSY_MAX: Final = 2000
+"""For how many jobs effects are under way at once. The others stay due."""
+AGAIN_MS: Final = 1000
+"""When a record is due again if its effects have not changed it."""
+DUE_TOGETHER: Final = 200
+TIMER_SECONDS: Final = (0.02, 1.0)
+"""The least and the most time between two searches for due records. The wall clock may be corrected."""
+CHECK_SECONDS: Final = 0.5
+"""The pause between two checks of jobs, while they find nothing wrong."""
+FIRST_CHECKS: Final = (16, 0.1)
+"""How many jobs a new owner checks together, and the pause after them. It may follow a restore or a loss."""
+CHECKS_MAX: Final = 64
+ROUND_TURNS: Final = 20
+"""A round takes about this many turns, unless each would then check more jobs than a new owner does."""
+ROUND_SECONDS: Final = 2.0
+"""The pause after all jobs were checked."""
+REPEATS_MAX: Final = 100
+"""How often one job is checked in a row while each check gets it on."""
+
+_log: Final = logging.getLogger("millpond")
+
+Done = Callable[[Any], None]
+"""Takes a result, or the MillpondError that has prevented it."""
+
+
+class Host(Surroundings, Protocol):
+    """The partition of an owner, and its way to queues and other owners."""
+
+    def now_ms(self) -> int: ...
+
+    def new_id(self) -> str: ...
+
+    async def apply(self, change: Callable[[Partition], Sequence[Write]]) -> asyncio.Future[None]:
+        """Call a function and append its writes in one step. The future says when all that it has read and
+        written is committed. The call and the future raise MillpondError.
+        """
+
+    async def warm(self, version: int) -> None:
+        """Wait until a record can be read without waiting for the disk."""
+
+
+class _Input:
+    """Something to do within a change."""
+
+    __slots__ = ("done", "is_outdated", "key", "result", "until", "work")
+
+    def __init__(self, work: Callable[[Change], Any], done: Done, key: str = "", until: float = 0.0) -> None:
+        """`key`, `until`: for a command, which waits there for so long if its answer is `Later`."""
+        self.work, self.done, self.key, self.until = work, done, key, until
+        self.result: Any = None
+        self.is_outdated = False
+        """Whether a later input of the same change has written its key."""
+
+
+class _Batch:
+    """What one change has decided."""
+
+    def __init__(self) -> None:
+        self.inputs: list[_Input] = []
+        self.effects: dict[str, list[Effect]] = {}
+        """For each record that was written or due."""
+        self.tokens: dict[str, str] = {}
+        self.written: list[str] = []
+
+
+class JobOwner:
+    """Decides the commands of one partition, and does what follows from them. `stop` ends it."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._loop = asyncio.get_running_loop()
+        self._tasks = Tasks("owner")
+        self._inbox: deque[_Input] = deque()
+        self._has_input = asyncio.Event()
+        self._parked: dict[str, list[_Input]] = {}
+        self._parked_count = 0
+        self._due_keys: list[str] = []
+        self._fresh: dict[str, str] = {}
+        """By key: the token that this owner has made and not tried to post (rule J3)."""
+        self._next: dict[str, tuple[list[Effect], asyncio.Future[None]] | None] = {}
+        """The keys whose effects are under way, each with those to do next and the commit that they await."""
+        self._partition: Partition | None = None
+        self._has_changed = asyncio.Event()
+        self._has_failed = False
+        self._error: MillpondError | None = None
+        """Why the owner has stopped."""
+        self._tasks.keep(self._decide_inputs, "owner")
+
+    def start_timers(self) -> None:
+        """Also do what no command asks for: fire timers, repeat effects, and check jobs."""
+        self._tasks.keep(self._fire_timers, "timers")
+        self._tasks.keep(self._check_jobs, "checks")
+
+    async def stop(self, error: MillpondError) -> None:
+        """End all work. Commands without an answer get this error."""
+        self._error = error
+        await self._tasks.stop()
+        for waiting in (self._inbox, *self._parked.values()):
+            for each in waiting:
+                each.done(error)
+        self._inbox.clear()
+        self._parked.clear()
+
+    # --- commands ---------------------------------------------------------------------------------------
+
+    def submit(self, command: Command, done: Done, rights: Rights = allow_all) -> None:
+        """Decide a command. `done` gets its answer, or an error after which it is to be sent again."""
+        if len(self._inbox) + self._parked_count >= INPUTS_MAX:
+            done(BrokerNotReady(reason=f"{INPUTS_MAX} commands wait for the owner of these jobs"))
+            return
+        work = partial(decide, given=command, rights=rights)
+        self._add(_Input(work, done, command.key, self._loop.time() + LATER_SECONDS))
+
+    async def ask(self, commands: Sequence[Command]) -> list[Answer]:
+        """Return the answers to commands that need no rights. Raises MillpondError."""
+        futures = [self._loop.create_future() for _ in commands]
+        for command, future in zip(commands, futures, strict=True):
+            self.submit(command, partial(_resolve, future))
+        return [_raised(await future) for future in futures]
+
+    async def _run(self, work: Callable[[Change], T]) -> T:
+        self._add(_Input(work, partial(_resolve, future := self._loop.create_future())))
+        result: T = _raised(await future)
+        return result
+
+    def _add(self, given: _Input) -> None:
+        if self._error is not None:
+            given.done(self._error)
+        else:
+            self._inbox.append(given)
+            self._has_input.set()
+
+    async def _decide_inputs(self) -> None:
+        while True:
+            self._has_input.clear()
+            while self._inbox:
+                batch = _Batch()
+                try:
+                    committed = await self._host.apply(partial(self._decide_batch, batch))
+                except MillpondError as error:
+                    for each in batch.inputs or [self._inbox.popleft() for _ in range(len(self._inbox))]:
+                        each.done(error)
+                except asyncio.CancelledError:
+                    self._inbox.extend(batch.inputs)  # which `stop` tells
+                    raise
+                else:
+                    self._follow_up(batch, committed)
+                await asyncio.sleep(0)
+            await self._has_input.wait()
+
+    def _decide_batch(self, batch: _Batch, partition: Partition) -> list[Write]:
+        """Decide some inputs. In a directory, this runs in a thread while `_decide_inputs` waits."""
+        change = Change(partition, self._host.now_ms(), self._host.new_id)
+        self._partition, self._due_keys = partition, []
+        put_off: list[tuple[_Input, Write | None]] = []
+        while self._inbox and len(batch.inputs) < CHANGE_INPUTS and change.size_bytes < CHANGE_BYTES:
+            batch.inputs.append(each := self._inbox.popleft())
+            each.result = _result_of(each, change)
+            if isinstance(each.result, Later):
+                put_off.append((each, change.written.get(each.key)))
+        for each, write in put_off:
+            each.is_outdated = change.written.get(each.key) is not write
+        batch.written, batch.tokens = list(change.written), change.tokens
+        for key in (*batch.written, *self._due_keys):
+            with suppress(Cold, ValueError, MillpondError):  # the record stays due
+                batch.effects[key] = effects_for(change, key)
+        return change.writes()
+
+    def _follow_up(self, batch: _Batch, committed: asyncio.Future[None]) -> None:
+        for key in batch.written:
+            self._unpark(key)
+        answered = []
+        for each in batch.inputs:
+            if isinstance(each.result, Cold):
+                self._tasks.start(self._add_when_warm(each, each.result.version), "warming")
+            elif isinstance(each.result, Later) and self._loop.time() < each.until:
+                self._add(each) if each.is_outdated else self._park(each)
+            else:
+                answered.append(each)
+        committed.add_done_callback(partial(_tell, answered))
+
+        for key, effects in batch.effects.items():
+            self._plan(key, effects, committed, batch.tokens.get(key))
+        if batch.written:
+            self._has_changed.set()
+
+    async def _add_when_warm(self, given: _Input, version: int) -> None:
+        try:
+            await self._host.warm(version)
+        except MillpondError as error:
+            given.done(error)
+            return
+        except asyncio.CancelledError:
+            self._inbox.append(given)  # which `stop` tells
+            raise
+        self._add(given)
+
+    def _park(self, given: _Input) -> None:
+        """Let a command wait until its key is written."""
+        if given.key not in self._parked:
+            waiting = self._parked[given.key] = list[_Input]()
+            self._loop.call_later(LATER_SECONDS, self._unpark_if_same, given.key, waiting)
+        self._parked[given.key].append(given)
+        self._parked_count += 1
+
+    def _unpark_if_same(self, key: str, waiting: list[_Input]) -> None:
+        if self._parked.get(key) is waiting:
+            self._unpark(key)
+
+    def _unpark(self, key: str) -> None:
+        for each in self._parked.pop(key, ()):
+            self._parked_count -= 1
+            self._add(each)
+
+    # --- effects ----------------------------------------------------------------------------------------
+
+    def _plan(
+        self, key: str, effects: list[Effect], committed: asyncio.Future[None], token: str | None
+    ) -> None:
+        if not any(isinstance(effect, Post) for effect in effects):
+            self._fresh.pop(key, None)
+        elif token is not None:
+            self._fresh[key] = token
+        if key in self._next:
+            self._next[key] = effects, committed
+        elif effects and len(self._next) < BUSY_MAX:
+            self._next[key] = effects, committed
+            self._tasks.start(self._do_effects(key), "effects")
+
+    async def _do_effects(self, key: str) -> None:
+        try:
+            while (planned := self._next[key]) is not None and planned[0]:
+                (effects, committed), self._next[key] = planned, None
+                await asyncio.shield(committed)
+                await _side_by_side([self._do_effect(key, effect) for effect in effects])
+        except MillpondError:  # it was not committed
+            self._has_failed = True
+        finally:
+            del self._next[key]
+
+    async def _do_effect(self, key: str, effect: Effect) -> bool:
+        """Do an effect, and store its outcome. Returns whether that has got its job on."""
+        try:
+            outcome = await (
+                self._post(key, effect) if isinstance(effect, Post) else perform(self._host, effect)
+            )
+            if isinstance(outcome, Later):
+                return False
+            has_written = await self._run(partial(_has_written, Performed(key, effect, outcome)))
+        except MillpondError:
+            self._has_failed = True
+            return False
+        return has_written or outcome == Watched("ended")
+
+    async def _post(self, key: str, post: Post) -> Outcome:
+        """Post a message, unless that may have happened before (rule J3)."""
+        if self._fresh.get(key) != post.message.key:
+            return Unsure()
+        del self._fresh[key]
+        try:
+            return await perform(self._host, post)
+        except MillpondError as error:
+            if error.outcome is not Written.NOT_WRITTEN:
+                await asyncio.sleep(AGAIN_MS / 1000)
+                return Unsure()
+            if not post.passes_depth and (isinstance(error, QueueFull) or not error.retriable):
+                return Refused.of(error)
+            self._fresh.setdefault(key, post.message.key)
+            if isinstance(error, UnknownTopic):
+                return Refused.of(error)
+            raise
+
+    # --- timers -----------------------------------------------------------------------------------------
+
+    async def _fire_timers(self) -> None:
+        least_s, most_s = TIMER_SECONDS
+        after = 0
+        while True:
+            self._has_changed.clear()
+            due_ms = 0 if self._partition is None else self._partition.index.next_due_ms
+            if (left_s := (due_ms - self._host.now_ms()) / 1000) > 0:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if due_ms == NEVER_MS else min(left_s, most_s)):
+                        await self._has_changed.wait()
+                await asyncio.sleep(least_s if self._has_changed.is_set() else 0)
+                continue
+            try:
+                versions = await self._run(partial(self._take_due, after))
+                await _side_by_side([self._run(partial(self._tick, version)) for version in versions])
+            except MillpondError:
+                versions, self._has_failed = [], True
+            after = versions[-1] if len(versions) == DUE_TOGETHER else 0
+            if self._has_failed or not after:  # effects that keep failing must not take all the time
+                await asyncio.sleep(5 * least_s if self._has_failed else least_s)
+            self._has_failed = False
+
+    def _take_due(self, after: int, change: Change) -> list[int]:
+        index = change.partition.index
+        versions = index.due(change.now_ms, DUE_TOGETHER, after)
+        for version in versions:
+            index.postpone(version, change.now_ms + AGAIN_MS)
+        return versions
+
+    def _tick(self, version: int, change: Change) -> None:
+        with suppress(MillpondError):  # a damaged record holds up no other
+            if (key := change.partition.key_at(version)) is not None:
+                decide(change, Tick(key))
+                if key not in self._next:
+                    self._due_keys.append(key)
+
+    # --- checks -----------------------------------------------------------------------------------------
+
+    async def _check_jobs(self) -> None:
+        """Go through the jobs that depend on a queue or on other jobs, round after round."""
+        while self._partition is None:  # its index is still being built
+            with suppress(MillpondError):
+                await self._run(lambda _: None)
+            await asyncio.sleep(CHECK_SECONDS if self._partition is None else 0)
+        await self._check_round(self._partition.index.newest, *FIRST_CHECKS)
+        while True:
+            await asyncio.sleep(ROUND_SECONDS)
+            index = self._partition.index
+            if index.checked:
+                least = min(FIRST_CHECKS[0], 1 + index.checked // ROUND_TURNS)
+                await self._check_round(index.newest, least, CHECK_SECONDS)
+
+    async def _check_round(self, last: int, least: int, pause_s: float) -> None:
+        """Check the records up to the version `last`: slowly, unless something is wrong."""
+        after, width = 0, least
+        while True:
+            try:
+                versions = await self._run(partial(_checked_between, after, last, width))
+                has_found = any(await _side_by_side([self._check(version) for version in versions]))
+            except MillpondError:
+                return
+            if len(versions) < width:
+                return
+            after, width = versions[-1], min(2 * width, CHECKS_MAX) if has_found else least
+            await asyncio.sleep(0 if has_found else pause_s)
+
+    async def _check(self, version: int) -> bool:
+        """Check one job. Returns whether that has got it on."""
+        if (key := await self._run(lambda change: _or_none(change.partition.key_at, version))) is None:
+            return False
+        for turn in range(REPEATS_MAX):
+            checks = await self._run(lambda change: _or_none(checks_for, change, key))
+            if not any(await _side_by_side([self._do_effect(key, check) for check in checks or ()])):
+                return turn > 0
+        return True
+
+
+def _result_of(given: _Input, change: Change) -> object:
+    savepoint = change.savepoint
+    try:
+        return given.work(change)
+    except Cold as cold:
+        return cold
+    except Exception as error:  # a fault with one job must not end the owner of all
+        change.roll_back(savepoint)
+        _log.exception("the owner of jobs cannot decide about %r", given.key)
+        return InvalidRequest(reason=f"the owner of this job has failed with {error!r}")
+
+
+def _checked_between(after: int, last: int, limit: int, change: Change) -> list[int]:
+    return [version for version in change.partition.index.checked_after(after, limit) if version <= last]
+
+
+def _or_none(read: Callable[..., T], *given: object) -> T | None:
+    """A record that cannot be read or decoded holds up no other."""
+    with suppress(MillpondError, ValueError):
+        return read(*given)
+    return None
+
+
+def _has_written(performed: Performed, change: Change) -> bool:
+    savepoint = change.savepoint
+    decide(change, performed)
+    return change.savepoint > savepoint
+
+
+def _tell(inputs: list[_Input], committed: asyncio.Future[None]) -> None:
+    error = committed.exception()
+    for each in inputs:
+        each.done(error or each.result)
+
+
+def _resolve(future: asyncio.Future[Any], result: object) -> None:
+    if not future.done():
+        future.set_result(result)
+
+
+def _raised(result: T | MillpondError) -> T:
+    if isinstance(result, MillpondError):
+        raise result
+    return result
+
+
+async def _side_by_side(works: Sequence[Awaitable[T]]) -> list[T]:
+    """Await all, and then raise the first error. None outlives the call."""
+    if len(works) == 1:
+        return [await works[0]]
+    results: list[Any] = await asyncio.gather(*works, return_exceptions=True)
+    for each in results:
+        if isinstance(each, BaseException):
+            raise each
+    return results

@@ -1,0 +1,182 @@
+"""The keys of an app in memory, and their owner. It does all effects of a command before it answers."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Iterator, Sequence
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from millpond._core.tasks.owner.change import Change, Kept, Write
+from millpond._core.tasks.owner.commands import Answer, Command, Later, Sighting
+from millpond._core.tasks.owner.effects import Effect, Post
+from millpond._core.tasks.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
+from millpond._core.tasks.owner.performing import perform, sighting_of
+from millpond._core.tasks.ownership import MessageName
+from millpond._core.tasks.port import ABSENT, Put, Stored, Withdrawal
+from millpond.wire.errors import OperationTimeout
+from millpond.wire.job_index import JobIndex
+from millpond.wire.jobs import NEVER_MS, OWNED_VERSION, owned_job_error
+
+if TYPE_CHECKING:
+    from millpond.tasks.backends.memory import MemoryPort
+
+T = TypeVar("T")
+
+CHECK_MS: Final = 10_000
+"""By how much the clock has to move before all jobs are checked again."""
+ROUNDS_MAX: Final = 100
+"""How often a command is decided. No answer takes more than a few effects, and none needs time to pass."""
+
+
+class MemoryKeys:
+    """Keys with versions and expiry. Implements the owner's `Partition`."""
+
+    def __init__(self, port: MemoryPort) -> None:
+        self.index = JobIndex()
+        self.home = ""
+        self.version = 0
+        """That of the latest write."""
+        self._port = port
+        self._values: dict[str, tuple[Stored, int]] = {}
+        self._marked: dict[int, str] = {}
+        self._versions = count(1)
+
+    def names(self) -> Iterator[str]:
+        return iter(list(self._values))
+
+    def get(self, key: str) -> Stored:
+        stored, expires_ms = self._values.get(key, (ABSENT, NEVER_MS))
+        return stored if self._port.now_ms() < expires_ms else ABSENT
+
+    def put(self, put: Put) -> None:
+        """Write a key as a client does. Raises Forbidden."""
+        version = self.get(put.key).version
+        is_met = put.if_version in (None, version)
+        if put.if_version == OWNED_VERSION or (is_met and self.index.is_protected(version)):
+            raise owned_job_error()
+        if is_met:
+            self.write(Write(put.key, put.value, put.ttl_ms))
+
+    def write(self, write: Write) -> None:
+        before, _ = self._values.get(write.key, (ABSENT, 0))
+        self.index.remove(before.version)
+        self._marked.pop(before.version, None)
+        self.version = version = next(self._versions)
+        if write.value is None:
+            self._values.pop(write.key, None)
+            return
+        expires_ms = NEVER_MS if write.ttl_ms is None else self._port.now_ms() + write.ttl_ms
+        self._values[write.key] = Stored(write.value, version), expires_ms
+        if write.mark is not None:
+            self.index.add(version, write.mark)
+            self._marked[version] = write.key
+
+    def read(self, key: str) -> Kept | None:
+        value, version = self.get(key)
+        return None if value is None else Kept(value, self.index.is_protected(version))
+
+    def has(self, key: str) -> bool:
+        return self.get(key).value is not None
+
+    def key_at(self, version: int) -> str | None:
+        return self._marked.get(version)
+
+    def is_local(self, _key: str) -> bool:
+        return True
+
+    def check_room(self) -> None:
+        pass  # memory is the only bound
+
+
+class MemoryOwner:
+    """The owner of all jobs of one app. Implements `Surroundings`."""
+
+    def __init__(self, port: MemoryPort) -> None:
+        self.keys = MemoryKeys(port)
+        self.lanes: set[str] = set()
+        """The lanes of jobs that may not have had a message yet."""
+        self._port = port
+        self._is_at_work = False
+        self._checked_ms = port.now_ms()
+
+    def change(self) -> Change:
+        return Change(self.keys, self._port.now_ms(), self._port.new_id)
+
+    def decide(self, given: Input) -> Answer:
+        change = self.change()
+        answer = decide(change, given, lambda _right, call: self.lanes.add(call.lane))
+        for write in change.writes():
+            self.keys.write(write)
+        return answer
+
+    def ask(self, command: Command) -> Answer:
+        """Return the final answer to a command."""
+        self.catch_up()
+        for _ in range(ROUNDS_MAX):
+            answer = self.decide(command)
+            self.catch_up()
+            if not isinstance(answer, Later):
+                return answer
+        raise OperationTimeout(what=f"a command about job {command.job}", timeout=0.0)
+
+    def next_timer(self) -> list[int]:
+        """Return when a record may be due next, if any may."""
+        due_ms = self.keys.index.next_due_ms
+        return [due_ms] if self._port.now_ms() < due_ms < NEVER_MS else []
+
+    def catch_up(self) -> None:
+        """Do all that is due by the test's clock."""
+        now_ms, keys = self._port.now_ms(), self.keys
+        must_check = now_ms >= self._checked_ms + CHECK_MS
+        if self._is_at_work or (keys.index.next_due_ms > now_ms and not must_check):
+            return
+        self._is_at_work, self._checked_ms = True, now_ms if must_check else self._checked_ms
+        try:
+            version = -1
+            while version != keys.version:
+                version = keys.version
+                for key in map(keys.key_at, keys.index.due(now_ms, keys.index.count)):
+                    if key is not None:
+                        self.decide(Tick(key))
+                        self._perform(key, effects_for(self.change(), key))
+                for key in map(
+                    keys.key_at, keys.index.checked_after(0, keys.index.count) if must_check else ()
+                ):
+                    if key is not None:
+                        self._perform(key, checks_for(self.change(), key))
+        finally:
+            self._is_at_work = False
+
+    def _perform(self, key: str, effects: Sequence[Effect]) -> None:
+        for effect in effects:
+            if not isinstance(outcome := driven(perform(self, effect)), Later):
+                self.decide(Performed(key, effect, outcome))
+
+    # --- surroundings -----------------------------------------------------------------------------------
+
+    async def post(self, post: Post) -> str:
+        await self._port.append([post.message])
+        return ""
+
+    async def find(self, message: MessageName) -> Sighting | None:
+        found = await self._port.find(message.lane, message.key)
+        return None if found is not None and found.place == "scheduled" else sighting_of(found)
+
+    async def withdraw(self, message: MessageName) -> Withdrawal:
+        return await self._port.withdraw(message.lane, message.key)
+
+    async def discard(self, message: MessageName) -> None:
+        await self._port.discard(message.lane, message.key)
+
+    async def send(self, commands: Sequence[Command]) -> list[Answer]:
+        return [self.decide(command) for command in commands]
+
+
+def driven(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never waits."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("nothing in memory waits")

@@ -1,0 +1,131 @@
+"""The marks of the current records in one partition of an app's state topic, by version.
+
+Like the key index, it is derived from the log and never stored. A mark takes 17 bytes. Versions only grow, so
+the marks lie in sorted arrays, which are split into blocks to keep a removal cheap.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from typing import Final
+
+from millpond.wire.jobs import NEVER_MS, Mark
+
+BLOCK_MARKS: Final = 1024
+
+_PROTECTED: Final = 1
+_CHECKED: Final = 2
+_ONLY_CHECKED: Final = bytes(bool(flags & _CHECKED) for flags in range(256))
+"""Translates flags to 1 if the record is checked, so that `find` can search them."""
+
+
+class _Block:
+    """Marks of neighbouring versions."""
+
+    __slots__ = ("dues", "earliest_ms", "flags", "versions")
+
+    def __init__(self) -> None:
+        self.versions = array("q")
+        self.dues = array("q")
+        self.flags = bytearray()
+        self.earliest_ms = NEVER_MS
+        """No mark of the block is due before this time."""
+
+
+class JobIndex:
+    """Finds the records that are protected, due, or to be checked."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.checked = 0
+        """How many records are checked now and then."""
+        self.newest = 0
+        """The version of the latest mark."""
+        self.next_due_ms = NEVER_MS
+        """No record is due before this time."""
+        self._blocks: list[_Block] = []
+        self._starts: list[int] = []
+        """For each block, a version that is not above any of its own."""
+
+    def add(self, version: int, mark: Mark) -> None:
+        """Add the mark of the newest record."""
+        if not self._blocks or len(self._blocks[-1].versions) >= BLOCK_MARKS:
+            self._blocks.append(_Block())
+            self._starts.append(version)
+        block = self._blocks[-1]
+        block.versions.append(version)
+        block.dues.append(NEVER_MS)
+        block.flags.append(_PROTECTED * mark.is_protected | _CHECKED * mark.is_checked)
+        self._set_due(block, len(block.versions) - 1, mark.due_ms)
+        self.newest = version
+        self.count += 1
+        self.checked += mark.is_checked
+
+    def remove(self, version: int) -> None:
+        """Remove the mark of a record that is no longer current, if it has one."""
+        if (found := self._locate(version)) is None:
+            return
+        number, at = found
+        block = self._blocks[number]
+        self.count -= 1
+        self.checked -= bool(block.flags[at] & _CHECKED)
+        del block.versions[at], block.dues[at], block.flags[at]
+        if not block.versions:
+            del self._blocks[number], self._starts[number]
+        elif number and len(block.versions) + len(self._blocks[number - 1].versions) <= BLOCK_MARKS // 2:
+            self._join_to_previous(number)
+
+    def _join_to_previous(self, number: int) -> None:
+        block, previous = self._blocks.pop(number), self._blocks[number - 1]
+        del self._starts[number]
+        previous.versions += block.versions
+        previous.dues += block.dues
+        previous.flags += block.flags
+        previous.earliest_ms = min(previous.earliest_ms, block.earliest_ms)
+
+    def _locate(self, version: int) -> tuple[int, int] | None:
+        """Return the number of a version's block, and its position there."""
+        number = bisect_right(self._starts, version) - 1
+        if number < 0:
+            return None
+        versions = self._blocks[number].versions
+        at = bisect_left(versions, version)
+        return (number, at) if at < len(versions) and versions[at] == version else None
+
+    def is_protected(self, version: int) -> bool:
+        """Whether only the owner may replace this record."""
+        found = self._locate(version)
+        return found is not None and bool(self._blocks[found[0]].flags[found[1]] & _PROTECTED)
+
+    def postpone(self, version: int, due_ms: int) -> None:
+        """Make a record due at another time. Only this leader knows of that."""
+        if (found := self._locate(version)) is not None:
+            self._set_due(self._blocks[found[0]], found[1], due_ms)
+
+    def _set_due(self, block: _Block, at: int, due_ms: int) -> None:
+        block.dues[at] = due_ms
+        block.earliest_ms = min(block.earliest_ms, due_ms)
+        self.next_due_ms = min(self.next_due_ms, due_ms)
+
+    def due(self, now_ms: int, limit: int, after: int = 0) -> list[int]:
+        """Return the next versions that are due. They stay due until they are postponed or replaced."""
+        found: list[int] = []
+        for block in self._blocks:
+            if block.earliest_ms <= now_ms and len(found) < limit and block.versions[-1] > after:
+                block.earliest_ms = min(block.dues)
+                marks = zip(block.versions, block.dues, strict=True)
+                found += [version for version, due_ms in marks if due_ms <= now_ms and version > after]
+        self.next_due_ms = min((block.earliest_ms for block in self._blocks), default=NEVER_MS)
+        return found[:limit]
+
+    def checked_after(self, version: int, limit: int) -> list[int]:
+        """Return the next versions after this one whose records are checked now and then."""
+        found: list[int] = []
+        for block in self._blocks[max(0, bisect_right(self._starts, version) - 1) :]:
+            flags, at = block.flags.translate(_ONLY_CHECKED), bisect_right(block.versions, version) - 1
+            while (at := flags.find(1, at + 1)) >= 0:
+                found.append(block.versions[at])
+                if len(found) == limit:
+                    return found
+        return found

@@ -1,0 +1,59 @@
+"""What clients and leaders agree on about the records of jobs that have an owner (rules J1 to J9)."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from millpond.wire.errors import Forbidden
+
+JOBS_LEVEL: Final = 15
+"""The feature level from which the leaders of an app's state topic own its jobs."""
+
+MARK: Final = "millpond-job"
+"""The header of a record that the owner has written. No client can write it."""
+
+OWNED_VERSION: Final = (1 << 62) + 70
+"""The version that the message of an owned job names as its claim. A released worker then tries to write the
+job's status on this condition. The leader refuses that, and the worker gives the message back (rule J9).
+"""
+
+NO_MESSAGE: Final = "millpond-no-message"
+"""The token of a job that has no message now. A search for this key is refused, because the released Go
+client would take "not found" for an expired job (rule J9).
+"""
+
+NEVER_MS: Final = (1 << 63) - 1
+
+_FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?")
+
+
+class Mark(NamedTuple):
+    """What the owner has to know about a record without reading it."""
+
+    is_protected: bool
+    """Whether only the owner may change the key."""
+    is_checked: bool = False
+    """Whether the job depends on a message or on other jobs, so that the owner checks it now and then."""
+    due_ms: int = NEVER_MS
+    """When the owner has something to do for it. 0: at once."""
+
+    def __bytes__(self) -> bytes:
+        flags = b"%d%d" % (self.is_protected, self.is_checked)
+        return flags if self.due_ms == NEVER_MS else b"%s %d" % (flags, self.due_ms)
+
+
+def mark_in(header: bytes) -> Mark | None:
+    """Decode the value of the header. None if it is not a mark."""
+    if (found := _FORM.match(header)) is None:
+        return None
+    is_protected, is_checked, due_ms = found.groups()
+    return Mark(is_protected == b"1", is_checked == b"1", NEVER_MS if due_ms is None else int(due_ms))
+
+
+def owned_job_error() -> Forbidden:
+    """Return the refusal of a write to a job that has an owner. A released reader that gets Forbidden still
+    reports the job's state, and leaves the writing to others.
+    """
+    resource = "this job, which a newer millpond has taken over; upgrade this program"
+    return Forbidden(principal="an older millpond", operation="change", resource=resource)

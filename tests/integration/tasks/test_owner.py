@@ -1,0 +1,95 @@
+"""What the brokers do for jobs by themselves, and how released SDKs meet those jobs."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+import millpond
+from millpond.errors import Forbidden
+from millpond.tasks import App, JobFailed
+from millpond.testing import LocalCluster
+from tests.integration.tasks import released_shop
+from tests.integration.tasks.conftest import working
+from tests.support.history import SOURCES, extract_source
+from tests.support.waiting import WAIT_SECONDS, block_until, until
+
+
+def test_whoever_waits_for_a_job_hears_of_its_expiry_without_a_worker(real):
+    job = real.app.task(name="late")(lambda: None).using(id="late", ttl=0.3).enqueue()
+    with pytest.raises(JobFailed, match="expired"):
+        job.result(timeout=WAIT_SECONDS)
+
+
+async def test_a_restarted_broker_fires_timers_without_a_command_and_protects_its_records():
+    """Rule J1."""
+    async with LocalCluster() as cluster:
+        with closing(App("shop", bootstrap=cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+            await app.task(name="later")(lambda: None).using(id="later", delay=2).aenqueue()
+        await cluster.aio.stop(0)
+        await cluster.aio.restart(0)
+        async with millpond.connect(cluster.bootstrap) as client:
+
+            async def is_posted():
+                return any((await client.admin.list_offsets("tasks.shop.queue-default", at="end")).values())
+
+            await until(is_posted)
+            with pytest.raises(Forbidden, match="taken over"):
+                await client.table("tasks.shop.state", lazy=True).set(b"job:later", b"{}")
+
+
+@pytest.fixture
+def released(name, millpond_cluster, tmp_path):
+    """Runs an action of `released_shop` on the last released SDK."""
+    extract_source("dcfd3290", tmp_path)
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(tmp_path / it) for it in SOURCES)}
+
+    def run(action):
+        command = [sys.executable, "-P", released_shop.__file__, name, millpond_cluster.bootstrap, action]
+        done = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=90, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    return run
+
+
+def test_jobs_of_the_released_sdk_go_on_and_no_stored_step_runs_again(released, name, millpond_cluster):
+    """Rule J9."""
+    charged = released("leave")
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+        released_shop.declare(app, charged.append)
+        with working(app):
+            app.job("signalled").signal("go")
+            assert tuple(app.job(it).result(WAIT_SECONDS) for it in released_shop.ALL) == released_shop.ALL
+    assert sorted(charged) == sorted(released_shop.ALL)
+
+
+def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, name, millpond_cluster):
+    """Rule J9."""
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+        order = released_shop.declare(app, str)
+        signalled = order.using(id="signalled").enqueue("signalled")
+        parent = order.using(id="parent").enqueue("parent")
+        done = order.using(id="sleeping").enqueue("done")
+        delayed = order.using(id="delayed", delay=3600).enqueue("delayed")
+        with working(app, queues=["default"]):
+            done.result(WAIT_SECONDS)
+            block_until(lambda: signalled.info().state == parent.info().state == "scheduled")
+        queued = order.using(id="queued").enqueue("queued")
+
+        states = [job.info().state for job in (signalled, done, parent, delayed, queued)]
+        assert released("meddle") == [[state, state] for state in states]
+        with working(app):
+            signalled.signal("go")
+            assert [job.result(WAIT_SECONDS) for job in (signalled, parent, queued)] == [
+                "signalled",
+                "parent",
+                "queued",
+            ]

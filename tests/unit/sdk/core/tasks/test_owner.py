@@ -1,0 +1,76 @@
+"""Decisions of the owner of jobs that the simulations seldom or never reach."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from millpond._core.tasks.batches import enqueue_batch, plan
+from millpond._core.tasks.call import Options, TaskInfo, call_of, encode
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.owner import steps
+from millpond._core.tasks.owner.commands import Sighting
+from millpond._core.tasks.owner.effects import Find, message_name
+from millpond._core.tasks.owner.machine import Performed, Searched
+from millpond._core.tasks.owner.unique import UniqueKey
+from millpond._core.tasks.port import Put
+from millpond._core.tasks.status import JOB, Status, put_of
+from millpond.errors import InvalidRequest
+from millpond.tasks.backends.memory import Clock, MemoryPort
+
+
+@pytest.fixture
+def jobs():
+    return Jobs(MemoryPort(Clock(1_800_000_000_000), None))
+
+
+def new_call(jobs, job, key=""):
+    call = call_of(TaskInfo(name="task", queue="q", keep=60), b"{}", Options(), job, jobs.port.now_ms())
+    return replace(call, key=key, is_unique=bool(key))
+
+
+async def test_a_purged_job_does_not_stand_for_the_next_call_with_its_key(jobs):
+    """Rule J5."""
+    await jobs.enqueue(new_call(jobs, "first", "key"), is_named=False)
+    jobs.port.take().ack()
+    assert await jobs.enqueue(new_call(jobs, "second", "key"), is_named=False) == ("second", True)
+    assert (await jobs.read("first")).phase == "expired"
+
+
+async def test_a_released_worker_can_store_the_end_of_a_job_that_a_call_has_found(jobs):
+    """Rule J9."""
+    port, call = jobs.port, replace(new_call(jobs, "old", "key"), token="token")
+    running = Status(call, has_begun=True)
+    await jobs.send([call])
+    stored, _ = await port.put([put_of(running, 0, 0), Put("unique:key", encode(UniqueKey(call)), 0)])
+    assert await jobs.enqueue(new_call(jobs, "new", "key"), is_named=False) == ("old", False)
+    await port.put([put_of(running.ended("done", port.now_ms()), stored.version, port.now_ms())])
+    assert (await jobs.read("old")).phase == "done"
+
+
+@pytest.mark.parametrize(
+    ("is_restored", "topic", "phase", "messages"),
+    [
+        (False, "missing", "expired", 1),
+        (False, "another", "expired", 1),
+        (True, "missing", "open", 1),
+        (True, "another", "open", 2),
+    ],
+)
+async def test_a_job_ends_with_its_topic_unless_it_was_restored(jobs, is_restored, topic, phase, messages):
+    """Rule J7."""
+    await jobs.enqueue(new_call(jobs, "job"), is_named=True)
+    status, owner = await jobs.read("job"), jobs.port.owner
+    owner.keys.home = "another" if is_restored else owner.keys.home
+    check = Find(message_name(status), status.stamp)
+    owner.decide(Performed(JOB + "job", check, Searched(Sighting("settled", topic=topic))))
+    assert ((await jobs.read("job")).phase, len(jobs.port.messages)) == (phase, messages)
+
+
+async def test_a_batch_beyond_the_bound_of_members_is_refused_whole(jobs, monkeypatch):
+    monkeypatch.setattr(steps, "MEMBERS_MAX", 2)
+    calls, now_ms = [new_call(jobs, name) for name in "abcd"], jobs.port.now_ms()
+    planned = plan(calls[:3], calls[3], name="", collects=False, token=jobs.port.new_id(), now_ms=now_ms)
+    with pytest.raises(InvalidRequest, match="up to 2 others"):
+        await enqueue_batch(jobs, planned)
+    assert not jobs.port.messages

@@ -1,0 +1,146 @@
+"""The owner of jobs on an event loop, in memory, with commits that wait and posts that fail."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from millpond._core.tasks.call import Options, TaskInfo, call_of
+from millpond._core.tasks.owner.commands import Accepted, Enqueue, Refused, _Command
+from millpond._core.tasks.ownership import Request
+from millpond._core.tasks.status import JOB, status_in
+from millpond._runtime import job_owner
+from millpond._runtime.job_owner import JobOwner
+from millpond.errors import BrokerNotReady, InvalidRequest, QueueFull
+from millpond.tasks.backends._memory_owner import MemoryKeys, MemoryOwner
+from millpond.tasks.backends.memory import Clock, MemoryPort
+from millpond.wire.errors import Outcome
+from tests.support.waiting import until
+
+
+class Host(MemoryOwner):
+    """Gives a `JobOwner` the memory backend's queues, and keys of its own."""
+
+    def __init__(self):
+        self.port = MemoryPort(Clock(0), None)
+        super().__init__(self.port)
+        self.keys, self.new_id = MemoryKeys(self.port), self.port.new_id
+        self.commit = asyncio.get_running_loop().create_future()
+        self.posts, self.errors = [], {}
+        self.owner = JobOwner(self)
+
+    def now_ms(self):
+        return round(time.time() * 1000)
+
+    async def apply(self, change):
+        for write in change(self.keys):
+            self.keys.write(write)
+        return self.commit
+
+    async def post(self, post):
+        self.posts.append(post.message.key)
+        if (error := self.errors.pop(post.message.lane, None)) is not None:
+            raise error
+        return await super().post(post)
+
+    def enqueue(self, job, queue="default"):
+        call = call_of(TaskInfo(name="task", queue=queue, keep=60), b"{}", Options(), job, self.now_ms())
+        return asyncio.ensure_future(self.owner.ask([Enqueue(job, call, Request(job, is_named=True))]))
+
+    def status(self, job):
+        return status_in(self.keys.get(JOB + job))
+
+
+@pytest.fixture
+async def host(monkeypatch):
+    monkeypatch.setattr(job_owner, "AGAIN_MS", 10)
+    yield (made := Host())
+    await made.owner.stop(BrokerNotReady(reason="the test is over"))
+
+
+async def test_nothing_is_posted_or_answered_before_the_commit(host):
+    """Rule J2."""
+    asking = host.enqueue("job")
+    await until(lambda: host.status("job"))
+    assert (host.posts, asking.done()) == ([], False)
+    host.commit.set_result(None)
+    assert await asking == [Accepted("job", is_new=True)]
+    assert host.posts == [host.status("job").call.token]
+
+
+async def test_a_post_whose_outcome_is_unknown_is_repeated_with_a_new_token(host):
+    """Rule J3."""
+    host.commit.set_result(None)
+    host.errors["default"] = BrokerNotReady(reason="no answer", outcome=Outcome.UNKNOWN)
+    await host.enqueue("job")
+    first, second = host.posts
+    assert first != second == host.status("job").call.token
+
+
+async def test_the_next_owner_posts_a_new_token_without_a_command(host):
+    """Rules J2 and J3."""
+    asking = host.enqueue("job")
+    token = (await until(lambda: host.status("job"))).owned.token
+    await host.owner.stop(BrokerNotReady(reason="another broker leads"))
+    with pytest.raises(BrokerNotReady):
+        await asking
+    host.commit.set_result(None)
+    host.owner = JobOwner(host)
+    host.owner.start_timers()
+    await until(lambda: host.status("job").phase == "open")
+    assert [token] != host.posts == [host.status("job").call.token]
+
+
+async def test_a_full_queue_refuses_its_own_new_job_and_leaves_no_record(host):
+    host.commit.set_result(None)
+    host.errors["full"] = QueueFull(topic="full", group="full", depth=1, room=0)
+    (refused,), (accepted,) = await asyncio.gather(host.enqueue("one", "full"), host.enqueue("two"))
+    assert isinstance(refused, Refused)
+    assert isinstance(refused.error, QueueFull)
+    assert (host.status("one"), accepted) == (None, Accepted("two", is_new=True))
+
+
+async def test_commands_beyond_the_bound_are_told_and_the_others_go_on(host, monkeypatch):
+    monkeypatch.setattr(job_owner, "INPUTS_MAX", 2)
+    host.commit.set_result(None)
+    *taken, refused = await asyncio.gather(*map(host.enqueue, "abc"), return_exceptions=True)
+    assert taken == [[Accepted(job, is_new=True)] for job in "ab"]
+    assert isinstance(refused, BrokerNotReady)
+
+
+async def test_jobs_beyond_the_bound_of_effects_stay_due(host, monkeypatch):
+    monkeypatch.setattr(job_owner, "BUSY_MAX", 2)
+    host.commit.set_result(None)
+    host.owner.start_timers()
+    await asyncio.gather(*map(host.enqueue, "abcde"))
+    await until(lambda: len(host.posts) == 5)
+    assert sorted(host.posts) == sorted(host.status(job).call.token for job in "abcde")
+
+
+async def test_checks_start_over_while_new_jobs_keep_coming(host, monkeypatch):
+    """Rule J7."""
+    for name, value in (("FIRST_CHECKS", (1, 0.0)), ("CHECK_SECONDS", 0.0), ("ROUND_SECONDS", 0.0)):
+        monkeypatch.setattr(job_owner, name, value)
+    host.commit.set_result(None)
+    await host.enqueue("first")
+    find, purged = host.find, host.port.take()
+
+    async def find_and_enqueue(message):
+        found = await find(message)
+        purged.place = "settled"
+        await host.enqueue(host.new_id())
+        return found
+
+    host.find = find_and_enqueue
+    host.owner.start_timers()
+    await until(lambda: host.status("first").phase == "expired")
+
+
+async def test_a_fault_with_one_command_holds_up_no_other(host, caplog):
+    host.commit.set_result(None)
+    with pytest.raises(InvalidRequest, match="KeyError"):
+        await host.owner.ask([_Command("job")])
+    assert await host.enqueue("job") == [Accepted("job", is_new=True)]
+    assert "cannot decide" in caplog.text
