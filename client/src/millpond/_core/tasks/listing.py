@@ -10,6 +10,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from millpond._core.tasks.asking import TOGETHER, call_in
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.describing import described
@@ -32,6 +34,8 @@ from millpond.wire.errors import InvalidConfig
 
 PEEK_MAX: Final = 10_000
 """The most messages that are read in each place of a queue, and the most jobs of one list."""
+READY_READ_MAX: Final = 1000
+"""How many ready messages a count reads. Those that are retried or have expired stand first in a queue."""
 FIND_TOGETHER: Final = 50
 """How many dead letters a list looks for at once."""
 
@@ -83,14 +87,17 @@ async def list_jobs(
     position = None if before is None else _position((await jobs.look(before)).status.call)
     wanted, port = Filter(tasks, state, queue, position), jobs.port
     views: list[View] = []
+    has_all_messages = True
     for lane in await port.lanes():
         for place in _PLACES.get(state, ()) if queue in (None, queue_of(lane)) else ():
             if len(found := await port.peek(lane, place, PEEK_MAX)) >= PEEK_MAX:
+                has_all_messages = False
                 warn(
                     f"only the first {PEEK_MAX} {place} jobs of {lane!r} are listed; TaskAdmin.scan reads all"
                 )
             views = _newest([*views, *await _in_queue(port, found, wanted, limit)], limit)
-    if state in (None, "scheduled", *FINAL):
+    has_all_failed = state == "failed" and has_all_messages  # a failed job has a dead letter
+    if state in (None, "scheduled", *FINAL) and not has_all_failed:
         async for statuses, page in _without_messages(port, wanted):
             views = await _with_unpurged(port, views, statuses, limit)
             if len(views) == limit and views[-1].status.call.enqueued_ms > (page.rest_before_ms or 1 << 62):
@@ -104,23 +111,8 @@ async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[
     """
     counts, port, is_whole = dict.fromkeys(STATES, 0), jobs.port, True
     for lane in await port.lanes():
-        if queue not in (None, queue_of(lane)):
-            continue
-        places = await port.count(lane)
-        counts["queued"] += places["ready"] + places["leased"] + places["waiting"]
-        counts["failed"] += places["dead"]
-        looked: tuple[Place, ...] = ("scheduled", "leased", "waiting")
-        for place in looked:
-            peeked = await port.peek(lane, place, PEEK_MAX) if places.get(place, 1) else []
-            states = Counter(View(Status(call), it).state for it in peeked if (call := call_in(it)))
-            unseen = 0
-            if len(peeked) == PEEK_MAX:  # the others count as most of these do
-                is_whole, unseen = False, max(0, places.get(place, 0) - PEEK_MAX)
-                states.update({state: unseen for state, _ in states.most_common(1)})
-            counts["queued"] -= 0 if place == "scheduled" else len(peeked) + unseen
-            for state, count in states.items():
-                counts[state] += count
-    counts["queued"] = max(0, counts["queued"])
+        if queue in (None, queue_of(lane)):
+            is_whole &= await _count_lane(port, lane, counts)
     read = 0
     async with aclosing(_without_messages(port, Filter((), None, queue, None))) as pages:
         async for statuses, page in pages:
@@ -131,33 +123,72 @@ async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[
     return counts, is_whole
 
 
+async def _count_lane(port: Port, lane: str, counts: dict[State, int]) -> bool:
+    """Add the jobs that have a message in one lane. Returns whether their states are exact."""
+    sizes, is_exact = await port.count(lane), True
+    counts["failed"] += sizes["dead"]
+    places: tuple[Place, ...] = ("scheduled", "leased", "waiting", "ready")
+    for place in places:
+        limit = READY_READ_MAX if place == "ready" else PEEK_MAX
+        peeked = await port.peek(lane, place, limit) if sizes.get(place, 1) else []
+        states = Counter(view.state for view in await _views_of(port, _with_calls(peeked)))
+        if len(peeked) == limit:
+            unseen = max(0, sizes.get(place, 0) - limit)
+            usual: State = "queued" if place == "ready" or not states else states.most_common(1)[0][0]
+            states[usual] += unseen
+            is_exact &= place == "ready"
+        for state, count in states.items():
+            counts[state] += count
+    return is_exact
+
+
 async def _with_unpurged(port: Port, views: list[View], statuses: list[Status], limit: int) -> list[View]:
-    """Return the newest of both. A failed job counts only while it has its message."""
+    """Return the newest of both. A failed job counts only while it has its dead letter."""
     views = _newest([*views, *(View(it) for it in statuses if it.phase != "failed")], limit)
     failed = sorted((it for it in statuses if it.phase == "failed"), key=lambda it: _position(it.call))
     while failed and (len(views) < limit or _position(failed[-1].call) > _position(views[-1].status.call)):
         failed, part = failed[:-FIND_TOGETHER], failed[-FIND_TOGETHER:]
         found = await port.together([port.find(it.call.lane, it.call.message_key) for it in part])
-        kept = (View(it) for it, at in zip(part, found, strict=True) if at and at.place != "settled")
+        kept = (View(it) for it, at in zip(part, found, strict=True) if at and at.place == "dead")
         views = _newest([*views, *kept], limit)
     return views
 
 
 async def _in_queue(port: Port, waiting: Sequence[Found], wanted: Filter, limit: int) -> list[View]:
     """Return the newest matching jobs whose messages are in one place."""
-    peeked = ((call_in(found), found) for found in waiting)
-    messages = [(call, found) for call, found in peeked if call is not None and wanted.takes(call)]
+    messages = [(call, found) for call, found in _with_calls(waiting) if wanted.takes(call)]
     messages.sort(key=lambda message: _position(message[0]), reverse=True)
+    views: list[View] = []
+    for start in range(0, len(messages), TOGETHER):
+        part = await _views_of(port, messages[start : start + TOGETHER])
+        views += [view for view in part if wanted.state in (None, view.state)]
+        if len(views) >= limit:
+            break
+    return views
+
+
+def _with_calls(messages: Sequence[Found]) -> list[tuple[Call, Found]]:
+    """Leave out the messages that are no jobs."""
+    calls = ((call_in(found), found) for found in messages)
+    return [(call, found) for call, found in calls if call is not None and purpose_of(call) != "wake"]
+
+
+async def _views_of(port: Port, messages: Sequence[tuple[Call, Found]]) -> list[View]:
+    """Join messages with their statuses, and leave out those that no longer count. Lists and counts both go
+    by this rule.
+    """
     views: list[View] = []
     for start in range(0, len(messages), TOGETHER):
         part, now_ms = messages[start : start + TOGETHER], port.now_ms()
         for (call, found), stored in zip(part, await port.get([JOB + it.id for it, _ in part]), strict=True):
             status = status_in(stored) or (Status(call) if call.claim is None else None)
-            if status is not None and status.call.token == call.token and not status.is_final:
-                view = View(concluded(status, found, now_ms) or status, found)
-                views += [view] if wanted.state in (None, view.state) else []
-        if len(views) >= limit:
-            break
+            if status is None or status.call.token != call.token:
+                continue
+            if status.phase == "failed":
+                is_redriven = found.place != "dead"
+                views.append(View(replace(status, phase="open"), found) if is_redriven else View(status))
+            elif not status.is_final:
+                views.append(View(concluded(status, found, now_ms) or status, found))
     return views
 
 
