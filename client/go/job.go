@@ -1,38 +1,78 @@
 package millpond
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
+	"strings"
 	"time"
-
-	"google.golang.org/grpc"
-
-	"millpond.invalid/millpond/internal/pb"
 )
-
-// keyWait is how long one read waits for a change. After that, the queue is asked whether it still has the
-// job.
-const keyWait = 3 * time.Second
 
 // Job is an enqueued call of a task. All goroutines may share it.
 type Job struct {
 	// ID names the job in Python, on the command line and in the console.
 	ID    string
 	tasks *Tasks
-	call  jobCall
+	sent  *jobCall // the message of a plain job that this process has sent, or nil
 }
 
-type jobStatus struct {
-	Call     jobCall
-	Phase    string
-	Result   json.RawMessage
-	CancelMs *int64 `json:"cancel_ms"`
-	Errors   []jobError
+// JobState says how far a job has got. The names are those of Python and HTTP.
+type JobState string
+
+// A job is also JobScheduled while it sleeps, or waits for a signal or for other jobs. The last four states
+// are final: only a retry or a redrive changes them.
+const (
+	JobScheduled JobState = "scheduled"
+	JobQueued    JobState = "queued"
+	JobRunning   JobState = "running"
+	JobRetrying  JobState = "retrying"
+	JobDone      JobState = "done"
+	JobFailed    JobState = "failed"
+	JobCancelled JobState = "cancelled"
+	JobExpired   JobState = "expired"
+)
+
+// JobInfo describes a job at one moment.
+type JobInfo struct {
+	ID, Task, Queue string
+	State           JobState
+	// Arguments is a JSON object, by the names of the parameters. Result counts only in the state [JobDone].
+	Arguments, Result json.RawMessage
+	// Attempts includes the one that runs. Errors has those of the last ten, the oldest first.
+	Attempts int
+	Errors   []JobError
+	// FinishedAt is zero until the job has ended.
+	EnqueuedAt, FinishedAt time.Time
 }
 
-type jobError struct{ Type, Message, Traceback string }
+// JobError says why an attempt has failed. Type is the name of the exception's class.
+type JobError struct {
+	Attempt                  int
+	Type, Message, Traceback string
+}
+
+// Info describes the job as it is now. It gives [ErrUnknownJob] if there is no such job, or if the job ended
+// longer ago than its task's `keep`.
+func (j *Job) Info(ctx context.Context) (JobInfo, error) {
+	ctx, cancel := j.tasks.producer.client.limited(ctx)
+	defer cancel()
+	view, err := j.lookIfKept(ctx)
+	if err != nil {
+		return JobInfo{}, err
+	}
+	status := view.status
+	queue, _, _ := strings.Cut(status.Call.Lane, ".")
+	info := JobInfo{
+		ID: j.ID, Task: status.Call.Task, Queue: queue, State: view.state(),
+		Arguments: status.Call.Arguments, Result: status.Result,
+		Attempts: view.attempts(), Errors: status.Errors,
+		EnqueuedAt: time.UnixMilli(status.Call.EnqueuedMs),
+	}
+	if status.isFinal() && status.FinishedMs != 0 {
+		info.FinishedAt = time.UnixMilli(status.FinishedMs)
+	}
+	return info, nil
+}
 
 // Result waits until the job has ended, and decodes its JSON result into result, unless that is nil. It waits
 // for as long as the context lasts, but for a cluster that is away only for the client's timeout.
@@ -41,50 +81,66 @@ type jobError struct{ Type, Message, Traceback string }
 // the last exception "type", "message" and "traceback". If no exception has ended the job, as when its
 // workers died, the type is "DeadLetter" and the message is the letter's reason.
 func (j *Job) Result(ctx context.Context, result any) error {
-	c, seen := j.tasks.producer.client, uint64(0)
-	for lostAs, reason := "", ""; ; {
-		unless := &seen
-		if lostAs != "" { // a worker stores the status before it settles the message, so look once more
-			unless = nil
-		}
-		value, version, err := c.readKey(ctx, j.tasks.prefix+"state", "job:"+j.ID, unless)
+	status, err := j.awaitEnd(ctx)
+	switch {
+	case err != nil:
+		return err
+	case status.Phase != phaseDone:
+		return j.failure(status)
+	case result == nil:
+		return nil
+	}
+	return json.Unmarshal(status.Result, result)
+}
+
+// awaitEnd returns the job's final status. It watches the stored one, and asks the queue whenever that has
+// stood still for keyWait, since a job can also end there: by a purge, or by killing its workers.
+func (j *Job) awaitEnd(ctx context.Context) (*jobStatus, error) {
+	unless := new(uint64(0))
+	for polls := 0; ; {
+		status, version, err := j.readStatus(ctx, unless)
 		if err != nil {
-			return err
+			return nil, err
 		}
-		status := jobStatus{Call: j.call, Result: json.RawMessage("null")}
-		status.Call.Arguments = nil // or decoding would write to those of j.call
-		if len(value) > 0 {
-			if err := json.Unmarshal(value, &status); err != nil {
-				return errorf(ErrUnsupportedFormat, "the status of job %s cannot be read", j.ID).because(err)
+		hasChanged := unless != nil && version != *unless
+		unless = &version
+		hasFailed := status != nil && (status.Phase == phaseFailing || status.Phase == phaseFailed)
+		if status != nil && !hasFailed {
+			if status.isFinal() {
+				return status, nil
+			}
+			if hasChanged || !status.hasMessage() {
+				continue
 			}
 		}
+
+		looking, cancel := context.WithTimeout(ctx, keyWait)
+		view, err := j.look(looking)
+		cancel()
 		switch {
-		case status.Phase == "done" && result == nil:
-			return nil
-		case status.Phase == "done":
-			return json.Unmarshal(status.Result, result)
-		case status.Phase == "failing":
-			return j.failure(status, "failed")
-		case status.Phase == "failed" || status.Phase == "cancelled" || status.Phase == "expired":
-			return j.failure(status, status.Phase)
-		case version != seen:
-			seen, lostAs = version, ""
-		case lostAs != "" && status.CancelMs != nil:
-			return j.failure(status, "cancelled")
-		case lostAs != "":
-			status.Errors = []jobError{{Type: "DeadLetter", Message: reason}}
-			return j.failure(status, lostAs)
-		default:
-			// Without the right to ask, or without an answer, the status alone decides.
-			lostAs, reason, _ = j.lookInQueue(ctx, status.Call)
+		case errors.Is(err, ErrUnknownJob) && j.sent != nil:
+			return &jobStatus{Call: *j.sent, Phase: phaseExpired}, nil
+		case errors.Is(err, ErrUnknownJob):
+			return nil, err
+		case err != nil && hasFailed: // without the right to ask, or without an answer, the status decides
+			status.Phase = phaseFailed
+			return status, nil
+		case err == nil && view.status.isFinal():
+			return view.status, nil
+		case err == nil && view.status.Phase == phaseFailing:
+			// The message is about to become a dead letter, which need not change the status.
+			pause(ctx, j.tasks.producer.client.view.Load(), polls)
+			unless = nil
+			polls++
 		}
 	}
 }
 
-func (j *Job) failure(status jobStatus, state string) error {
-	err := errorf(ErrJobFailed, "job %s of %s: %s", j.ID, j.call.Task, state)
-	err.Facts = map[string]string{"id": j.ID, "task": j.call.Task, "state": state}
-	if n := len(status.Errors); n > 0 && state == "failed" {
+func (j *Job) failure(status *jobStatus) error {
+	task, state := status.Call.Task, string(status.Phase)
+	err := errorf(ErrJobFailed, "job %s of %s: %s", j.ID, task, state)
+	err.Facts = map[string]string{"id": j.ID, "task": task, "state": state}
+	if n := len(status.Errors); n > 0 && status.Phase == phaseFailed {
 		last := status.Errors[n-1]
 		err.Facts["type"], err.Facts["message"] = last.Type, last.Message
 		err.Facts["traceback"] = last.Traceback
@@ -93,120 +149,8 @@ func (j *Job) failure(status jobStatus, state string) error {
 	return err
 }
 
-// lookInQueue returns the state of a job that no worker will finish, such as one that has killed its workers
-// or was purged, and otherwise "". The reason is that of its dead letter. It looks in the order in which a
-// message moves (rule Q14).
-func (j *Job) lookInQueue(ctx context.Context, call jobCall) (state, reason string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, keyWait)
-	defer cancel()
-	c, name, key := j.tasks.producer.client, j.tasks.prefix+"queue-"+call.Lane, cmp.Or(call.Token, call.ID)
-	if isScheduled, err := c.isScheduled(ctx, name, key); isScheduled || err != nil {
-		return "", "", err
-	}
-	state, topic := "expired", cmp.Or(call.Priority, Normal).topic(name)
-	for _, place := range []string{topic, topic + deadLetters} {
-		known, err := c.topic(ctx, place)
-		if err != nil && !errors.Is(err, ErrUnknownTopic) {
-			return "", "", err
-		}
-		for n := range known.GetPartitions() {
-			request := &pb.FindWorkRequest{
-				Group:     name,
-				TopicId:   known.TopicId,
-				Partition: uint32(n),
-				Key:       []byte(key),
-			}
-			var found *pb.FindWorkResponse
-			find := func(ctx context.Context, connection *grpc.ClientConn) (err error) {
-				found, err = pb.NewQueueServiceClient(connection).Find(ctx, request)
-				return err
-			}
-			if err := c.callLeader(ctx, "finding a job", idOf(known, n), find); err != nil {
-				return "", "", err
-			}
-			switch found.State {
-			case pb.WorkState_WORK_STATE_DEAD:
-				state, reason = "failed", found.GetMessage().GetReason()
-				if b, _, _ := decodeBatch(found.Batches); place != topic && len(b.records) > 0 {
-					reason = string(b.records[0].Header("millpond-dead-reason"))
-				}
-			case pb.WorkState_WORK_STATE_READY,
-				pb.WorkState_WORK_STATE_LEASED,
-				pb.WorkState_WORK_STATE_WAITING:
-				return "", "", nil
-			}
-		}
-	}
-	return state, reason, nil
-}
-
-func (c *Client) isScheduled(ctx context.Context, topic, id string) (is bool, err error) {
-	if c.view.Load().topics["__scheduled"] == nil { // to ask for it by name needs a right on the cluster
-		if err := c.catchUp(ctx, topic); err != nil {
-			return false, err
-		}
-	}
-	v := c.view.Load()
-	if v.topics["__scheduled"] == nil || v.topics[topic] == nil {
-		return false, nil
-	}
-	shard := v.shard(topic + "/" + id)
-	request := &pb.FindScheduledRequest{Partition: uint32(shard), TopicId: v.topics[topic].TopicId, Id: id}
-	err = c.callLeader(ctx, "finding a job", idOf(v.topics["__scheduled"], shard),
-		func(ctx context.Context, connection *grpc.ClientConn) error {
-			response, err := pb.NewScheduleServiceClient(connection).Find(ctx, request)
-			is = response.GetMessage() != nil
-			return err
-		})
-	return is, err
-}
-
-// readKey returns a key's value and version (rule K2). With unless, it waits up to keyWait for another
-// version.
-func (c *Client) readKey(ctx context.Context, topic, key string, unless *uint64) ([]byte, uint64, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout+keyWait)
-	defer cancel()
-	known, err := c.topic(ctx, topic)
-	if err != nil {
-		return nil, 0, err
-	}
-	number, refusal := partitionFor(known.Config["key_hash"], []byte(key), len(known.Partitions))
-	if refusal != nil {
-		return nil, 0, refusal
-	}
-	read := func(id uint64, unless *uint64) *pb.KeyRequest {
-		return &pb.KeyRequest{Reads: []*pb.KeyReads{{
-			TopicId: known.TopicId, Partition: uint32(number), FirstId: id,
-			Reads: []*pb.KeyRead{{Key: []byte(key), UnlessVersion: unless}},
-		}}}
-	}
-	var result *pb.KeyResult
-	err = c.callLeader(
-		ctx,
-		"reading "+key,
-		idOf(known, number),
-		func(ctx context.Context, conn *grpc.ClientConn) error {
-			stream, err := pb.NewKeyServiceClient(conn).Use(ctx)
-			if err != nil {
-				return errorOfCall(err, nil)
-			}
-			_ = stream.Send(read(1, unless)) // Recv has the reason of a failure
-			defer time.AfterFunc(keyWait, func() { _ = stream.Send(read(2, nil)) }).Stop()
-			for {
-				response, err := stream.Recv()
-				if err != nil {
-					return errorOfCall(err, stream.Trailer())
-				}
-				for _, result = range response.Results {
-					if result.Error != nil {
-						return errorOf(result.Error)
-					} else if result.Outcome != pb.KeyOutcome_KEY_OUTCOME_READ {
-						return errorf(ErrNotLeader, "the key cannot be read now")
-					}
-					return nil
-				}
-			}
-		},
-	)
-	return result.GetValue(), result.GetVersion(), err
+func (j *Job) unknown() error {
+	err := errorf(ErrUnknownJob, "there is no job %.300q, or it is no longer kept", j.ID)
+	err.Facts = map[string]string{"id": j.ID}
+	return err
 }

@@ -6,10 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os/exec"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -186,24 +184,15 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	tasks := s.producer.Tasks("shop")
 	s.is(errOf(s.producer.Tasks("nobody").Enqueue(s.ctx, "add", nil)), ErrUnknownTask)
-	app := exec.CommandContext(s.ctx, pythonPath, "-m", "millpond", "tasks", "run", "shop:app")
-	app.Dir, app.Stderr = "testdata", t.Output()
-	s.ok(app.Start())
-	defer app.Wait()
-	defer app.Process.Signal(syscall.SIGTERM)
+	s.runApp("shop", "add")
 	dead := s.deadJob("the worker was lost")
-	for ticks := time.Tick(5 * tick); errors.Is(errOf(tasks.find(s.ctx, "add")), ErrUnknownTask); {
-		next(s, ticks)
-	}
 	// Result notices a lost job only after keyWait, so these two wait beside the others.
 	crashed, cancelled := make(chan error, 1), make(chan error, 1)
 	go func() { crashed <- dead.Result(s.ctx, nil) }()
 	lost := must(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1}, After(time.Hour)))
 	go func() { cancelled <- lost.Result(s.ctx, nil) }()
 	isScheduled := func() {
-		state, _, err := lost.lookInQueue(s.ctx, lost.call)
-		s.ok(err)
-		equal(t, state, "")
+		equal(t, must(lost.Info(s.ctx)).State, JobScheduled)
 	}
 	isScheduled()
 	behind := *s.view.Load() // as if the watched broker had not yet told of the first scheduled message

@@ -63,9 +63,14 @@ type jobCall struct {
 	KeepMs     int64           `json:"keep_ms"`
 	Token      string          `json:"token,omitempty"`
 	DueMs      int64           `json:"due_ms,omitempty"`
+	ExpiresMs  int64           `json:"expires_ms,omitempty"`
 	Priority   Priority        `json:"priority,omitempty"`
 	IsStrict   bool            `json:"is_strict,omitempty"`
 	Fair       string          `json:"fair,omitempty"`
+
+	// Only Python sets these.
+	Kind   string                   `json:"kind,omitempty"`
+	Member *struct{ Collects bool } `json:"member,omitempty"`
 }
 
 // Tasks returns the tasks of the app with this name. Their jobs go through the producer.
@@ -90,7 +95,7 @@ func (t *Tasks) Enqueue(
 	}
 	s.scheduleID, s.priority = call.ID, call.Priority
 	record := Record{
-		Topic: t.prefix + "queue-" + call.Lane,
+		Topic: t.queueOf(call.Lane),
 		Key:   []byte(call.ID),
 		Value: must(encodeJSON(call)),
 	}
@@ -107,7 +112,7 @@ func (t *Tasks) Enqueue(
 	if err != nil {
 		return nil, err
 	}
-	return &Job{ID: call.ID, tasks: t, call: call}, nil
+	return &Job{ID: call.ID, tasks: t, sent: &call}, nil
 }
 
 // callOf makes the message of a job. It refuses only after reading the list of tasks again, since a release
@@ -280,6 +285,9 @@ func fairKey(template string, values map[string]json.RawMessage) (string, error)
 	}
 	return hex.EncodeToString(digest(16, must(encodeJSON(parts)))[:8]), nil
 }
+
+// queueOf returns the name of a lane's topic, which is also that of its group.
+func (t *Tasks) queueOf(lane string) string { return t.prefix + "queue-" + lane }
 
 // ensureQueue creates a lane's topic with its queue, so that retention waits for the jobs (rule Q12).
 func (t *Tasks) ensureQueue(ctx context.Context, topic string) error {
