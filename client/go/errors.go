@@ -49,6 +49,7 @@ const (
 	ErrUnauthenticated    = Code(pb.ErrorCode_ERROR_CODE_UNAUTHENTICATED)
 	ErrForbidden          = Code(pb.ErrorCode_ERROR_CODE_FORBIDDEN)
 	ErrQuotaExceeded      = Code(pb.ErrorCode_ERROR_CODE_QUOTA_EXCEEDED)
+	ErrTooManyKeys        = Code(pb.ErrorCode_ERROR_CODE_TOO_MANY_KEYS)
 	ErrUnknownJob         = Code(pb.ErrorCode_ERROR_CODE_UNKNOWN_JOB)
 	ErrUnknownTask        = Code(pb.ErrorCode_ERROR_CODE_UNKNOWN_TASK)
 	ErrInvalidArguments   = Code(pb.ErrorCode_ERROR_CODE_INVALID_ARGUMENTS)

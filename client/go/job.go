@@ -1,6 +1,7 @@
 package millpond
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -11,9 +12,13 @@ import (
 // Job is an enqueued call of a task. All goroutines may share it.
 type Job struct {
 	// ID names the job in Python, on the command line and in the console.
-	ID    string
-	tasks *Tasks
-	sent  *jobCall // the message of a plain job that this process has sent, or nil
+	ID string
+	// IsNew says that Enqueue has made the job. It is false if an earlier job stands for the call.
+	IsNew bool
+
+	tasks  *Tasks
+	sent   *jobCall // the message of a plain job that this process has sent, or nil
+	isEdit bool     // a debounced call has found the job, and gets a job of its own if that one has begun
 }
 
 // JobState says how far a job has got. The names are those of Python and HTTP.
@@ -80,11 +85,23 @@ func (j *Job) Info(ctx context.Context) (JobInfo, error) {
 // A job that has failed, was cancelled or has expired gives [ErrJobFailed]. Its facts are "state", and from
 // the last exception "type", "message" and "traceback". If no exception has ended the job, as when its
 // workers died, the type is "DeadLetter" and the message is the letter's reason.
+//
+// If [Debounce] has found a job that had begun, the result is that of the job which follows for the call.
 func (j *Job) Result(ctx context.Context, result any) error {
+	if j.isEdit {
+		successor, err := j.awaitSuccessor(ctx)
+		if err != nil {
+			return err
+		}
+		return successor.Result(ctx, result)
+	}
+	askedMs := time.Now().UnixMilli()
 	status, err := j.awaitEnd(ctx)
 	switch {
 	case err != nil:
 		return err
+	case !j.IsNew && status.isForgotten(askedMs): // whoever has made a job gets its end while that is stored
+		return j.unknown()
 	case status.Phase != phaseDone:
 		return j.failure(status)
 	case result == nil:
@@ -93,10 +110,30 @@ func (j *Job) Result(ctx context.Context, result any) error {
 	return json.Unmarshal(status.Result, result)
 }
 
+// awaitSuccessor waits until no debounced call waits for this job's end, and returns the job that has the
+// arguments of the latest call.
+func (j *Job) awaitSuccessor(ctx context.Context) (*Job, error) {
+	for unless := (*uint64)(nil); ; {
+		status, version, err := j.readStatus(ctx, unless)
+		switch {
+		case err != nil:
+			return nil, err
+		case status == nil || status.Owned == nil:
+			return j.tasks.Job(j.ID), nil
+		case status.Owned.EditMs == nil:
+			return j.tasks.Job(cmp.Or(status.Owned.Successor, j.ID)), nil
+		}
+		unless = &version
+	}
+}
+
 // awaitEnd returns the job's final status. It watches the stored one, and asks the queue whenever that has
 // stood still for keyWait, since a job can also end there: by a purge, or by killing its workers.
 func (j *Job) awaitEnd(ctx context.Context) (*jobStatus, error) {
-	unless := new(uint64(0))
+	var unless *uint64
+	if j.sent != nil { // it is known to exist, so the first read may wait
+		unless = new(uint64(0))
+	}
 	for polls := 0; ; {
 		status, version, err := j.readStatus(ctx, unless)
 		if err != nil {
@@ -149,7 +186,7 @@ func (j *Job) failure(status *jobStatus) error {
 	return err
 }
 
-func (j *Job) unknown() error {
+func (j *Job) unknown() *Error {
 	err := errorf(ErrUnknownJob, "there is no job %.300q, or it is no longer kept", j.ID)
 	err.Facts = map[string]string{"id": j.ID}
 	return err

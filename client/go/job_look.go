@@ -5,12 +5,24 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"regexp"
+	"slices"
+	"strings"
 	"time"
 )
 
+// laneName matches a lane, and not the topics of its priorities and dead letters.
+var laneName = regexp.MustCompile(`^[A-Za-z0-9_-]+(\.task-[A-Za-z0-9_-]+)?$`)
+
 // readStatus returns the stored status, or nil, and its version. It waits as [Client.readKey] does.
 func (j *Job) readStatus(ctx context.Context, unless *uint64) (*jobStatus, uint64, error) {
+	if !isID(j.ID) {
+		return nil, 0, j.unknown()
+	}
 	value, version, err := j.tasks.producer.client.readKey(ctx, j.tasks.prefix+"state", "job:"+j.ID, unless)
+	if errors.Is(err, ErrUnknownTopic) { // no worker of the app has ever run
+		return nil, 0, j.unknown().because(err)
+	}
 	if err != nil || len(value) == 0 {
 		return nil, version, err
 	}
@@ -32,26 +44,19 @@ func (j *Job) lookIfKept(ctx context.Context) (jobView, error) {
 // bounds the rounds.
 func (j *Job) look(ctx context.Context) (jobView, error) {
 	stored, _, err := j.readStatus(ctx, nil)
-	if errors.Is(err, ErrUnknownTopic) {
-		return jobView{}, j.unknown()
+	if err != nil {
+		return jobView{}, err
 	}
-	for err == nil {
-		var view jobView
-		if view, err = j.withMessage(ctx, stored); err != nil {
-			break
-		}
-		isDoubtful := view.status == nil
-		if view.needsMessage() {
-			var differs bool
-			view, differs = view.corrected(time.Now().UnixMilli())
-			isDoubtful = differs || view.status.Phase == phaseFailed // a redriven job may be done by now
-		}
-		if !isDoubtful {
-			return view, nil
-		}
-
+	for {
 		stamp := stored.stamp()
-		if stored, _, err = j.readStatus(ctx, nil); err != nil || stored.stamp() != stamp {
+		view, isCertain, err := j.viewOf(ctx, stored)
+		if err != nil || isCertain {
+			return view, err
+		}
+		if stored, _, err = j.readStatus(ctx, nil); err != nil {
+			return jobView{}, err
+		}
+		if stored.stamp() != stamp {
 			continue
 		}
 		if view.status == nil {
@@ -59,7 +64,46 @@ func (j *Job) look(ctx context.Context) (jobView, error) {
 		}
 		return view, nil
 	}
-	return jobView{}, err
+}
+
+// viewOf asks the queue about a stored status, which may be nil, and tells the owner if the two disagree.
+// Unless the view is certain, it counts only while that status is stored.
+func (j *Job) viewOf(ctx context.Context, stored *jobStatus) (view jobView, isCertain bool, err error) {
+	found, err := j.withMessage(ctx, stored)
+	if err != nil || found.status == nil {
+		return jobView{}, false, err
+	}
+	if !found.needsMessage() {
+		return found, true, nil
+	}
+	view, differs := found.corrected(time.Now().UnixMilli())
+	hasFailed := found.status.Phase == phaseFailed
+	if !differs {
+		return view, !hasFailed, nil // a redriven job may have run to its end since its status was read
+	}
+	err = j.report(ctx, stored, found)
+	if hasFailed && errors.Is(err, ErrInvalidRequest) { // another job has its unique key, so it cannot run
+		return jobView{status: stored}, true, nil
+	}
+	return view, false, err
+}
+
+// report tells the owner where the job's message is (rule J7). A caller that cannot leaves that to others.
+func (j *Job) report(ctx context.Context, stored *jobStatus, found jobView) error {
+	v := j.tasks.producer.client.view.Load()
+	seesQueue := v.topics[j.tasks.queueOf(found.status.Call.Lane)] != nil
+	if v.featureLevel < jobsLevel || !seesQueue {
+		return nil
+	}
+	report := command{Command: "report", Job: j.ID, Stamp: new(stored.stamp())}
+	report.Sighting = found.message.sighting()
+	if stored == nil {
+		report.Call = found.message.value
+	}
+	if _, err := j.tasks.ask(ctx, report); !errors.Is(err, ErrForbidden) {
+		return err
+	}
+	return nil
 }
 
 // needsMessage says whether the state depends on the queue. A failed job's dead letter can be redriven.
@@ -73,8 +117,11 @@ func (v jobView) needsMessage() bool {
 // withMessage joins a stored status with its message. Without one, it makes the status from the message of a
 // plain job, and leaves it nil if there is none.
 func (j *Job) withMessage(ctx context.Context, stored *jobStatus) (view jobView, err error) {
-	if stored == nil {
+	if stored == nil && j.sent != nil {
 		return j.lookInLane(ctx, j.sent.Lane, []Priority{cmp.Or(j.sent.Priority, Normal)})
+	}
+	if stored == nil {
+		return j.lookInAllLanes(ctx)
 	}
 	if view.status = stored; view.needsMessage() {
 		call := stored.Call
@@ -83,6 +130,27 @@ func (j *Job) withMessage(ctx context.Context, stored *jobStatus) (view jobView,
 		view.message, err = j.tasks.producer.client.findMessage(ctx, queue, tiers, key)
 	}
 	return view, err
+}
+
+// lookInAllLanes looks for the message of a plain job of which only the id is known.
+func (j *Job) lookInAllLanes(ctx context.Context) (jobView, error) {
+	c := j.tasks.producer.client
+	if err := c.catchUp(ctx); err != nil { // the job's caller may just have created its topic
+		return jobView{}, err
+	}
+	v := c.view.Load()
+	for topic := range v.topics {
+		lane, isOfApp := strings.CutPrefix(topic, j.tasks.queueOf(""))
+		if !isOfApp || !laneName.MatchString(lane) {
+			continue
+		}
+		isUnused := func(priority Priority) bool { return v.tier(topic, priority) == nil }
+		view, err := j.lookInLane(ctx, lane, slices.DeleteFunc(slices.Clone(priorities), isUnused))
+		if err != nil || view.status != nil {
+			return view, err
+		}
+	}
+	return jobView{}, nil
 }
 
 // lookInLane looks for the message of a plain job, which has the job's id as its key.

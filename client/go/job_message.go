@@ -2,6 +2,7 @@ package millpond
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"strconv"
 
@@ -39,6 +40,14 @@ type jobMessage struct {
 	reason    string // of the latest failure
 	isDelayed bool   // it waits for a time, and not for a slot of its limit
 	hasBegun  bool   // it is leased, and not merely prefetched
+}
+
+// sighting returns what an owner has to know about the message.
+func (m jobMessage) sighting() json.RawMessage {
+	if m.place == nowhere {
+		return json.RawMessage("null")
+	}
+	return must(encodeJSON(map[string]any{"place": m.place, "failures": m.failures, "reason": m.reason}))
 }
 
 // findMessage returns the message with a key, among those of a queue that have these priorities.
@@ -140,15 +149,24 @@ func messageOf(found *pb.FindWorkResponse) (jobMessage, error) {
 	return message, nil
 }
 
-func (c *Client) findScheduled(ctx context.Context, topic, id string) (message jobMessage, err error) {
+// viewWithSchedules returns a view that has a topic and __scheduled, or nil if one of them does not exist.
+func (c *Client) viewWithSchedules(ctx context.Context, topic string) (*view, error) {
 	if c.view.Load().topics["__scheduled"] == nil { // to ask for it by name needs a right on the cluster
 		if err := c.catchUp(ctx, topic); err != nil {
-			return jobMessage{}, err
+			return nil, err
 		}
 	}
 	v := c.view.Load()
 	if v.topics["__scheduled"] == nil || v.topics[topic] == nil {
-		return jobMessage{}, nil
+		return nil, nil
+	}
+	return v, nil
+}
+
+func (c *Client) findScheduled(ctx context.Context, topic, id string) (message jobMessage, err error) {
+	v, err := c.viewWithSchedules(ctx, topic)
+	if v == nil {
+		return jobMessage{}, err
 	}
 	shard := v.shard(topic + "/" + id)
 	request := &pb.FindScheduledRequest{Partition: uint32(shard), TopicId: v.topics[topic].TopicId, Id: id}

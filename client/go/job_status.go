@@ -46,7 +46,9 @@ type jobStatus struct {
 
 // ownedPart is what the leader of a job's partition, its owner, adds to the status. A plain job has none.
 type ownedPart struct {
-	Stage string
+	Stage     string
+	EditMs    *int64 `json:"edit_ms"` // when the debounced call was made that waits for this job's end
+	Successor string // the job that this call has got
 }
 
 func newStatus(call jobCall) *jobStatus {

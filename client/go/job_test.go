@@ -1,6 +1,9 @@
 package millpond
 
 import (
+	"bytes"
+	"context"
+	"encoding/json"
 	"errors"
 	"os/exec"
 	"syscall"
@@ -47,6 +50,10 @@ func TestJobsWithOwners(t *testing.T) {
 	s.runApp("office", "approve")
 	for name, test := range map[string]func(*scene, *Tasks){
 		"a job that waits has no message, and goes on under a token": testWaiting,
+		"an id or a unique key finds the job, in Go and in Python":   testFinding,
+		"the last debounced call runs":                               testDebounce,
+		"a job is cancelled, retried and signalled by its id":        testChanging,
+		"what cannot be done is refused":                             testRefusals,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newScene(t, Topic{Partitions: 1})
@@ -75,6 +82,154 @@ func testWaiting(s *scene, tasks *Tasks) {
 	s.is(failed.Result(s.ctx, nil), ErrJobFailed)
 	info = must(failed.Info(s.ctx))
 	equal(s.T, []any{info.State, info.Attempts, info.Errors[0].Type}, []any{JobFailed, 1, "ValueError"})
+}
+
+func testFinding(s *scene, tasks *Tasks) {
+	first := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 1}, JobID("é 1"), AtPriority(Low)))
+	again := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 2}, JobID("é 1")))
+	var value int
+	s.ok(again.Result(s.ctx, &value))
+	equal(s.T, []any{first.IsNew, again.IsNew, again.ID, value}, []any{true, false, "é 1", 1})
+
+	plain := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 1}, After(time.Hour)))
+	equal(s.T, must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 2}, JobID(plain.ID))).IsNew, false)
+
+	type line struct {
+		Price float64 `json:"price"`
+		Count int     `json:"count"`
+	}
+	arguments := map[string]any{
+		"number": float64(7), // as json.Unmarshal gives it
+		"lines":  []line{{2, 3}, {0.00001, 0}, {1e16, 0}, {1.5e-7, 0}, {-1e21, 0}},
+		"notes":  map[string]any{"z": "<\u2028\x1f\x7f\b\n\"\\é", "\U00010000": nil, "\uffff": true},
+	}
+	unique := must(tasks.Enqueue(s.ctx, "bill", arguments, After(time.Hour)))
+	inPython := s.office(
+		"prices = [(2.0, 3), (1e-5, 0), (1e16, 0), (1.5e-7, 0), (-1e21, 0)]",
+		`notes = {'\uffff': True, 'z': '<\u2028\x1f\x7f\b\n"\\\xe9', '\U00010000': None}`,
+		"print(office.bill.enqueue(7, [office.Line(*it) for it in prices], notes).id)",
+	)
+	equal(s.T, []any{unique.IsNew, inPython}, []any{true, unique.ID})
+	equal(s.T, must(tasks.Enqueue(s.ctx, "bill", arguments)).ID, unique.ID)
+	arguments["number"] = 8
+	equal(s.T, must(tasks.Enqueue(s.ctx, "bill", arguments)).IsNew, true)
+}
+
+func testDebounce(s *scene, tasks *Tasks) {
+	save := func(text string, delay time.Duration) *Job {
+		return must(tasks.Enqueue(s.ctx, "save", map[string]any{"page": 1, "text": text}, Debounce(delay)))
+	}
+	first, second := save("a", time.Hour), save("b", time.Millisecond)
+	equal(s.T, []any{second.ID, second.IsNew}, []any{first.ID, false})
+	s.until(func() bool {
+		status, _, err := s.readKey(s.ctx, "tasks.office.state", "job:"+first.ID, nil)
+		s.ok(err)
+		return bytes.Contains(status, []byte(`"pause":`))
+	})
+	third := save("c", time.Millisecond) // the job has begun, so this call waits for its end
+	s.ok(errOf(first.Signal(s.ctx, "go", nil)))
+	var texts [2]string
+	s.ok(first.Result(s.ctx, &texts[0]))
+	s.ok(third.Result(s.ctx, &texts[1]))
+	equal(s.T, texts, [2]string{"b", "c"})
+
+	echo := func(value int) string {
+		return must(tasks.Enqueue(s.ctx, "echo", map[string]int{"value": value}, Debounce(time.Hour))).ID
+	}
+	id := echo(1)
+	equal(s.T, []bool{echo(1) == id, echo(2) == id}, []bool{true, false})
+}
+
+func testChanging(s *scene, tasks *Tasks) {
+	for _, options := range [][]SendOption{{AtPriority(High)}, {JobID("changed")}} {
+		job := tasks.Job(must(tasks.Enqueue(s.ctx, "approve", nil, append(options, After(time.Hour))...)).ID)
+		equal(s.T, s.stateOf(job), JobScheduled)
+		equal(s.T, must(job.Cancel(s.ctx)), JobCancelled)
+		equal(s.T, must(s.findScheduled(s.ctx, tasks.queueOf("default"), job.ID)).place, nowhere)
+		equal(s.T, asError(job.Result(s.ctx, nil)).Facts["state"], "cancelled")
+		s.is(errOf(job.Signal(s.ctx, "approved", "late")), ErrInvalidRequest)
+
+		equal(s.T, must(job.Retry(s.ctx)) != JobCancelled, true)
+		equal(s.T, must(job.Signal(s.ctx, "approved", "ann")), true)
+		equal(s.T, must(job.Signal(s.ctx, "approved", "bob")), false)
+		var approver string
+		s.ok(job.Result(s.ctx, &approver))
+		equal(s.T, []any{approver, must(job.Cancel(s.ctx))}, []any{"ann", JobDone})
+		s.is(errOf(job.Retry(s.ctx)), ErrInvalidRequest)
+	}
+
+	failed := must(tasks.Enqueue(s.ctx, "fail", nil))
+	s.is(failed.Result(s.ctx, nil), ErrJobFailed)
+	s.ok(errOf(failed.Retry(s.ctx)))
+	s.is(failed.Result(s.ctx, nil), ErrJobFailed)
+	equal(s.T, must(failed.Info(s.ctx)).Attempts, 2)
+}
+
+func TestJobsThatNoWorkerTakes(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	tasks, queue := s.producer.Tasks(s.name), "tasks."+s.name+".queue-idle"
+	config := map[string]string{"cleanup_policy": "compact", "key_index": "true"}
+	s.ok(s.CreateTopic(s.ctx, Topic{Name: tasks.prefix + "state", Partitions: 2, Config: config}))
+	tasks.declared = []taskInfo{{Name: "idle", Queue: "idle", Keep: 60}}
+	tasks.readAt = time.Now().Add(time.Hour)
+
+	// The first job finds neither its queue nor the topic of its priority.
+	for _, options := range [][]SendOption{{JobID("idle"), AtPriority(High)}, {AtPriority(Low)}} {
+		job := tasks.Job(must(tasks.Enqueue(s.ctx, "idle", nil, options...)).ID)
+		equal(s.T, s.stateOf(job), JobQueued)
+		equal(s.T, must(job.Cancel(s.ctx)), JobCancelled)
+	}
+
+	// A purge ends a job without a word to its owner, who has to hear of it before a retry.
+	purged := must(tasks.Enqueue(s.ctx, "idle", nil))
+	s.python("client.admin.purge('" + queue + "', '" + queue + "')")
+	equal(s.T, must(purged.Retry(s.ctx)), JobQueued)
+}
+
+func testRefusals(s *scene, tasks *Tasks) {
+	for _, job := range []*Job{tasks.Job("none"), tasks.Job(""), s.producer.Tasks("nobody").Job("none")} {
+		s.is(job.Result(s.ctx, nil), ErrUnknownJob)
+		s.is(errOf(job.Info(s.ctx)), ErrUnknownJob)
+		s.is(errOf(job.Cancel(s.ctx)), ErrUnknownJob)
+		s.is(errOf(job.Retry(s.ctx)), ErrUnknownJob)
+		s.is(errOf(job.Signal(s.ctx, "approved", nil)), ErrUnknownJob)
+	}
+	for _, options := range [][]SendOption{
+		{JobID("")}, {JobID("a\n")}, {Debounce(0)}, {Debounce(time.Second), After(time.Second)},
+		{JobID("a"), AtPriority("urgent")},
+	} {
+		s.is(errOf(tasks.Enqueue(s.ctx, "approve", nil, options...)), ErrInvalidRequest)
+	}
+	s.is(errOf(s.producer.Send(s.ctx, s.record("a"), JobID("a"))), ErrInvalidRequest)
+
+	// The status of a job with steps, as an SDK from before owners stores it. It has no queue.
+	s.python(
+		"call = dict(id='old', task='t', lane='old', arguments={}, enqueued_ms=1, keep_ms=1)",
+		"status = __import__('json').dumps(dict(call=call, has_steps=True)).encode()",
+		"client.table('tasks.office.state', lazy=True).set(b'job:old', status)",
+	)
+	soon, cancel := context.WithTimeout(s.ctx, time.Second)
+	defer cancel()
+	err := errOf(tasks.Job("old").Signal(soon, "approved", nil))
+	s.is(err, ErrUnconverted)
+	equal(s.T, asError(err).Retriable(), true)
+}
+
+func TestAKeyIsRefusedIfPythonMayHaveAnother(t *testing.T) {
+	var task taskInfo
+	must(0, json.Unmarshal([]byte(`{"name": "t", "unique": "{id}",
+		"parameters": [{"name": "id"}, {"name": "x"}],
+		"schemas": [{"properties": {"id": {"type": ["boolean", "number", "string"]}}}]}`), &task))
+	for id, isRefused := range map[any]bool{2: false, 2.5: false, json.Number("2.0"): false, 2.0: true} {
+		_, err := task.call(map[string]any{"id": id, "x": 2.0}, sending{})
+		equal(t, errors.Is(err, ErrInvalidArguments), isRefused)
+	}
+}
+
+func TestOlderBrokersGetNoCommand(t *testing.T) {
+	c := &Client{ctx: t.Context(), timeout: tick}
+	c.view.Store(&view{featureLevel: jobsLevel - 1})
+	equal(t, errors.Is(c.awaitOwners(t.Context()), ErrUnsupportedFormat), true)
 }
 
 func TestAStateFollowsFromTheStatusAndTheMessage(t *testing.T) {

@@ -13,22 +13,30 @@ import (
 // job.
 const keyWait = 3 * time.Second
 
+func (c *Client) partitionOfKey(ctx context.Context, topic, key string) (partitionID, error) {
+	known, err := c.topic(ctx, topic)
+	if err != nil {
+		return partitionID{}, err
+	}
+	number, refusal := partitionFor(known.Config["key_hash"], []byte(key), len(known.Partitions))
+	if refusal != nil {
+		return partitionID{}, refusal
+	}
+	return idOf(known, number), nil
+}
+
 // readKey returns a key's value and version (rule K2). With unless, it waits up to keyWait for another
 // version.
 func (c *Client) readKey(ctx context.Context, topic, key string, unless *uint64) ([]byte, uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout+keyWait)
 	defer cancel()
-	known, err := c.topic(ctx, topic)
+	id, err := c.partitionOfKey(ctx, topic, key)
 	if err != nil {
 		return nil, 0, err
 	}
-	number, refusal := partitionFor(known.Config["key_hash"], []byte(key), len(known.Partitions))
-	if refusal != nil {
-		return nil, 0, refusal
-	}
-	read := func(id uint64, unless *uint64) *pb.KeyRequest {
+	read := func(number uint64, unless *uint64) *pb.KeyRequest {
 		return &pb.KeyRequest{Reads: []*pb.KeyReads{{
-			TopicId: known.TopicId, Partition: uint32(number), FirstId: id,
+			TopicId: []byte(id.topicID), Partition: id.number, FirstId: number,
 			Reads: []*pb.KeyRead{{Key: []byte(key), UnlessVersion: unless}},
 		}}}
 	}
@@ -36,7 +44,7 @@ func (c *Client) readKey(ctx context.Context, topic, key string, unless *uint64)
 	err = c.callLeader(
 		ctx,
 		"reading "+key,
-		idOf(known, number),
+		id,
 		func(ctx context.Context, conn *grpc.ClientConn) error {
 			stream, err := pb.NewKeyServiceClient(conn).Use(ctx)
 			if err != nil {

@@ -144,6 +144,8 @@ type sending struct {
 	priority   Priority
 	delay      time.Duration
 	scheduleID string
+	jobID      *string
+	debounce   *time.Duration
 }
 
 // ToPartition takes the place of the partition that the key or the producer would choose.
@@ -287,7 +289,9 @@ func (to *target) check(r *Record, size int, s sending, limit int) error {
 	case size > limit:
 		return errorf(ErrRecordTooLarge, "a record of %d bytes; %d are allowed", size, limit)
 	case s.priority != "" && s.priority.isUnknown():
-		return errorf(ErrInvalidRequest, "the priority must be one of %v, not %q", priorities, s.priority)
+		return s.priority.refusal()
+	case s.jobID != nil || s.debounce != nil:
+		return errorf(ErrInvalidRequest, "JobID and Debounce apply to jobs, and not to records")
 	case s.delay > 0 && (s.partition != nil || !r.Timestamp.IsZero()):
 		return errorf(ErrInvalidRequest, "a delayed record takes neither a partition nor a timestamp")
 	case slices.ContainsFunc(r.Headers, func(h Header) bool { return !utf8.ValidString(h.Name) }):

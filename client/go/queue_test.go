@@ -222,7 +222,7 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", nil)), ErrInvalidArguments)
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]int{"a": 1, "c": 1})), ErrInvalidArguments)
 	s.is(errOf(tasks.Enqueue(s.ctx, "add", map[string]string{"a": "1"})), ErrInvalidArguments)
-	s.is(errOf(tasks.Enqueue(s.ctx, "once", nil)), ErrInvalidRequest)
+	s.ok(must(tasks.Enqueue(s.ctx, "once", nil)).Result(s.ctx, nil))
 
 	var counted []any
 	nilSlices := map[string][]string{"names": nil, "only": nil}

@@ -65,6 +65,10 @@ var (
 
 func (p Priority) isUnknown() bool { return !slices.Contains(priorities, p) }
 
+func (p Priority) refusal() error {
+	return errorf(ErrInvalidRequest, "the priority must be one of %v, not %q", priorities, p)
+}
+
 // topic returns the name of the topic that has the messages of owner with this priority.
 func (p Priority) topic(owner string) string {
 	if p == Normal {

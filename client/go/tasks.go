@@ -5,15 +5,17 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"millpond.invalid/millpond/internal/pb"
 )
@@ -21,15 +23,14 @@ import (
 // The formats in this file are in docs/reference/formats.md, under "Tasks".
 const (
 	argumentBytesMax = 900_000
-	declaredFor      = 5 * time.Second // how long the list of tasks is used without asking again
+	idCharactersMax  = 200
+	aheadMax         = 10 * 366 * 24 * time.Hour // how far ahead a job may be due
+	declaredFor      = 5 * time.Second           // how long the list of tasks is used without asking again
 )
 
-var (
-	notInLane     = regexp.MustCompile(`[^A-Za-z0-9_-]`)
-	templateField = regexp.MustCompile(`\{\{|\}\}|\{([^{}]+)\}`)
-)
+var notInLane = regexp.MustCompile(`[^A-Za-z0-9_-]`)
 
-// Tasks enqueues jobs for the workers of a Python app. All goroutines may share it.
+// Tasks enqueues and finds the jobs of a Python app. All goroutines may share it.
 type Tasks struct {
 	producer *Producer
 	prefix   string
@@ -55,18 +56,22 @@ type taskInfo struct {
 }
 
 type jobCall struct {
-	ID         string          `json:"id"`
-	Task       string          `json:"task"`
-	Lane       string          `json:"lane"`
-	Arguments  json.RawMessage `json:"arguments"`
-	EnqueuedMs int64           `json:"enqueued_ms"`
-	KeepMs     int64           `json:"keep_ms"`
-	Token      string          `json:"token,omitempty"`
-	DueMs      int64           `json:"due_ms,omitempty"`
-	ExpiresMs  int64           `json:"expires_ms,omitempty"`
-	Priority   Priority        `json:"priority,omitempty"`
-	IsStrict   bool            `json:"is_strict,omitempty"`
-	Fair       string          `json:"fair,omitempty"`
+	ID          string          `json:"id"`
+	Task        string          `json:"task"`
+	Lane        string          `json:"lane"`
+	Arguments   json.RawMessage `json:"arguments"`
+	EnqueuedMs  int64           `json:"enqueued_ms"`
+	KeepMs      int64           `json:"keep_ms"`
+	Token       string          `json:"token,omitempty"`
+	DueMs       int64           `json:"due_ms,omitempty"`
+	ExpiresMs   int64           `json:"expires_ms,omitempty"`
+	Priority    Priority        `json:"priority,omitempty"`
+	Key         string          `json:"key,omitempty"`         // what the job is unique or debounced by
+	FormerKeys  []string        `json:"former_keys,omitempty"` // the same under each alias of the task
+	IsUnique    bool            `json:"is_unique,omitempty"`
+	IsDebounced bool            `json:"is_debounced,omitempty"`
+	IsStrict    bool            `json:"is_strict,omitempty"`
+	Fair        string          `json:"fair,omitempty"`
 
 	// Only Python sets these.
 	Kind   string                   `json:"kind,omitempty"`
@@ -76,10 +81,25 @@ type jobCall struct {
 // Tasks returns the tasks of the app with this name. Their jobs go through the producer.
 func (p *Producer) Tasks(app string) *Tasks { return &Tasks{producer: p, prefix: "tasks." + app + "."} }
 
+// JobID chooses the id of a job: 1 to 200 printable characters. While a job with this id is kept, Enqueue
+// returns that one and makes no other. So the call can be repeated after [ErrOutcomeUnknown].
+func JobID(id string) SendOption { return func(s *sending) { s.jobID = &id } }
+
+// Debounce delays a job, and lets a later call replace its arguments and its time while it waits. Calls
+// belong together by their [JobID], by the task's `unique=`, or without both by all their arguments.
+func Debounce(delay time.Duration) SendOption { return func(s *sending) { s.debounce = &delay } }
+
+// Job returns the job with this id, whichever program has enqueued it. It asks nothing: if there is no such
+// job, its methods give [ErrUnknownJob].
+func (t *Tasks) Job(id string) *Job { return &Job{ID: id, tasks: t} }
+
 // Enqueue stores a job, and returns once it is durable. The task is a full name, an alias, or the part after
 // the last dot, and a worker must have declared it. The arguments are nil, or a map or struct whose JSON has
 // the names of the parameters. A type that no running release of the task takes gives [ErrInvalidArguments].
-// A nil slice or map arrives as an empty one where the task takes no None. [After] and [AtPriority] apply.
+// A nil slice or map arrives as an empty one where the task takes no None.
+//
+// [After], [AtPriority], [JobID] and [Debounce] apply. With the last two, and for a task with `unique=`, an
+// earlier job may stand for the call: see [Job.IsNew].
 func (t *Tasks) Enqueue(
 	ctx context.Context,
 	task string,
@@ -89,10 +109,63 @@ func (t *Tasks) Enqueue(
 	ctx, cancel := t.producer.client.limited(ctx)
 	defer cancel()
 	s := sendingOf(options)
+	if err := s.checkForJob(); err != nil {
+		return nil, err
+	}
 	call, err := t.callOf(ctx, task, arguments, s)
 	if err != nil {
 		return nil, err
 	}
+	if isNamed := s.jobID != nil; isNamed || call.Key != "" {
+		return t.enqueueOwned(ctx, call, isNamed)
+	}
+	return t.enqueuePlain(ctx, call, s)
+}
+
+func (s sending) checkForJob() error {
+	switch {
+	case s.jobID != nil && !isID(*s.jobID):
+		return notAnID("a job's id", *s.jobID)
+	case s.priority != "" && s.priority.isUnknown():
+		return s.priority.refusal()
+	case s.debounce != nil && s.delay > 0:
+		return errorf(ErrInvalidRequest, "a job takes only one of After and Debounce")
+	case s.debounce != nil && *s.debounce <= 0:
+		return errorf(ErrInvalidRequest, "Debounce must be greater than 0, not %v", *s.debounce)
+	case s.jobDelay() > aheadMax:
+		return errorf(ErrInvalidRequest, "a job cannot be due more than ten years ahead")
+	}
+	return nil
+}
+
+func (s sending) jobDelay() time.Duration {
+	if s.debounce != nil {
+		return *s.debounce
+	}
+	return s.delay
+}
+
+// isID says whether a job, or a signal, can have this name.
+func isID(text string) bool {
+	hasUnprintable := strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) })
+	length := utf8.RuneCountInString(text)
+	return 0 < length && length <= idCharactersMax && utf8.ValidString(text) && !hasUnprintable
+}
+
+func notAnID(what, text string) error {
+	return errorf(ErrInvalidRequest, "%s is 1 to %d printable characters, not %.300q",
+		what, idCharactersMax, text)
+}
+
+// newID returns 32 hexadecimal digits, which begin with the time so that ids sort by it.
+func newID() string {
+	random := make([]byte, 8)
+	must(rand.Read(random))
+	return fmt.Sprintf("%016x%x", time.Now().UnixNano(), random)
+}
+
+// enqueuePlain sends a job that is only a message until it ends.
+func (t *Tasks) enqueuePlain(ctx context.Context, call jobCall, s sending) (*Job, error) {
 	s.scheduleID, s.priority = call.ID, call.Priority
 	record := Record{
 		Topic: t.queueOf(call.Lane),
@@ -112,7 +185,7 @@ func (t *Tasks) Enqueue(
 	if err != nil {
 		return nil, err
 	}
-	return &Job{ID: call.ID, tasks: t, sent: &call}, nil
+	return &Job{ID: call.ID, IsNew: true, tasks: t, sent: &call}, nil
 }
 
 // callOf makes the message of a job. It refuses only after reading the list of tasks again, since a release
@@ -173,7 +246,7 @@ func named(tasks []taskInfo, name string) (found taskInfo, ok bool) {
 	return found, count == 1
 }
 
-// encodeJSON spells values as the SDK does, which matters for digests.
+// encodeJSON is json.Marshal without the escapes for HTML.
 func encodeJSON(value any) ([]byte, error) {
 	var out bytes.Buffer
 	encoder := json.NewEncoder(&out)
@@ -183,107 +256,71 @@ func encodeJSON(value any) ([]byte, error) {
 }
 
 func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
-	if t.Unique != nil {
-		return jobCall{}, errorf(
-			ErrInvalidRequest,
-			"task %s is unique: enqueue it from Python or over HTTP",
-			t.Name,
-		)
-	}
-	encoded, values, err := t.check(arguments)
+	encoded, err := t.check(arguments)
 	if err != nil {
 		return jobCall{}, errorf(ErrInvalidArguments, "the arguments do not fit task %s", t.Name).because(err)
 	}
-	now, random := time.Now(), make([]byte, 8)
-	must(rand.Read(random))
+	now := time.Now()
 	call := jobCall{
-		ID: fmt.Sprintf("%016x%x", now.UnixNano(), random), Task: t.Name, Lane: t.Queue, Arguments: encoded,
-		EnqueuedMs: now.UnixMilli(), KeepMs: int64(t.Keep * 1000), Priority: cmp.Or(s.priority, t.Priority),
-		IsStrict: string(encoded) != "{}",
+		ID: newID(), Task: t.Name, Lane: t.Queue, Arguments: encoded,
+		EnqueuedMs: now.UnixMilli(), KeepMs: int64(math.Round(t.Keep * 1000)),
+		Priority: cmp.Or(s.priority, t.Priority), IsStrict: string(encoded) != "{}",
+		IsUnique: t.Unique != nil, IsDebounced: s.debounce != nil,
+	}
+	if s.jobID != nil {
+		call.ID = *s.jobID
 	}
 	if t.Rate != nil {
 		call.Lane += ".task-" + notInLane.ReplaceAllString(t.Name, "-")
 	}
-	if s.delay > 0 {
-		call.DueMs = now.Add(s.delay).UnixMilli()
+	if delay := s.jobDelay(); delay > 0 {
+		call.DueMs = now.Add(delay).UnixMilli()
 	}
 	if t.Fair != nil {
-		call.Fair, err = fairKey(*t.Fair, values)
+		if call.Fair, err = fairKey(*t.Fair, t.withDefaults(decodeObject(encoded))); err != nil {
+			return jobCall{}, err
+		}
+	}
+	switch {
+	case call.IsUnique:
+		call.Key, call.FormerKeys, err = t.uniqueKeys(*t.Unique, arguments, encoded)
+	case call.IsDebounced && s.jobID == nil:
+		call.Key, call.FormerKeys, err = t.uniqueKeys(allArguments, arguments, encoded)
 	}
 	return call, err
 }
 
-// check returns the JSON of the arguments, and the values of all parameters.
-func (t taskInfo) check(arguments any) ([]byte, map[string]json.RawMessage, error) {
+// check returns the JSON of the arguments, which is an object.
+func (t taskInfo) check(arguments any) ([]byte, error) {
 	encoded, err := encodeJSON(arguments)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if string(encoded) == "null" {
 		encoded = []byte("{}")
 	}
 	if len(encoded) <= argumentBytesMax {
 		if encoded, err = fitToSchemas(encoded, t.Schemas); err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 	}
 	if len(encoded) > argumentBytesMax {
-		return nil, nil, fmt.Errorf(
-			"they are %d bytes of JSON; %d are allowed",
-			len(encoded),
-			argumentBytesMax,
-		)
+		return nil, fmt.Errorf("they are %d bytes of JSON; %d are allowed", len(encoded), argumentBytesMax)
 	}
 	var given map[string]json.RawMessage
 	if json.Unmarshal(encoded, &given) != nil {
-		return nil, nil, errors.New("they must be a map or a struct, by the names of the parameters")
+		return nil, errors.New("they must be a map or a struct, by the names of the parameters")
 	}
-	values := map[string]json.RawMessage{}
 	for _, parameter := range t.Parameters {
-		value, isGiven := given[parameter.Name]
-		if !isGiven && parameter.IsRequired {
-			return nil, nil, fmt.Errorf("%q is missing", parameter.Name)
-		} else if !isGiven {
-			value = parameter.Default
+		if _, isGiven := given[parameter.Name]; !isGiven && parameter.IsRequired {
+			return nil, fmt.Errorf("%q is missing", parameter.Name)
 		}
-		values[parameter.Name] = value
 		delete(given, parameter.Name)
 	}
 	for name := range given {
-		return nil, nil, fmt.Errorf("there is no parameter %q", name)
+		return nil, fmt.Errorf("there is no parameter %q", name)
 	}
-	return encoded, values, nil
-}
-
-// fairKey returns the digest of the values that a template such as "{order.customer}" names.
-func fairKey(template string, values map[string]json.RawMessage) (string, error) {
-	var all any
-	decoder := json.NewDecoder(bytes.NewReader(must(encodeJSON(values))))
-	decoder.UseNumber()
-	must(0, decoder.Decode(&all))
-	parts := []any{"millpond-fair"}
-	if template == "*" {
-		parts = append(parts, all)
-	}
-	for _, field := range templateField.FindAllStringSubmatch(template, -1) {
-		if field[1] == "" {
-			continue // an escaped brace
-		}
-		value := all
-		for name := range strings.SplitSeq(field[1], ".") {
-			object, _ := value.(map[string]any)
-			var has bool
-			if value, has = object[name]; !has {
-				return "", errorf(
-					ErrInvalidArguments,
-					"the arguments lack %q, by which jobs take turns",
-					field[1],
-				)
-			}
-		}
-		parts = append(parts, value)
-	}
-	return hex.EncodeToString(digest(16, must(encodeJSON(parts)))[:8]), nil
+	return encoded, nil
 }
 
 // queueOf returns the name of a lane's topic, which is also that of its group.

@@ -38,7 +38,7 @@ var vectors = func() (v struct {
 	}
 	Fair []struct {
 		Template, Digest string
-		Arguments        map[string]json.RawMessage
+		Arguments        json.RawMessage
 	}
 	Schemas   map[string]json.RawMessage
 	Arguments []struct {
@@ -133,7 +133,7 @@ func TestKeysCompanionsAndTurnsAreThoseOfTheSDK(t *testing.T) {
 		equal(t, isCompanion(unhex(vector.ID), unhex(vector.Owner)), vector.IsCompanion)
 	}
 	for _, vector := range vectors.Fair {
-		equal(t, must(fairKey(vector.Template, vector.Arguments)), vector.Digest)
+		equal(t, must(fairKey(vector.Template, decodeObject(vector.Arguments))), vector.Digest)
 	}
 }
 

@@ -1,6 +1,9 @@
 # ruff: noqa: INP001 - a module on its own
 """The app of the Go tests about jobs that have an owner."""
 
+from dataclasses import dataclass
+from typing import Any
+
 from millpond.tasks import App, current
 
 app = App("office")
@@ -16,3 +19,30 @@ def approve() -> str:
 def fail() -> None:
     """Fail at once."""
     raise ValueError("no")
+
+
+@app.task
+def echo(value: int) -> int:
+    """Return the value."""
+    return value
+
+
+@dataclass
+class Line:
+    """A line of a bill."""
+
+    price: float
+    count: int
+
+
+@app.task(unique=True, aliases=["office.invoice"])
+def bill(number: int, lines: list[Line], notes: dict[str, Any], tax: float = 1.0) -> None:
+    """Do nothing, uniquely by all arguments."""
+
+
+@app.task(unique="page {page}")
+def save(page: int, text: str) -> str:
+    """Return the text. For "b", wait for a signal first."""
+    if text == "b":
+        current().wait("go")
+    return text
