@@ -24,8 +24,8 @@ func (t taskInfo) withFloats(given map[string]any, arguments any) map[string]any
 		return given
 	}
 	var root *schema
-	if len(t.Schemas) > 0 && json.Unmarshal(t.Schemas[0], &root) != nil {
-		root = nil
+	if len(t.Schemas) > 0 {
+		root = t.Schemas[0].root
 	}
 	respellFloats(given, decodeValue(marked), root, root)
 	return given

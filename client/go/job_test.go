@@ -226,6 +226,13 @@ func TestAKeyIsRefusedIfPythonMayHaveAnother(t *testing.T) {
 	}
 }
 
+func TestASchemaOfALaterFormLeavesTheCheckToTheWorker(t *testing.T) {
+	var task taskInfo
+	must(0, json.Unmarshal([]byte(`{"parameters": [{"name": "a"}],
+		"schemas": [{"properties": {"a": {"type": ["string"]}}, "items": true}]}`), &task))
+	equal(t, errOf(task.check(map[string]int{"a": 1})), nil)
+}
+
 func TestOlderBrokersGetNoCommand(t *testing.T) {
 	c := &Client{ctx: t.Context(), timeout: tick}
 	c.view.Store(&view{featureLevel: jobsLevel - 1})

@@ -231,7 +231,8 @@ func TestAPythonAppRunsJobsAndTellsTheirResults(t *testing.T) {
 
 	outdated := s.producer.Tasks("shop") // its list is from a release in which add took other types
 	earlier := must(outdated.find(s.ctx, "add"))
-	earlier.Schemas = []json.RawMessage{[]byte(`{"properties":{"a":{"type":["string"]}}}`)}
+	earlier.Schemas = nil
+	s.ok(json.Unmarshal([]byte(`[{"properties":{"a":{"type":["string"]}}}]`), &earlier.Schemas))
 	outdated.declared = []taskInfo{earlier}
 	s.ok(must(outdated.Enqueue(s.ctx, "add", map[string]int{"a": 1})).Result(s.ctx, nil))
 

@@ -22,6 +22,19 @@ type schema struct {
 	Definitions          map[string]*schema `json:"$defs"`
 }
 
+// declaredSchema is the schema of one release. It is parsed with the list of tasks, and all calls share it.
+type declaredSchema struct {
+	root *schema // nil for a later form of schema, which leaves the check to the worker
+}
+
+// UnmarshalJSON never fails, so that one such schema does not make the whole list unreadable.
+func (d *declaredSchema) UnmarshalJSON(encoded []byte) error {
+	if json.Unmarshal(encoded, &d.root) != nil {
+		d.root = nil
+	}
+	return nil
+}
+
 // mismatch is a value of a wrong type. Its path is such as ".order.lines[2]".
 type mismatch struct {
 	path, found string
@@ -35,19 +48,18 @@ func (m *mismatch) Error() string {
 
 // fitToSchemas returns the arguments unchanged if one of the schemas takes their types. Go encodes a nil slice
 // or map as null, so it otherwise tries empty values in place of nulls. Its error is from the first schema.
-func fitToSchemas(arguments []byte, schemas []json.RawMessage) ([]byte, error) {
+func fitToSchemas(arguments []byte, schemas []declaredSchema) ([]byte, error) {
 	var complaint error
 	var filled any
-	for _, encoded := range schemas {
-		var root schema
+	for _, declared := range schemas {
 		var values any
 		decoder := json.NewDecoder(bytes.NewReader(arguments))
 		decoder.UseNumber()
-		if json.Unmarshal(encoded, &root) != nil || decoder.Decode(&values) != nil {
+		if declared.root == nil || decoder.Decode(&values) != nil {
 			return arguments, nil // a later form of schema, or very deep values: the worker decides
 		}
-		fitter := fitter{definitions: root.Definitions}
-		values, wrong := fitter.fit(values, &root)
+		fitter := fitter{definitions: declared.root.Definitions}
+		values, wrong := fitter.fit(values, declared.root)
 		switch {
 		case wrong == nil && !fitter.hasFilled:
 			return arguments, nil

@@ -52,7 +52,7 @@ type taskInfo struct {
 	Keep         float64
 	Rate         *float64
 	Unique, Fair *string
-	Schemas      []json.RawMessage
+	Schemas      []declaredSchema
 }
 
 type jobCall struct {

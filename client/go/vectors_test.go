@@ -40,7 +40,7 @@ var vectors = func() (v struct {
 		Template, Digest string
 		Arguments        json.RawMessage
 	}
-	Schemas   map[string]json.RawMessage
+	Schemas   map[string]declaredSchema
 	Arguments []struct {
 		Schemas       []string
 		Given, Filled json.RawMessage
@@ -152,7 +152,7 @@ func TestErrorsAreThoseOfTheBrokers(t *testing.T) {
 
 func TestArgumentsAreRefusedOrFilledAsTheirSchemasSay(t *testing.T) {
 	for _, each := range vectors.Arguments {
-		var schemas []json.RawMessage
+		var schemas []declaredSchema
 		for _, name := range each.Schemas {
 			schemas = append(schemas, vectors.Schemas[name])
 		}
