@@ -21,7 +21,7 @@ from tests.sim.cluster.__main__ import TOLD_MAX, collect
 from tests.sim.cluster.covered import lines_told
 from tests.sim.mixed import reach
 from tests.sim.mixed.features import Meeting, meetings_told
-from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, covering_plan, run
+from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, covering_plan, plan_with_tasks, run
 from tests.support.results import print_result
 
 
@@ -32,24 +32,25 @@ def main() -> int:
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, "-m", "tests.sim.mixed", *sys.argv[1:]])
     options = _options()
+    plan_of = partial(plan_with_tasks if options.tasks else Plan, seconds=options.seconds)
     if options.replay is not None:
-        report = run(Plan(options.replay, options.seconds))
+        report = run(plan_of(options.replay))
         print(*report.trace, report.counts, f"fingerprint {report.fingerprint}", sep="\n")
         print(f"{report.anomaly}: {report.detail}" if report.anomaly else "clean")
         return int(report.anomaly is not None)
     began, seeds = time.monotonic(), range(options.first, options.first + options.seeds)
     with tempfile.TemporaryDirectory() as directory:
         coverage = Path(directory) if options.coverage else None
-        plans = [Plan(seed, options.seconds) for seed in seeds]
+        plans = [plan_of(seed) for seed in seeds]
         work = run if coverage is None else partial(covering_plan, coverage)
         with multiprocessing.get_context("spawn").Pool(options.processes, gc.freeze) as pool:
             reports = collect(pool.imap_unordered(work, plans), options.seeds)
         if coverage is not None:
             print("\n".join(lines_told(coverage)))
-    _tell(reports, time.monotonic() - began, options.seconds)
+    _tell(reports, time.monotonic() - began, options)
     failed = sum(report.anomaly is not None for report in reports)
     result = f"FAILED ({failed})" if failed else "clean"
-    print_result(f"sim SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
+    print_result(f"sim{'-with-tasks' * options.tasks} SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
     return int(failed > 0)
 
 
@@ -59,12 +60,13 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--seconds", type=float, default=RUN_SECONDS, help="of faults, in each of them")
     parser.add_argument("--replay", type=int, metavar="SEED", help="this seed alone, with its last events")
+    parser.add_argument("--tasks", action="store_true", help="jobs of tasks, in place of the other features")
     parser.add_argument("--coverage", action="store_true", help="which lines of the product run: slow")
     parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
     return parser.parse_args()
 
 
-def _tell(reports: list[MixedReport], seconds: float, fault_seconds: float) -> None:
+def _tell(reports: list[MixedReport], seconds: float, options: argparse.Namespace) -> None:
     counts = sum((Counter(report.counts) for report in reports), Counter[str]())
     print(", ".join(f"{what} {count}" for what, count in sorted(counts.items())))
     print(*meetings_told(sum((report.met for report in reports), Counter[Meeting]())), sep="\n")
@@ -76,9 +78,10 @@ def _tell(reports: list[MixedReport], seconds: float, fault_seconds: float) -> N
         f" {sum(report.seconds for report in reports):.0f} s simulated in {seconds:.0f} s,"
         f" {sum(report.cpu_seconds for report in reports) / len(reports):.1f} s of a core for each seed"
     )
-    length = "" if fault_seconds == RUN_SECONDS else f" --seconds {fault_seconds:g}"
+    flags = "" if options.seconds == RUN_SECONDS else f" --seconds {options.seconds:g}"
+    flags += " --tasks" if options.tasks else ""
     for report in failed[:TOLD_MAX]:
-        print(f"{report.anomaly}: python -m tests.sim.mixed --replay {report.seed}{length}")
+        print(f"{report.anomaly}: python -m tests.sim.mixed --replay {report.seed}{flags}")
 
 
 if __name__ == "__main__":

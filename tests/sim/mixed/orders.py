@@ -1,0 +1,262 @@
+"""Jobs of tasks on the simulated brokers, with purges and a restore (rules J1 to J7).
+
+An order stores a step, sleeps, calls a child and waits for a signal. Its body drives the real `Pass`.
+
+job-unfinished  every job whose caller has got an answer ends, also in the restored copy of its app
+job-lost        it is done, unless its queue was purged
+step-changed    all passes and the result have the value of a step that was acknowledged
+child-doubled   an order has one child
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from msgspec import Raw, json
+
+from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.call import Call, Options, call_of, decode_call
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.passes import Admission, Overtaken, Pass
+from millpond.backup import back_up, restore
+from millpond.client import Client
+from millpond.tasks.backends.base import LOST_WAITS
+from millpond.tasks.backends.cluster import ClusterPort
+from millpond.tasks.context import Current
+from millpond.tasks.handling import attempt
+from millpond.wire.errors import InvalidRequest, MillpondError, TopicExists, UnknownJob
+from millpond.worker import Message
+from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.keepers import Keeper, Shelf
+from tests.sim.mixed.stage import POLL_SECONDS, Phase, Program, Stage, Troupe
+from tests.sim.mixed.watch import UNWATCHED
+from tests.sim.tasks.steps import the_app
+
+TOPICS: Final = ("state", "queue-default")
+
+
+@dataclass
+class Book:
+    """What the programs of one app have been told."""
+
+    app: str
+    unfinished: list[str] = field(default_factory=list)
+    charges: dict[str, bytes] = field(default_factory=dict)
+    children: dict[int, str] = field(default_factory=dict)
+    """By the number of their order."""
+    may_be_purged: bool = False
+    is_open: bool = True
+    """Whether its topics may be used."""
+
+    @property
+    def name(self) -> str:
+        """The app's real name. The model of records leaves its topics alone."""
+        return UNWATCHED + self.app
+
+    def topic(self, ending: str = "queue-default") -> str:
+        return f"tasks.{self.name}.{ending}"
+
+    def outstanding(self) -> Iterator[Anomaly]:
+        return (Anomaly("job-unfinished", f"job {job} of {self.app}") for job in self.unfinished)
+
+    def charged(self, job: str, value: bytes) -> None:
+        if (known := self.charges.setdefault(job, value)) != value:
+            raise Anomaly("step-changed", f"job {job} of {self.app} had {known!r}, and now {value!r}")
+
+
+class _Port(ClusterPort):
+    """Its ids follow from the seed."""
+
+    def __init__(self, program: Program, client: Client, book: Book) -> None:
+        super().__init__(client, book.name)
+        self._random = program.random
+
+    def new_id(self) -> str:
+        return f"{self._random.getrandbits(128):032x}"
+
+
+class _User(Program):
+    def __init__(self, stage: Stage, name: str, book: Book) -> None:
+        self.book = book
+        self._jobs: Jobs | None = None
+        super().__init__(stage, name)
+
+    def jobs(self, client: Client) -> Jobs:
+        self._jobs = self._jobs or Jobs(_Port(self, client, self.book))
+        return self._jobs
+
+    def new_call(self, jobs: Jobs, task: str, number: int) -> Call:
+        info, port = the_app().find_task(task).info, jobs.port
+        return call_of(info, b'{"key":%d}' % number, Options(), port.new_id(), port.now_ms())
+
+
+class Customer(_User):
+    """It enqueues plain orders, orders with an id, and unique ones."""
+
+    async def once(self, client: Client) -> None:
+        jobs, kind = self.jobs(client), self.random.choice(("plain", "named", "unique"))
+        task = "unique" if kind == "unique" else "plain"
+        call = self.new_call(jobs, task, self.random.randrange(3) if kind == "unique" else 0)
+        job = await jobs.enqueue(call, is_named=kind == "named")
+        if job.id not in self.book.unfinished:
+            self.book.unfinished.append(job.id)
+        self.world.count("orders")
+        await self.rest(0.4)
+
+
+class Approver(_User):
+    """It signals each order, and judges its end."""
+
+    last_phase = Phase.FINISHING
+
+    async def once(self, client: Client) -> None:
+        await self.rest(0.5)
+        for job in self.book.unfinished[:] if self.book.is_open else ():
+            await self._approve(self.jobs(client), job)
+
+    async def _approve(self, jobs: Jobs, job: str) -> None:
+        book = self.book
+        try:
+            with suppress(InvalidRequest):  # it has ended
+                await jobs.signal(job, "default", name="approved", value=b"true")
+            status = (await jobs.look(job, "default")).status
+        except UnknownJob:
+            raise Anomaly("job-lost", f"job {job} of {book.app} is unknown") from None
+        if not status.is_final:
+            return
+        if status.phase == "done":
+            book.charged(job, bytes(status.result))
+        elif not (book.may_be_purged and status.phase == "expired"):
+            raise Anomaly("job-lost", f"job {job} of {book.app} is {status.phase}")
+        book.unfinished.remove(job)
+        self.world.count(f"orders {status.phase} in {book.app}")
+
+
+class Clerk(_User):
+    """A worker."""
+
+    last_phase = Phase.FINISHING
+
+    async def once(self, client: Client) -> None:
+        if not self.book.is_open:
+            await self.rest(POLL_SECONDS)
+            return
+        jobs, queue = self.jobs(client), self.book.topic()
+        handle = partial(self._handle, jobs, Attempts(jobs, self.name))
+        async with client.worker(queue, group=queue, concurrency=5, retries=LOST_WAITS) as worker:
+            running = asyncio.create_task(worker.run(handle))
+            while self.goes_on and not running.done():
+                await asyncio.wait((running,), timeout=POLL_SECONDS)
+            await worker.close()
+            await running
+
+    async def _handle(self, jobs: Jobs, attempts: Attempts, message: Message[Any, Any]) -> None:
+        call, run, now_ms = decode_call(message.value), partial(self._run, jobs), jobs.port.now_ms
+        try:
+            ended = await attempt(the_app(), attempts, call, message, run=run, report=print, now_ms=now_ms)
+            await attempts.finish([] if ended is None else [ended])
+        except Anomaly as found:  # the worker would take it for a failure of the message
+            self.world.client_failed(self.owner, found)
+        except MillpondError as error:
+            self.heard(error)
+            if message.outcome is None:
+                message.release(0.5)
+
+    async def _run(self, jobs: Jobs, _task: object, job: Current, admission: Admission) -> Ending:
+        if (call := job.message).task == "child":
+            if self.book.children.setdefault(json.decode(call.arguments)["key"], call.id) != call.id:
+                raise Anomaly("child-doubled", f"job {call.id} of {self.book.app} is a second child")
+            return Ending("done", b"1")
+        steps = Pass(admission, job.attempt, has_rival=job.delivery > 0)
+        try:
+            has_ended = await self._pass(jobs, steps, call.id)
+        except Overtaken:
+            return Ending("snooze", seconds=0.5)
+        if has_ended:
+            ending = Ending("done", bytes(steps.journal.steps["charge"].value))
+        else:
+            ending = Ending("snooze", pause=steps.pause(jobs.port.now_ms()))
+        return ending._replace(has_steps=True, entries=tuple(steps.pending))
+
+    async def _pass(self, jobs: Jobs, steps: Pass, job: str) -> bool:
+        """Returns whether the body has got to its end."""
+
+        def has_outcome(name: str, kind: Any) -> bool:
+            return (known := steps.begin(name, kind)) is not None and known.is_outcome
+
+        await steps.load(jobs)
+        if not has_outcome("charge", "step"):
+            await steps.fence(jobs)
+            value = Raw(b"%d" % self.random.getrandbits(40))
+            steps.pending.append(Entry("charge", "done", jobs.port.now_ms(), value=value))
+            await steps.flush(jobs)
+        self.book.charged(job, charge := bytes(steps.journal.steps["charge"].value))
+
+        child = self.new_call(jobs, "child", int(charge))
+        return bool(
+            (has_outcome("nap", "sleep") or await steps.sleep(jobs, "nap", jobs.port.now_ms() + 300))
+            and (has_outcome("ship", "jobs") or await steps.call(jobs, "ship", [child]))
+            and (has_outcome("approved", "signal") or await steps.wait(jobs, "approved", None))
+        )
+
+
+class Manager(Keeper):
+    """In some runs it purges the queue. In the others it restores a backup of the app under another name."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, stage: Stage, shop: Book, copy: Book) -> None:
+        super().__init__(stage, "manager", self._nothing, 0.0)
+        self._shop, self._copy = shop, copy
+        self._purges = self.chance("purges", 0.3)
+
+    async def _nothing(self, *_given: object) -> None: ...
+
+    async def once(self, client: Client) -> None:
+        await self.rest(3.0)
+        if self.stage.phase is not Phase.BUSY:
+            self.stopping = True
+        elif self._purges:
+            self._shop.may_be_purged, queue = True, self._shop.topic()
+            if await client.admin.purge(queue, queue, state="ready"):
+                self.world.count("purges of orders")
+        else:
+            await self._restore(client)
+
+    async def _restore(self, client: Client) -> None:
+        shop, copy, shelf = self._shop, self._copy, Shelf()
+        unfinished, charges = shop.unfinished[:], dict(shop.charges)
+        if (await back_up(client, shelf, topics=[shop.topic(it) for it in TOPICS])).missing:
+            return
+        copy.unfinished, copy.charges = unfinished, charges
+
+        async def bring_back(topic: str) -> None:
+            try:
+                await restore(client, shelf, topics=[shop.topic(topic)], as_name=copy.topic(topic))
+            except TopicExists:
+                image = self.world.image
+                if image.topics[image.topic_ids[copy.topic(topic)]].config.restoring:
+                    raise  # unless the last attempt has done it all, and did not hear of it
+
+        for topic in self.random.sample(TOPICS, len(TOPICS)):
+            await self.insist(partial(bring_back, topic))
+        copy.is_open = self.stopping = True
+
+
+def begin(stage: Stage) -> None:
+    """Start the programs of both apps. Use it as the `story` of a plan."""
+    shop, copy = Book("shop"), Book("copy", is_open=False)
+    changes = ("join", "leave", "die", "pause", "cut")
+    Troupe(stage, "customer", partial(Customer, stage, book=shop)).begin(2, changes=changes)
+    Troupe(stage, "clerk", partial(Clerk, stage, book=shop)).begin(2, changes=changes)
+    Clerk(stage, "copier", copy)
+    Manager(stage, shop, copy)
+    for book in (shop, copy):
+        Approver(stage, f"approver of {book.app}", book)
+        stage.awaited.append(book.outstanding)
