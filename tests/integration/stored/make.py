@@ -33,6 +33,7 @@ LEVELS: Final = {
     12: "d6539890",
     13: "c0bb2319",
     14: "286e6d03",
+    15: "d9c9be43",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 RELEASES: Final = RELEASED[RELEASED.index("dcfd3290") :]
