@@ -154,7 +154,7 @@ class Judge:
         if not (call.is_debounced or call.id in self.retried):
             self._tokens[call.id].add(call.token)
             require(
-                len(self._tokens[call.id]) == 1,
+                len(self._tokens[call.id] - self._world.lost_tokens) <= 1,
                 THEN if call.task == "then" else ONE_END,
                 call.id,
                 "runs from two messages",

@@ -256,6 +256,8 @@ class Run:
                 counts = await jobs.signal(ids[0], name=name, value=value)
             except InvalidRequest:
                 counts = False
+            if jobs.port.is_released and (ids[0], name, value) in self.verdicts:
+                return  # it has stalled, and cannot see the repeat that a new caller has stored meanwhile
             self.verdicts[ids[0], name, value] = counts
             self.world.counts[f"signals that {'count' if counts else 'do not'}"] += 1
 

@@ -38,6 +38,8 @@ class World:
         self.redrives = Counter()
         """By the key of the message."""
         self.counts = Counter()
+        self.lost_tokens = set()
+        """Of the messages that the queue has forgotten. Their jobs rightly get another."""
         self.watch = None
         self.trace = trace
         self._due, self._numbers = [], count()
@@ -67,6 +69,7 @@ class World:
         if waiting := [it for it in owned if self.port.messages[it].place == "ready"]:
             message = self.port.messages.pop(self.random.choice(waiting))
             self.note("lost", message.sent.key)
+            self.lost_tokens.add(message.sent.key)
             self.counts["lost messages"] += 1
 
     def note(self, *words):

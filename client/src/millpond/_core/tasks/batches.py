@@ -254,12 +254,15 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
 
 async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enqueued]:
     found: list[Enqueued] = []
-    await _hold(jobs, record, planned.then, record.sent, is_first=True)
+    await _hold(jobs, record, planned.then, 0 if record.is_unique else record.sent, is_first=True)
 
     def advanced(sent: int, latest: Record) -> Record:
         sent = max(sent, latest.sent)
         return replace(latest, sent=sent, sent_ms=jobs.port.now_ms(), is_sent=sent == record.size)
 
+    if record.is_unique:  # if a released SDK has begun the batch, no owner knows which jobs it has found
+        repeated = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[: record.sent]]
+        await jobs.enqueue_many(repeated, is_stored=True, noted_ms=2 * FAILED_MS)
     for start in range(record.sent, record.size or 1, TOGETHER):
         part = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[start : start + TOGETHER]]
         found += await jobs.enqueue_many(part, is_stored=bool(record.name), noted_ms=2 * FAILED_MS)

@@ -133,8 +133,11 @@ class Jobs:
     async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
         """Enqueue jobs through their owners, except those that are known elsewhere."""
         known = await found_by_released(self.port, commands)
+        commands = list(commands)
         for at, command in enumerate(commands):
-            if at not in known and await self._is_plain_job(command):
+            if at in known and command.request.watcher is not None:
+                commands[at] = replace(command, request=replace(command.request, found=known.pop(at)))
+            elif at not in known and await self._is_plain_job(command):
                 known[at] = command.job
         answers = iter(await ask_all(self.port, [it for at, it in enumerate(commands) if at not in known]))
         found = []

@@ -41,6 +41,8 @@ class Request(Struct, frozen=True, omit_defaults=True):
     trace: tuple[str, str] | None = None
     """The values of the headers `traceparent` and `tracestate`."""
     watcher: Watcher | None = None
+    found: str = ""
+    """The job that the same call has found when a released SDK sent it."""
 
 
 class Application(Struct, frozen=True, omit_defaults=True):

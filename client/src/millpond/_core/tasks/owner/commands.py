@@ -252,6 +252,12 @@ class Offer(_Command, frozen=True):
     """The holder's stamp, for which its queue has just been asked."""
 
 
+class OpenClaim(_Command, frozen=True):
+    """Give a job its status, if a released SDK has so far written only its unique key."""
+
+    call: Call
+
+
 class Watch(_Command, frozen=True):
     """Make sure that a job tells a watcher of its end."""
 
@@ -270,7 +276,7 @@ class MemberEnded(_Command, frozen=True):
 Reading: TypeAlias = ReadSteps | ReadMembers | Recall
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Cancel | Withdrawn | Retry | Report | Keep
 OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Finish | Import | Wake
-Command: TypeAlias = OfClient | Take | Free | Offer | Watch | MemberEnded
+Command: TypeAlias = OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 
 
 # --- answers --------------------------------------------------------------------------------------------
@@ -375,6 +381,8 @@ class Occupied(_Answer, frozen=True):
 
     job: str
     grant: str
+    claim: Call | None = None
+    """The job's message, if a released SDK has taken the key. The job may have no status yet."""
 
 
 class Unchecked(_Answer, frozen=True):

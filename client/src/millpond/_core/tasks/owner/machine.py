@@ -40,7 +40,7 @@ from millpond._core.tasks.owner.records import (
 from millpond._core.tasks.owner.steps import HEAD, remove_if_forgotten
 from millpond._core.tasks.ownership import Request
 from millpond._core.tasks.port import Withdrawal
-from millpond._core.tasks.status import JOB, Status
+from millpond._core.tasks.status import JOB, Status, remembered_ms
 from millpond.wire.errors import InvalidRequest, MillpondError
 
 LOCAL_ROUNDS_MAX: Final = 16
@@ -158,7 +158,8 @@ def _decide_locally(change: Change, key: str, effect: Send) -> bool:
     except (MillpondError, ValueError, Cold):  # the effect stays, and is sent as to any other owner
         change.roll_back(savepoint)
         return False
-    if isinstance(answer, Later | c.Unchecked):
+    has_claim = isinstance(answer, c.Occupied) and answer.claim is not None
+    if has_claim or isinstance(answer, Later | c.Unchecked):  # `performing` takes the further steps
         return False
     _performed(change, Performed(key, effect, answer))
     return True
@@ -307,6 +308,13 @@ def _watch(change: Change, command: c.Watch) -> Answer:
     return c.Watched("ended" if has_ended else "unfinished")
 
 
+def _open_claim(change: Change, command: c.OpenClaim) -> None:
+    """Otherwise an applicant would take the key from a job that is about to run (rule J9)."""
+    could_be_forgotten = change.now_ms >= remembered_ms(command.call)
+    if not (could_be_forgotten or change.has(command.key)):
+        save(change, Status(command.call))
+
+
 def _keep(change: Change, command: c.Keep) -> None:
     if (status := load(change, command.job)) is not None and status.is_final:
         save(change, status)
@@ -330,6 +338,7 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Enqueue: starting.enqueue,
     c.Retry: starting.retry,
     c.Offer: starting.offer,
+    c.OpenClaim: _open_claim,
     c.Recall: starting.recall,
     c.Take: unique.take,
     c.Free: unique.free,

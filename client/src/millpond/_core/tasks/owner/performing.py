@@ -13,7 +13,9 @@ from millpond._core.tasks.owner.commands import (
     Command,
     Done,
     Later,
+    Occupied,
     Offer,
+    OpenClaim,
     Refused,
     Report,
     Sighting,
@@ -77,6 +79,8 @@ async def perform(surroundings: Surroundings, effect: Effect) -> Outcome:
 async def _send(surroundings: Surroundings, commands: Sequence[Command]) -> Answer:
     answers = await surroundings.send(commands)
     last, answer = commands[-1], answers[-1]
+    if isinstance(answer, Occupied) and answer.claim is not None:
+        await surroundings.send([OpenClaim(answer.job, answer.claim)])
     if isinstance(last, Offer) and isinstance(answer, Unchecked):
         return await _offer_again(surroundings, last, answer)
     if isinstance(last, Watch) and isinstance(answer, Accepted):  # a unique job stands for this member

@@ -125,6 +125,8 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
     if note := note or take_note(change, f"refusal:{request.id}"):
         return note
+    if request.found:  # the watcher's checks follow the note
+        return _note(change, call, request, Accepted(request.found))
 
     if (status := load(change, call.id)) is not None:
         if is_undecided(status):

@@ -39,7 +39,7 @@ def take(change: Change, command: Take) -> Answer:
     holder = key.call
     is_replaced = holder is not None and command.replaces and holder.token == command.replaces
     if holder is not None and holder.id != command.job and not is_replaced:
-        return Occupied(holder.id, holder.token)
+        return Occupied(holder.id, holder.token, None if holder.is_owned else holder)
     if command.only_looks:
         return Taken()
     if command.unless_freed_after_ms is not None and key.freed_ms > command.unless_freed_after_ms:
