@@ -93,3 +93,15 @@ def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, na
                 "parent",
                 "queued",
             ]
+
+
+async def test_a_job_whose_message_was_trimmed_expires_and_is_not_posted_again(name, millpond_cluster):
+    """Rule J7."""
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+        job = await app.task(name="stuck")(lambda: None).using(id="stuck").aenqueue()
+        async with millpond.connect(millpond_cluster.bootstrap) as client:
+            ends = await client.admin.list_offsets(f"tasks.{name}.queue-default", at="end")
+            for (topic, partition), end in ends.items():
+                await client.admin.trim_topic(topic, before=end, partition=partition)
+        with pytest.raises(JobFailed, match="expired"):
+            await job.aresult(WAIT_SECONDS)

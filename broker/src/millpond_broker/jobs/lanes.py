@@ -6,10 +6,11 @@ A record names a lane, never a topic. The topic follows from the name of the app
 from __future__ import annotations
 
 import asyncio
+import re
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -36,8 +37,26 @@ DELETED_SECONDS: Final = 10.0
 """A topic that this broker does not know may be new. It counts as deleted after this time."""
 MISSED_MAX: Final = 1000
 
+_PLACE: Final = re.compile(r"(\d{1,9}) (\w+) (\d{1,18})")
+
 Action = Literal["find", "withdraw", "discard"]
 _Waiting = tuple[Post, asyncio.Future[str | MillpondError]]
+
+
+class _Place(NamedTuple):
+    """Where a message was posted. `topic` is from `name_of_id`."""
+
+    partition: int
+    topic: str
+    offset: int
+
+    def __str__(self) -> str:
+        return f"{self.partition} {self.topic} {self.offset}"
+
+    @classmethod
+    def of(cls, text: str) -> _Place | None:
+        found = _PLACE.fullmatch(text)
+        return None if found is None else cls(int(found[1]), found[2], int(found[3]))
 
 
 class Lanes:
@@ -78,7 +97,7 @@ class Lanes:
     # --- posting ----------------------------------------------------------------------------------------
 
     async def post(self, post: Post) -> str:
-        """Append a message, and return its partition and its topic's id. Posts of one turn share a batch."""
+        """Append a message, and return its `_Place` as text. Posts of one turn share a batch."""
         message, done = post.message, asyncio.get_running_loop().create_future()
         if (key := (message.lane, message.priority, post.passes_depth)) not in self._waiting:
             self._waiting[key] = []
@@ -100,9 +119,9 @@ class Lanes:
         await self._post_batch(batch)
 
     async def _post_batch(self, batch: Sequence[_Waiting]) -> None:
-        outcome: str | MillpondError
+        outcomes: list[str | MillpondError] = []
         try:
-            outcome = await self._append([post for post, _ in batch])
+            outcomes += await self._append([post for post, _ in batch])
         except MillpondError as error:
             is_refusal = error.outcome is Outcome.NOT_WRITTEN and not isinstance(
                 error, BrokerNotReady | UnknownTopic
@@ -115,12 +134,12 @@ class Lanes:
                 for each in batch:  # some of them may be taken
                     await self._post_batch([each])
                 return
-            outcome = error
-        for _, done in batch:
+            outcomes = [error] * len(batch)
+        for (_, done), outcome in zip(batch, outcomes, strict=True):
             if not done.done():
                 done.set_result(outcome)
 
-    async def _append(self, posts: Sequence[Post]) -> str:
+    async def _append(self, posts: Sequence[Post]) -> list[str]:
         first, now_ms = posts[0], self._clock.now_ms()
         try:
             topic = self.topic_of(first.message.lane, first.message.priority)
@@ -143,7 +162,9 @@ class Lanes:
             headers=headers if any(headers) else None,
         )
         try:
-            await self._ask(Append(topic.topic_id, number, bytes(batch.data), first.passes_depth))
+            first_offset = await self._ask(
+                Append(topic.topic_id, number, bytes(batch.data), first.passes_depth)
+            )
         except BrokerNotReady as error:  # also the error for a broker that has not answered
             unknown = copy(error)
             unknown.outcome = Outcome.UNKNOWN
@@ -151,7 +172,8 @@ class Lanes:
         except UnknownTopic:  # this broker knows the topic, so its leader is behind
             reason = f"the leader of {topic.name!r} has not heard of it yet"
             raise BrokerNotReady(reason=reason, outcome=Outcome.NOT_WRITTEN) from None
-        return f"{number} {name_of_id(topic.topic_id)}"
+        topic_name = name_of_id(topic.topic_id)
+        return [str(_Place(number, topic_name, int(first_offset) + at)) for at in range(len(posts))]
 
     # --- searching --------------------------------------------------------------------------------------
 
@@ -173,12 +195,16 @@ class Lanes:
             self._check_deleted(error.topic)
             return Searched(Sighting("settled", topic="missing"))
         self._missed_since.pop(topic.name, None)
-        number, _, posted_to = message.place.partition(" ")
-        is_same_topic = posted_to in ("", name_of_id(topic.topic_id))
-        is_placed = number.isdecimal() and int(number) < len(topic.partitions)
-        found = await self._search_in(topic, message, action, int(number) if is_placed else None)
-        if found.sighting is None and not is_same_topic:
-            found = replace(found, sighting=Sighting("settled", topic="another"))
+        place = _Place.of(message.place)
+        is_placed = place is not None and place.partition < len(topic.partitions)
+        found = await self._search_in(
+            topic, message, action, place.partition if place and is_placed else None
+        )
+        if found.sighting is None and place is not None:
+            if place.topic != name_of_id(topic.topic_id):
+                found = replace(found, sighting=Sighting("settled", topic="another"))
+            elif place.offset < found.log_start:  # retention or a trim has removed it
+                found = replace(found, sighting=Sighting("settled"))
         if found.is_cancelled or (found.sighting is not None and found.sighting.place != "settled"):
             return found
 

@@ -21,7 +21,7 @@ class Decide(_Request, frozen=True):
 
 
 class Append(_Request, frozen=True):
-    """Append a batch of messages. The reply is empty."""
+    """Append a batch of messages. The reply is the offset of the first, in decimal digits."""
 
     batch: bytes
     passes_depth: bool
@@ -43,6 +43,8 @@ class Searched(Struct, frozen=True):
     never_ran: bool = False
     has_letters: bool = False
     """Whether the topic has a topic of dead letters, which the asking broker may not have heard of yet."""
+    log_start: int = 0
+    """Given if nothing was found."""
 
 
 Request: TypeAlias = Decide | Append | Search

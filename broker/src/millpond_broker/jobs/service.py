@@ -174,18 +174,20 @@ class JobOwners:
 
     async def _append(self, request: Append) -> bytes:
         partition = self._partitions.find(request.topic_id, request.partition)
+        log, _ = partition.leading()
         if not request.passes_depth:
-            partition.leading()
             self._queues.backlogs.check_room(partition, request.batch, None)
+        offset = log.log_end  # the append happens before anything else runs
         await self._poster.append(request.topic_id, request.partition, request.batch)
-        return b""
+        return b"%d" % offset
 
     async def _search(self, request: Search) -> Searched:
         queues, queue = self._queues, Queue(request.group, request.topic_id, request.partition)
         epoch = queues.leader_epoch(queue)
         found = await queues.find(queue, request.key.encode())
         if found is None:
-            return Searched(has_letters=queues.has_letters(request.topic_id))
+            log, _ = self._partitions.find(request.topic_id, request.partition).leading()
+            return Searched(has_letters=queues.has_letters(request.topic_id), log_start=log.log_start)
         offset, state, listed = found.message.offset, found.located.state, found.located.listed
         is_cancelled = never_ran = False
 

@@ -45,6 +45,7 @@ from millpond.wire.errors import (
     MillpondError,
     QueueFull,
     RecordTooLarge,
+    TooManyKeys,
     UnknownJob,
     UnsupportedFormat,
 )
@@ -216,7 +217,7 @@ class Jobs:
             if status.phase != "failed":
                 raise
             return View(status)  # another job has the unique key, so the redrive will be rejected
-        except (Forbidden, UnsupportedFormat):  # this caller may only read, or the brokers have no owners
+        except (Forbidden, TooManyKeys, UnsupportedFormat):  # the owner cannot be told, or cannot store it
             return expected if await self._has_stamp(job, stamp) else None
         return expected if await self._has_stamp(job, stamp) else None
 

@@ -322,8 +322,10 @@ class _OwnerHost(RealPort):
         return ""
 
     async def find(self, message: MessageName) -> Sighting | None:
-        found = await self._port.find(message.lane, message.key)
-        return None if found is not None and found.place == "scheduled" else sighting_of(found)
+        """A directory loses no message. If one is gone, retention has removed it."""
+        if (found := await self._port.find(message.lane, message.key)) is None:
+            return Sighting("settled")
+        return None if found.place == "scheduled" else sighting_of(found)
 
     async def withdraw(self, message: MessageName) -> Withdrawal:
         return await self._port.withdraw(message.lane, message.key)

@@ -5,17 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import enqueue_batch, plan
 from millpond._core.tasks.call import Options, TaskInfo, call_of, encode
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner import steps
-from millpond._core.tasks.owner.commands import Sighting
+from millpond._core.tasks.owner.commands import Begin, Delivery, Sighting
 from millpond._core.tasks.owner.effects import Find, message_name
 from millpond._core.tasks.owner.machine import Performed, Searched
 from millpond._core.tasks.owner.unique import UniqueKey
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import JOB, Status, put_of
-from millpond.errors import InvalidRequest
+from millpond.errors import InvalidRequest, TooManyKeys
 from millpond.tasks.backends.memory import Clock, MemoryPort
 
 
@@ -74,3 +75,23 @@ async def test_a_batch_beyond_the_bound_of_members_is_refused_whole(jobs, monkey
     with pytest.raises(InvalidRequest, match="up to 2 others"):
         await enqueue_batch(jobs, planned)
     assert not jobs.port.messages
+
+
+async def test_a_full_partition_gives_no_plain_job_a_record_and_finishes_the_owned_ones(jobs):
+    def refuse():
+        raise TooManyKeys(topic="state", partition=0, limit=1)
+
+    await jobs.enqueue(new_call(jobs, "owned"), is_named=True)
+    await jobs.send([plain := new_call(jobs, "plain")])
+    jobs.port.owner.keys.check_room = refuse
+    begin = Begin("plain", Delivery("worker", plain, 1), stores_start=True)
+    for refused in (ask(jobs.port, begin), jobs.cancel("plain")):
+        with pytest.raises(TooManyKeys):
+            await refused
+    assert await jobs.cancel("owned") == "cancelled"
+
+
+async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(jobs):
+    call = replace(new_call(jobs, "job"), token="token")
+    with pytest.raises(InvalidRequest, match="is forgotten"):
+        await ask(jobs.port, Begin("job", Delivery("worker", call, 1, is_redriven=True)))

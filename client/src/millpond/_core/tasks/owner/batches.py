@@ -149,7 +149,7 @@ def wake(change: Change, command: Wake) -> Answer:
     owned = owned_of(status)
     is_checked_already = command.checks and owned.has_groups
     if command.ends_batch and owned.awaits_batch and not is_checked_already:
-        change.require("send", status.call)
+        change.require("start", status.call)  # a released caller has not made the topic of its priority
         save(change, (waiting_again if command.checks else _continued)(change, status))
     elif not command.ends_batch and status.is_suspended:
         change.require("send", status.call)

@@ -53,6 +53,8 @@ def end(change: Change, status: Status) -> Status:
     if status.is_plain:
         return save(change, status)
     status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
+    if owned_of(status).edit_ms is not None:  # the edit must not wait for a worker's clock
+        status = replace(status, finished_ms=min(status.finished_ms or 0, change.now_ms))
     if change.has(HEAD + run_of(status.call)):
         steps = Steps.of(change, status)
         steps.head.remove_ms = change.now_ms + (kept_ms(status, change.now_ms) or 0) + 1000
@@ -95,6 +97,7 @@ def cancel(change: Change, command: Cancel) -> Answer:
         change.write(void_key(command.job), b"true", FAILED_MS)
         return Done()
     if status is None and command.call is not None:
+        change.partition.check_room()
         status = Status(command.call)
     if status is None or status.is_forgotten(change.now_ms):
         return Unknown()
@@ -143,6 +146,7 @@ def report(change: Change, command: Report) -> Answer:
     if command.stamp != ("" if status is None else status.stamp):
         return Done()
     if status is None and command.call is not None:
+        change.partition.check_room()
         status = Status(command.call)
     if status is None or status.is_final or not status.has_message:
         return Done()

@@ -57,8 +57,10 @@ def _status_for(change: Change, delivery: Delivery) -> tuple[Status | None, Stat
     if stored is None or stored.owned is None:  # a client may have written it
         change.require("consume", call if stored is None else stored.call)
     if stored is None:
-        is_plain = not call.token and call.arguments != NULL
-        return None, Status(call) if is_plain else None
+        if call.token or call.arguments == NULL:
+            return None, None
+        change.partition.check_room()  # a plain job is about to get a record
+        return None, Status(call)
     owned = stored.owned
     if owned is not None and owned.stage == "posting" and owned.token == call.token:
         return stored, posted(change, stored, "")  # the worker is quicker than the queue's answer
@@ -95,6 +97,10 @@ def begin(change: Change, command: Begin) -> Answer:
     if note := take_note(change, request_note_key(delivery.id)):
         return note
     stored, status = _status_for(change, delivery)
+    if status is None and stored is None and delivery.is_redriven:
+        raise InvalidRequest(
+            reason=f"job {command.job} is forgotten, and cannot run again; enqueue a new one"
+        )
     if status is None:
         return Unknown()
     if owned_of(status).application is not None:

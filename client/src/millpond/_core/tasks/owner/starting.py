@@ -191,11 +191,13 @@ def _found_by_id(change: Change, status: Status, call: Call, request: Request) -
     if call.is_debounced and request.is_named and not status.is_final:
         if _cannot_take_edit(status):
             return Later()
+        change.partition.check_room()
         return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
     if request.watcher is not None:
         _watch(change, status, request)
     is_repeat = status.call.enqueued_ms == call.enqueued_ms
     if request.is_stored and request.is_named and not is_repeat:  # that job may be forgotten before a repeat
+        change.partition.check_room()
         _note(change, call, request, Accepted(call.id))
     return Accepted(call.id)
 
