@@ -318,9 +318,13 @@ class JobOwner:
 
     async def _fire_timers(self) -> None:
         least_s, most_s = TIMER_SECONDS
-        after = 0
+        after = last_ms = 0
         while True:
             self._has_changed.clear()
+            was_set_back, last_ms = self._host.now_ms() < last_ms - AGAIN_MS, self._host.now_ms()
+            if was_set_back:
+                with suppress(MillpondError):
+                    await self._run(lambda change: change.partition.index.make_postponed_due())
             due_ms = 0 if self._partition is None else self._partition.index.next_due_ms
             if (left_s := (due_ms - self._host.now_ms()) / 1000) > 0:
                 with suppress(TimeoutError):

@@ -16,6 +16,7 @@ BLOCK_MARKS: Final = 1024
 
 _PROTECTED: Final = 1
 _CHECKED: Final = 2
+_POSTPONED: Final = 4
 _ONLY_CHECKED: Final = bytes(bool(flags & _CHECKED) for flags in range(256))
 """Translates flags to 1 if the record is checked, so that `find` can search them."""
 
@@ -101,7 +102,16 @@ class JobIndex:
     def postpone(self, version: int, due_ms: int) -> None:
         """Make a record due at another time. Only this leader knows of that."""
         if (found := self._locate(version)) is not None:
-            self._set_due(self._blocks[found[0]], found[1], due_ms)
+            block, at = self._blocks[found[0]], found[1]
+            block.flags[at] |= _POSTPONED
+            self._set_due(block, at, due_ms)
+
+    def make_postponed_due(self) -> None:
+        """Call this when the clock was set back, so that they do not wait for the difference."""
+        for block in self._blocks:
+            for at, flags in enumerate(block.flags):
+                if flags & _POSTPONED:
+                    self._set_due(block, at, 0)
 
     def _set_due(self, block: _Block, at: int, due_ms: int) -> None:
         block.dues[at] = due_ms

@@ -144,3 +144,19 @@ async def test_a_fault_with_one_command_holds_up_no_other(host, caplog):
         await host.owner.ask([_Command("job")])
     assert await host.enqueue("job") == [Accepted("job", is_new=True)]
     assert "cannot decide" in caplog.text
+
+
+async def test_an_effect_is_repeated_although_the_clock_is_set_back(host):
+    host.commit.set_result(None)
+    post, now_ms = host.post, host.now_ms
+
+    async def fails_twice(message):
+        if len(host.posts) < 2:  # the second try is one of the timer, which has postponed the record
+            host.errors["default"] = BrokerNotReady(reason="no leader", outcome=Outcome.NOT_WRITTEN)
+            host.now_ms = (lambda: now_ms() - 3_600_000) if host.posts else now_ms
+        return await post(message)
+
+    host.post, asking = fails_twice, host.enqueue("job")
+    host.owner.start_timers()
+    await until(lambda: len(host.posts) == 3)
+    assert await asking == [Accepted("job", is_new=True)]
