@@ -235,8 +235,10 @@ def message_of(call: Call, token: str) -> bytes:
 
 def check_call(call: Call) -> None:
     """Raise ValueError unless an owner can post a client's call, and store it with its errors."""
-    if call.kind != "job" or not _LANE.fullmatch(call.lane):
-        raise ValueError("it has no job for a queue")
+    if call.kind != "job":
+        raise ValueError(f"its call is a {call.kind}, and not a job")
+    if not _LANE.fullmatch(call.lane):
+        raise ValueError(f"{call.lane!r:.300} is not the name of a queue")
     if len(call.arguments) > VALUE_BYTES_MAX:
         raise ValueError(f"its arguments have more than {VALUE_BYTES_MAX} bytes")
     if not all(0 <= (at_ms or 0) < _TIME_MS_MAX for at_ms in (call.due_ms, call.expires_ms, call.keep_ms)):
