@@ -389,7 +389,7 @@ def test_a_new_producers_second_batch_does_not_overtake_its_refused_first(raw, k
     assert write(raw, name, first).error_code is ErrorCode.unknown_topic_or_partition
     with millpond.sync.connect(kafka_cluster.bootstrap) as own:
         own.admin.create_topic(name, partitions=1)
-    assert write(raw, name, second).error_code is ErrorCode.out_of_order_sequence_number
+    assert write(raw, name, second).error_code is ErrorCode.not_leader_or_follower, "librdkafka retries that"
     assert [write(raw, name, each).base_offset for each in (first, second)] == [0, 1]
 
 

@@ -200,7 +200,7 @@ def test_a_transaction_goes_on_after_its_first_batch_was_refused(
     damaged = replace(topic, partition_data=(replace(sound, records=sound.records[:-1] + b"!"),))
     answer = here.ask(0, 9, "Produce", **request | {"topic_data": (damaged,)})
     assert answer.responses[0].partition_responses[0].error_code is ErrorCode.corrupt_message
-    assert here.write(1, b"second") is ErrorCode.out_of_order_sequence_number
+    assert here.write(1, b"second") is ErrorCode.not_leader_or_follower
     there.write(0, b"first")
     here.write(1, b"second")
     assert here.end(commit=True) is OK

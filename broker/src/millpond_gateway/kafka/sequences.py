@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Hashable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kio.schema.errors import ErrorCode
 
@@ -21,35 +21,64 @@ _SEQUENCES: Final = 1 << 31
 _ALSO_RETRIED: Final = (ErrorCode.out_of_order_sequence_number, ErrorCode.concurrent_transactions)
 
 
+class _Earliest(NamedTuple):
+    sequence: int
+    later: int | None = None
+    """The sequence number of the first later batch that has come since."""
+    is_retried: bool = False
+    """Whether it has got an error after which its client sends it again."""
+
+    def precedes(self, sequence: int) -> bool:
+        return 0 < (sequence - self.sequence) % _SEQUENCES < _SEQUENCES // 2
+
+
 class UnwrittenBatches:
     """For each partition, the earliest batch of one connection that is under way or will be sent again."""
 
     def __init__(self, _caller: object = None) -> None:
-        # Its sequence number, and that of the first later batch that has come since.
-        self._earliest: dict[Hashable, tuple[int, int | None]] = {}
+        self._earliest: dict[Hashable, _Earliest] = {}
 
     def arrived(self, partition: Hashable, batch: bytes | None) -> int | None:
         """Note a batch. Return the sequence number of an earlier one that may not be written, or None."""
         if (found := _place_of(partition, batch)) is None:
             return None
         key, sequence = found
-        earliest, later = self._earliest.get(key, (sequence, None))
+        earliest = self._earliest.get(key, _Earliest(sequence))
         # Clients retry in order. If only the later batch comes again, the earlier went over another
         # connection.
-        if 0 < (sequence - earliest) % _SEQUENCES < _SEQUENCES // 2 and sequence != later:
-            self._earliest[key] = earliest, sequence if later is None else later
-            return earliest
-        self._earliest[key] = sequence, None
+        if earliest.precedes(sequence) and sequence != earliest.later:
+            if earliest.later is None:
+                self._earliest[key] = earliest._replace(later=sequence)
+            return earliest.sequence
+        self._earliest[key] = _Earliest(sequence)
         if len(self._earliest) > PARTITIONS_MAX:
             del self._earliest[next(iter(self._earliest))]
         return None
 
-    def answered(self, partition: Hashable, batch: bytes | None, code: ErrorCode) -> None:
-        """Note the answer to a batch. Nothing has to wait for one that is written, or refused for good."""
-        if not code.retriable and code not in _ALSO_RETRIED and (found := _place_of(partition, batch)):
-            key, sequence = found
-            if code is ErrorCode.none or self._earliest.get(key, (None,))[0] == sequence:
-                self._earliest.pop(key, None)
+    def answered(self, partition: Hashable, batch: bytes | None, code: ErrorCode) -> ErrorCode:
+        """Note a batch's outcome, and return the code for its client.
+
+        A batch that only lacks an earlier one which the client will send again gets a retriable error too.
+        With Kafka, both would have failed with their connection. librdkafka aborts its transaction at a gap.
+        """
+        if (found := _place_of(partition, batch)) is None or (
+            earliest := self._earliest.get(found[0])
+        ) is None:
+            return code
+        key, sequence = found
+        if (
+            code is ErrorCode.out_of_order_sequence_number
+            and earliest.is_retried
+            and earliest.precedes(sequence)
+        ):
+            return ErrorCode.not_leader_or_follower
+
+        is_earliest = earliest.sequence == sequence
+        if code is ErrorCode.none or (is_earliest and not code.retriable and code not in _ALSO_RETRIED):
+            del self._earliest[key]  # nothing has to wait for a batch that is written, or refused for good
+        elif is_earliest:
+            self._earliest[key] = earliest._replace(is_retried=code.retriable)
+        return code
 
 
 def _place_of(partition: Hashable, batch: bytes | None) -> tuple[Hashable, int] | None:

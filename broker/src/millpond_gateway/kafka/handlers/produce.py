@@ -211,7 +211,9 @@ async def _wait_for_batches(
     unwritten, room = call.caller.part(UnwrittenBatches), NAMED_RECORDS_MAX
     for topic, its in zip(call.request.topic_data, outcomes, strict=True):
         for at, (partition, outcome) in enumerate(zip(topic.partition_data, its, strict=True)):
-            unwritten.answered(_partition_key(topic, partition), partition.records, outcome.code)
+            code = unwritten.answered(_partition_key(topic, partition), partition.records, outcome.code)
+            if code is not outcome.code:
+                its[at] = outcome._replace(code=code)
             if isinstance(outcome.error, InvalidRecord) and call.version >= RECORD_ERRORS_VERSION:
                 invalid = await call.gateway.large.run(
                     partial(refused_records, partition.records, outcome.error)
