@@ -6,6 +6,7 @@ the old leader's effects under way. Commands arrive twice, and late.
 
 from __future__ import annotations
 
+import re
 import zlib
 
 from millpond._core.tasks.owner.commands import Later
@@ -20,6 +21,11 @@ PARTITIONS = 3
 CHECK_MS = 5000
 ASKED_MAX = 40
 """How often a command is sent before its caller gives up."""
+
+
+def text_of(value):
+    """Describe a value without the addresses of its raw parts, which differ between two runs of a seed."""
+    return re.sub(r" object at 0x\w+", "", repr(value))
 
 
 class Sleep:
@@ -57,7 +63,7 @@ class Owners(MemoryOwner):
         world, change, self._partition = self._world, self.change(), self._partition_of(given.key)
         answer, writes = decide(change, given), change.writes()
         if writes or not isinstance(given, Tick):
-            world.note("owner", given, "->", answer)
+            world.note("owner", text_of(given), "->", text_of(answer))
         for write in writes:
             self.keys.write(write)
         for write in sorted(writes, key=_is_unfinished):  # they are one step, in which a key can change hands
@@ -94,7 +100,7 @@ class Owners(MemoryOwner):
 
     def _begin(self, key, effects):
         for effect in effects:
-            if (name := (key, repr(effect), self._epoch)) not in self._under_way:
+            if (name := (key, text_of(effect), self._epoch)) not in self._under_way:
                 self._under_way.add(name)
                 self._world.start(self._do(name, effect))
 
