@@ -260,7 +260,7 @@ async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enque
         sent = max(sent, latest.sent)
         return replace(latest, sent=sent, sent_ms=jobs.port.now_ms(), is_sent=sent == record.size)
 
-    if record.is_unique:  # if a released SDK has begun the batch, no owner knows which jobs it has found
+    if record.is_unique and record.sent:  # no owner knows which jobs a released SDK has found for it
         repeated = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[: record.sent]]
         await jobs.enqueue_many(repeated, is_stored=True, noted_ms=2 * FAILED_MS)
     for start in range(record.sent, record.size or 1, TOGETHER):
