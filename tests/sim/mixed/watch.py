@@ -109,6 +109,9 @@ class Watch:
         for topic_id, found in image.topics.items():
             if not (is_internal(topic_id) or found.name.endswith(DEAD_LETTERS) or UNWATCHED in found.name):
                 self._follow(found)
+            elif UNWATCHED in found.name and found.config.restoring:  # it begins where its backup did
+                for number in range(len(found.partitions)):
+                    self._invariants.trimmed[topic_id, number] = ANYWHERE
 
     def _follow(self, image: TopicImage) -> None:
         topic = self._model.topics.get(image.topic_id)
