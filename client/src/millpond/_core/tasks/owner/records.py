@@ -27,11 +27,11 @@ def load(change: Change, job: str) -> Status | None:
     status = decode_status(kept.value)
     if status.call.id != job:
         raise ValueError(f"the record of job {job} is that of {status.call.id}")
-    is_trusted = kept.is_protected or status.owned is None or _is_closed(status)
+    is_trusted = kept.is_protected or status.owned is None or is_closed(status)
     return status if is_trusted else replace(status, owned=None)
 
 
-def _is_closed(status: Status) -> bool:
+def is_closed(status: Status) -> bool:
     """Whether a job is done, and nothing more follows from that. Its record needs no protection."""
     owned = owned_of(status)
     return status.phase == "done" and owned.edit_ms is None and not owed_effects(status, owned)
@@ -42,7 +42,7 @@ def save(change: Change, status: Status) -> Status:
     effects, due_ms = effects_of(change, status)
     due_ms = 0 if effects else due_ms
     owned, mark = status.owned, None
-    if (owned is not None and not _is_closed(status)) or due_ms != NEVER_MS:
+    if (owned is not None and not is_closed(status)) or due_ms != NEVER_MS:
         is_waiting = owned is not None and owned.stage == "asleep" and owned.has_groups
         is_checked = owned is not None and not status.is_final and (owned.stage == "sent" or is_waiting)
         mark = Mark(owned is not None, is_checked, due_ms)

@@ -14,6 +14,7 @@ from millpond._core.tasks.call import Call, encode
 from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Cancel
+from millpond._core.tasks.owner.records import is_closed
 from millpond._core.tasks.owner.unique import UniqueKey, decode_key
 from millpond._core.tasks.port import Lease, Port, Put
 from millpond._core.tasks.status import JOB, Status, put_of, status_in
@@ -25,7 +26,9 @@ async def counts(jobs: Jobs, call: Call, lease: Lease) -> bool:
     assert claim is not None, "a plain message counts anyway"
     (stored,) = await port.get([JOB + call.id])
     before = status_in(stored)
-    is_open = stored.version == claim.version and (before is None or before.owned is None)
+    # The claim's sender can replace a closed record, so this worker must not leave the claim open.
+    is_replaceable = before is None or before.owned is None or is_closed(before)
+    is_open = stored.version == claim.version and is_replaceable
     if is_open and await _has_key(port, call):
         (stored,) = await port.put([put_of(_opened(call, before), claim.version, port.now_ms())])
     status = status_in(stored)
