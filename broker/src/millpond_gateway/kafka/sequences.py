@@ -61,16 +61,14 @@ class UnwrittenBatches:
         A batch that only lacks an earlier one which the client will send again gets a retriable error too.
         With Kafka, both would have failed with their connection. librdkafka aborts its transaction at a gap.
         """
-        if (found := _place_of(partition, batch)) is None or (
-            earliest := self._earliest.get(found[0])
-        ) is None:
+        if (found := _place_of(partition, batch)) is None:
             return code
         key, sequence = found
-        if (
-            code is ErrorCode.out_of_order_sequence_number
-            and earliest.is_retried
-            and earliest.precedes(sequence)
-        ):
+        if (earliest := self._earliest.get(key)) is None:
+            return code
+
+        follows_retried_batch = earliest.is_retried and earliest.precedes(sequence)
+        if code is ErrorCode.out_of_order_sequence_number and follows_retried_batch:
             return ErrorCode.not_leader_or_follower
 
         is_earliest = earliest.sequence == sequence

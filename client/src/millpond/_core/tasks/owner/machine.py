@@ -137,16 +137,15 @@ def _decide_local_effects(change: Change, savepoint: int) -> bool:
         keys, savepoint = change.keys_since(savepoint), change.savepoint
         for key in keys:
             for effect in effects_for(change, key):
-                is_local = isinstance(effect, Send) and len(effect.commands) == 1
-                if (
-                    isinstance(effect, Send)
-                    and is_local
-                    and change.partition.is_local(effect.commands[0].key)
-                ):
+                if isinstance(effect, Send) and _is_local(change, effect):
                     has_decided |= _decide_locally(change, key, effect)
         if change.savepoint == savepoint:
             break
     return has_decided
+
+
+def _is_local(change: Change, effect: Send) -> bool:
+    return len(effect.commands) == 1 and change.partition.is_local(effect.commands[0].key)
 
 
 def _decide_locally(change: Change, key: str, effect: Send) -> bool:
