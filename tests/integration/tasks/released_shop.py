@@ -8,7 +8,7 @@ import os
 import sys
 from contextlib import suppress
 
-from millpond.errors import Forbidden
+from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, current
 
 WAITING = ("signalled", "sleeping", "parent")
@@ -23,6 +23,9 @@ def declare(app, charge):
             current().sleep("nap", 3)
         elif name == "parent":
             current().call("ship", ship.later())
+        elif name == "running":
+            print('"running"', flush=True)
+            sys.stdin.readline()
         elif name == "signalled":
             current().wait("go")
         return name
@@ -44,9 +47,18 @@ async def leave_jobs(app, order):
     await order.using(id="queued").aenqueue("queued")
 
 
+async def run_one_job(app, order):
+    """Return the result of a job whose body waits for a line of input."""
+    job = await order.using(id="running").aenqueue("running")
+    async with app.running(queues=["default"]):
+        return await job.aresult(30)
+
+
 def meddle(job):
-    """Return the job's state before and after this SDK has tried to cancel it."""
+    """Return the job's state before and after this SDK has tried to signal and to cancel it."""
     before = job.info().state
+    with suppress(Forbidden, InvalidRequest):
+        job.signal("go")
     with suppress(Forbidden):
         job.cancel()
     return before, job.info().state
@@ -58,5 +70,10 @@ if __name__ == "__main__":
     task = declare(shop, charged.append)
     if action == "leave":
         asyncio.run(leave_jobs(shop, task))
-    print(json.dumps(charged if action == "leave" else [meddle(shop.job(it)) for it in ALL]), flush=True)
+        outcome = charged
+    elif action == "work":
+        outcome = asyncio.run(run_one_job(shop, task))
+    else:
+        outcome = [meddle(shop.job(it)) for it in ALL]
+    print(json.dumps(outcome), flush=True)
     os._exit(0)

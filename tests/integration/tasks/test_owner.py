@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -44,20 +45,43 @@ async def test_a_restarted_broker_fires_timers_without_a_command_and_protects_it
 
 
 @pytest.fixture
-def released(name, millpond_cluster, tmp_path):
-    """Runs an action of `released_shop` on the last released SDK."""
+def start_released(name, millpond_cluster, tmp_path):
+    """Starts an action of `released_shop` on the last released SDK."""
     extract_source("dcfd3290", tmp_path)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(tmp_path / it) for it in SOURCES)}
+    with ExitStack() as stack:
 
-    def run(action):
-        command = [sys.executable, "-P", released_shop.__file__, name, millpond_cluster.bootstrap, action]
-        done = subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=90, check=False
-        )
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        def start(action, place=millpond_cluster.bootstrap):
+            command = [sys.executable, "-P", released_shop.__file__, name, place, action]
+            pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+            process = stack.enter_context(subprocess.Popen(command, env=environment, text=True, **pipes))
+            stack.callback(process.kill)
+            return process
 
-    return run
+        yield start
+
+
+def outcome_of(process):
+    output, errors = process.communicate("\n", timeout=90)
+    assert process.returncode == 0, errors
+    return json.loads(output)
+
+
+@pytest.fixture
+def released(start_released):
+    return lambda action: outcome_of(start_released(action))
+
+
+def test_a_released_worker_stores_the_end_of_a_job_that_was_signalled_meanwhile(
+    start_released, name, millpond_cluster
+):
+    """Rule J9."""
+    worker = start_released("work")
+    assert worker.stdout.readline() == '"running"\n'
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+        assert app.job("running").signal("go")
+        assert outcome_of(worker) == "running"
+        assert {step.name for step in app.job("running").info().steps} == {"charge", "go"}
 
 
 def test_jobs_of_the_released_sdk_go_on_and_no_stored_step_runs_again(released, name, millpond_cluster):
@@ -69,6 +93,15 @@ def test_jobs_of_the_released_sdk_go_on_and_no_stored_step_runs_again(released, 
             app.job("signalled").signal("go")
             assert tuple(app.job(it).result(WAIT_SECONDS) for it in released_shop.ALL) == released_shop.ALL
     assert sorted(charged) == sorted(released_shop.ALL)
+
+
+async def errands_of(app, bootstrap):
+    """Count the messages with which a released caller asks a worker to repeat its signal or cancellation."""
+    topic = f"tasks.{app}.queue-default"
+    async with millpond.connect(bootstrap) as client:
+        scheduled = await client.admin.list_scheduled(topic)
+        queue = await client.admin.describe_queue(topic, topic)
+    return len(scheduled) + queue.ready + queue.leased
 
 
 def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, name, millpond_cluster):
@@ -87,7 +120,9 @@ def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, na
         states = [job.info().state for job in (signalled, done, parent, delayed, queued)]
         assert released("meddle") == [[state, state] for state in states]
         with working(app):
-            signalled.signal("go")
+            block_until(lambda: not asyncio.run(errands_of(name, millpond_cluster.bootstrap)))
+            assert [signalled.info().state, delayed.info().state] == ["scheduled", "scheduled"]
+            assert signalled.signal("go", "another value")
             assert [job.result(WAIT_SECONDS) for job in (signalled, parent, queued)] == [
                 "signalled",
                 "parent",

@@ -10,6 +10,7 @@ from millpond._core.tasks import schedules
 from millpond._core.tasks.port import Repeated
 from millpond.errors import Forbidden, InvalidRequest, OperationTimeout, UnknownJob
 from millpond.tasks.task import declaration_of
+from tests.sim.tasks.judge import storing_outcome
 from tests.sim.tasks.programs import LEVEL_10, app_of, rules_of
 from tests.sim.tasks.world import Process, Sleep
 
@@ -82,7 +83,7 @@ class Worker(Program):
             lease.release(1.0)
             return
         while ended is not None and lease.outcome is None:
-            with suppress(*self.errors):
+            with suppress(*self.errors), storing_outcome(lease):
                 await attempts.finish([ended])
                 assert lease.outcome is not None, "an ending has left its message unsettled"
             await Sleep(0 if lease.outcome else 1000)

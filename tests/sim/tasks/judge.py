@@ -14,7 +14,7 @@ from millpond._core.tasks.schedules import list_schedules
 from millpond._core.tasks.schemas import check_types
 from millpond._core.tasks.status import JOB, decode_status
 from millpond._core.tasks.ticks import RECENT_MS
-from millpond.errors import InvalidArguments, UnknownJob, UnknownTask
+from millpond.errors import Forbidden, InvalidArguments, UnknownJob, UnknownTask
 from tests.sim.tasks.programs import EVERY, LIMIT, NOTES
 from tests.sim.tasks.world import Process
 
@@ -30,6 +30,8 @@ TYPES = "callers may send the types of a release that has just declared"
 ONE_ATTEMPT = "a job without retries has one attempt"
 NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
+STORED = "a released worker can store the outcome of a job that it holds"
+
 
 class Broken(Exception):
     """Its arguments are the invariant, and what was seen."""
@@ -38,6 +40,16 @@ class Broken(Exception):
 def require(holds, invariant, *seen):
     if not holds:
         raise Broken(invariant, *seen)
+
+
+@contextmanager
+def storing_outcome(lease):
+    """A released worker repeats a refused write for ever, and stores no other result meanwhile."""
+    try:
+        yield
+    except Forbidden:
+        require(not lease.is_valid or lease.outcome is not None, STORED, lease.message.sent.key)
+        raise
 
 
 class Judge:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from millpond._core.tasks import schedules, schemas, ticks
-from millpond._core.tasks.owner import batches, ending, records, running, starting, unique
+from millpond._core.tasks.owner import batches, ending, overwriting, records, running, starting, unique
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
 from tests.sim.tasks import judge, steps, troubles
@@ -76,6 +76,9 @@ STEP_MUTANTS = {
     "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> FRESH_MS <<", "> 10**12 <<"),
     "a second signal counts": Mutant(
         steps.SIGNALS, running.signal, "Signalled(known.digest == digest_of(value))", "Signalled(True)"
+    ),
+    "an owner refuses every released write": Mutant(
+        judge.STORED, overwriting._is_about_released_message, "return written.has_message", "return False"
     ),
     "a deadline needs a worker": Mutant(
         steps.DEADLINE, running.signal, "status.is_final or is_late", "status.is_final"

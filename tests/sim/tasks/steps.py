@@ -18,7 +18,7 @@ from millpond._core.tasks.status import JOB, decode_status
 from millpond.errors import Forbidden, InvalidRequest, OperationTimeout
 from millpond.tasks import App
 from millpond.tasks.app import apps
-from tests.sim.tasks.judge import Broken
+from tests.sim.tasks.judge import Broken, storing_outcome
 from tests.sim.tasks.programs import LEVEL_11, rules_of
 from tests.sim.tasks.run import Report
 from tests.sim.tasks.world import Lease, Process, Sleep, World
@@ -63,13 +63,14 @@ class Run:
         """What the owner has stored, by run."""
         self.released_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
         self.has_released = self.released_until_ms > world.clock.now_ms
+        self.is_any_order = self.random.random() < 0.4
 
     def process(self, *, is_worker=False):
-        """Workers are upgraded before callers, as the manual says."""
+        """In most runs, workers are upgraded before callers, as the manual says."""
         self.world.counts["processes"] += 1
         process = Process(self.world, f"p{self.world.counts['processes']}")
         left_ms = self.released_until_ms - self.world.clock.now_ms
-        if is_worker:
+        if is_worker or self.is_any_order:
             process.is_released = self.random.randrange(10_000) < left_ms
         else:
             process.is_released = any(it.is_released and not it.is_dead for it in self.workers) or left_ms > 0
@@ -155,7 +156,7 @@ class Run:
             lease.release(1.0)
             return
         while ended is not None and lease.outcome is None:
-            with suppress(*worker.errors):
+            with suppress(*worker.errors), storing_outcome(lease):
                 await attempts.finish([ended])
             await Sleep(0 if lease.outcome else 1000)
 

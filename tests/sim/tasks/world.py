@@ -10,9 +10,10 @@ from heapq import heappop, heappush
 from itertools import count
 
 from millpond._core.tasks.call import encode
-from millpond._core.tasks.owner.commands import decode_client_command
-from millpond._core.tasks.port import ABSENT, Port, peeked_page
-from millpond.errors import LeaseLost, OperationTimeout
+from millpond._core.tasks.owner.commands import Done, Overwrite, decode_client_command
+from millpond._core.tasks.port import ABSENT, Port, Stored, peeked_page
+from millpond._core.tasks.status import JOB
+from millpond.errors import Forbidden, LeaseLost, OperationTimeout
 from millpond.tasks.backends.memory import Clock, MemoryPort
 from tests.sim.tasks.owner import Owners, Sleep
 
@@ -169,9 +170,16 @@ class Process:
         return result
 
     def _put(self, write):
-        keys = self.world.port.owner.keys
-        version = keys.version
-        keys.put(write)
+        owner = self.world.port.owner
+        keys, version = owner.keys, owner.keys.version
+        try:
+            keys.put(write)
+        except Forbidden:  # as a leader does, ask the owner
+            command = Overwrite(write.key.removeprefix(JOB), write.value, write.if_version)
+            if not isinstance(owner.decide(command), Done):
+                raise
+            self.world.counts["released writes that an owner took"] += 1
+            return Stored(write.value, write.if_version)
         if keys.version != version:
             self.world.watch(write.key, write.value)
         return keys.get(write.key)

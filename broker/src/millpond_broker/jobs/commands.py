@@ -8,9 +8,19 @@ from typing import Protocol
 
 from millpond._core.tasks.call import Call, encode
 from millpond._core.tasks.owner.change import Right as Right  # noqa: PLC0414 - `Caller` is implemented with it
-from millpond._core.tasks.owner.commands import Answer, Later, Reading, decode_client_command
+from millpond._core.tasks.owner.commands import (
+    Answer,
+    Done,
+    Later,
+    Overwrite,
+    Reading,
+    Refused,
+    decode_client_command,
+)
+from millpond._core.tasks.status import JOB
 from millpond.wire.errors import InvalidRequest, MillpondError
-from millpond.wire.keys import KeyOutcome, KeyResult
+from millpond.wire.jobs import owned_job_error
+from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.jobs.leader import PartitionJobs
 
 
@@ -45,6 +55,30 @@ def submit(
         done(InvalidRequest(reason=f"a command about a job is not valid: {error}"))
     else:
         jobs.owner.submit(command, done, partial(_require, jobs, caller))
+
+
+def overwrite(
+    jobs: PartitionJobs, call_id: int, write: KeyWrite, deliver: Callable[[KeyResult], None]
+) -> None:
+    """Decide a released SDK's conditional write to a protected key, and deliver its result (rule J9)."""
+    key = write.key.decode(errors="replace")
+    version = write.if_version or 0
+
+    def done(answer: Answer | MillpondError) -> None:
+        if isinstance(answer, Done):
+            # The owner has stored another value. With the former version, the writer's next write reads that.
+            deliver(KeyResult(call_id, KeyOutcome.WRITTEN, version))
+        elif isinstance(answer, Refused):
+            deliver(KeyResult(call_id, KeyOutcome.FAILED, error=owned_job_error()))
+        elif isinstance(answer, MillpondError):
+            deliver(KeyResult(call_id, KeyOutcome.FAILED, error=answer))
+        else:  # the record has changed meanwhile
+            deliver(KeyResult(call_id, KeyOutcome.AGAIN))
+
+    if write.value is None or not key.startswith(JOB):
+        done(Refused.of(owned_job_error()))
+    else:
+        jobs.owner.submit(Overwrite(key.removeprefix(JOB), write.value, version), done)
 
 
 def _require(jobs: PartitionJobs, caller: Caller | None, right: Right, call: Call) -> None:

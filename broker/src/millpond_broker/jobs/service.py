@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from millpond._core.queue_topics import DEAD
@@ -19,6 +20,7 @@ from millpond.wire.ranges import Range
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues.administration import State
+from millpond_broker.jobs.commands import overwrite
 from millpond_broker.jobs.lanes import Lanes
 from millpond_broker.jobs.leader import PartitionJobs
 from millpond_broker.jobs.requests import Append, Decide, Request, Search, Searched, decode_request, encode
@@ -113,6 +115,7 @@ class JobOwners:
         jobs = self._led[keys] = PartitionJobs(
             keys, rules, lanes, self._clock, new_id=self._new_id, ask=self._ask
         )
+        keys.overwriter = partial(overwrite, jobs)
         if not is_idle(self._clock):
             jobs.owner.start_timers()
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from typing import Final, Protocol
 
-from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, ProducerFenced
+from millpond.wire.errors import BrokerNotReady, Forbidden, MillpondError, Outcome, ProducerFenced
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
@@ -42,6 +42,10 @@ class Client(Protocol):
 
     def unpark(self, read: Read) -> None:
         """Stop counting a read that has waited."""
+
+
+Overwriter = Callable[[int, KeyWrite, Callable[[KeyResult], None]], None]
+"""Decides the write with this id to a protected key, and passes its result to the function."""
 
 
 class Read:
@@ -89,6 +93,8 @@ class PartitionKeys:
         self, partition: Partition, index: KeyIndex, clock: ClusterClock, arrivals: Arrivals, has_work: Wake
     ) -> None:
         """`has_work`: called when `work` can go on after a wait for the disk."""
+        self.overwriter: Overwriter | None = None
+        """Set while the partition has an owner of jobs (rule J9)."""
         self._has_work = has_work
         self._is_cold = False
         self.partition: Final = partition
@@ -323,9 +329,20 @@ class PartitionKeys:
                 unknown.outcome = Outcome.UNKNOWN
                 raise unknown from None
             results.append(KeyResult(first_id + run.start, KeyOutcome.WRITTEN, offset + 1, more=len(run) - 1))
-        self._hold(client, results, log.log_end if runs else self._end_of(results), arrived_at)
+        end = log.log_end if runs else self._end_of(results)
+        results = [it for it in results if not self._passes_to_owner(client, it, writes[it.id - first_id])]
+        self._hold(client, results, end, arrived_at)
         if self.index.changed:
             self._look_at_changes()  # now, so that the commit answers the waiting readers too
+
+    def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
+        """Let the owner of jobs decide a conditional write that was refused because its key is protected."""
+        if self.overwriter is None or not isinstance(result.error, Forbidden):
+            return False
+        if write.if_version != self.index.slots.get(digest_of(write.key))[0]:
+            return False
+        self.overwriter(result.id, write, lambda decided: client.deliver(self, [decided]))
+        return True
 
     def resolve(self, client: Client, first_id: int, its: Round, count: int) -> None:
         """End a round whose results were lost, and report them (rule K4). This needs no index."""

@@ -62,7 +62,7 @@ class JobRecords:
             return None
         recent = self._recent.get(version)
         value = self._reader_of(version).value(version) if recent is None else recent[1]
-        return None if value is None else Kept(value, self.index.is_protected(version))
+        return None if value is None else Kept(value, self.index.is_protected(version), version)
 
     def key_at(self, version: int) -> str | None:
         if (recent := self._recent.get(version)) is not None:

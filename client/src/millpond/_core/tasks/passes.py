@@ -134,8 +134,9 @@ class Pass:
             await self._store(jobs, takes_over=self._has_rival and self._page is None)
         assert self._page is not None, "the owner has answered"
         if self._may_have_released_steps:
-            is_flagged = self._page.has_released_steps
-            if await import_journal(jobs.port, self._call, self.journal, is_last=is_flagged):
+            # Released callers can store further signals until the job has an owned message.
+            is_last = self._page.has_released_steps and self._call.is_owned
+            if await import_journal(jobs.port, self._call, self.journal, is_last=is_last):
                 await self._store(jobs)
         self._note_loaded()
 

@@ -73,7 +73,7 @@ class MemoryKeys:
 
     def read(self, key: str) -> Kept | None:
         value, version = self.get(key)
-        return None if value is None else Kept(value, self.index.is_protected(version))
+        return None if value is None else Kept(value, self.index.is_protected(version), version)
 
     def has(self, key: str) -> bool:
         return self.get(key).value is not None

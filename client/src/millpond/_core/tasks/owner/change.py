@@ -30,6 +30,8 @@ class Kept(NamedTuple):
 
     value: bytes
     is_protected: bool
+    version: int = 0
+    """0 if the current change has written it."""
 
 
 class Write(NamedTuple):

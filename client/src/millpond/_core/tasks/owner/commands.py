@@ -211,6 +211,13 @@ class Wake(_Command, frozen=True):
     """With `ends_batch`: do not start the continuation, but count its members from now on."""
 
 
+class Overwrite(_Command, frozen=True):
+    """Decide a released SDK's write to a protected record that has this version. Only the leader sends it."""
+
+    value: bytes
+    version: int
+
+
 # --- between owners -------------------------------------------------------------------------------------
 
 
@@ -276,7 +283,7 @@ class MemberEnded(_Command, frozen=True):
 Reading: TypeAlias = ReadSteps | ReadMembers | Recall
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Cancel | Withdrawn | Retry | Report | Keep
 OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Finish | Import | Wake
-Command: TypeAlias = OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded
+Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 
 
 # --- answers --------------------------------------------------------------------------------------------

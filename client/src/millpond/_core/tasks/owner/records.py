@@ -80,7 +80,7 @@ def with_owned(status: Status, **changes: Any) -> Status:
 
 
 def may_be_with_released_worker(status: Status) -> bool:
-    """Whether a released worker may be running a job. It could not store the end in a protected record."""
+    """Whether a released worker may be running a job, and may still give it another message."""
     return status.owned is None and status.phase in ("open", "failing") and not status.is_suspended
 
 

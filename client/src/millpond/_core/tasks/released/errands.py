@@ -103,13 +103,21 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> None:
         with suppress(Forbidden):  # it then comes once, in vain
             await port.unschedule(wanted.lane, wanted.timer)
 
+    # The sender of a cancellation or a signal got Forbidden if the owner has refused its next write. The
+    # errand must then have no effect. Any write that the owner has taken is seen here: as `cancel_ms`, or as
+    # a released journal that is still to be imported.
+    is_unchanged = status.owned is None and stored.version == wanted.cancels
+    has_released_steps = status.owned is None or status.owned.has_released_steps
     with suppress(UnknownJob):
-        if stored.version == wanted.cancels or (status.cancel_ms is not None and not status.is_final):
+        if status.is_final:
+            if status.phase == "cancelled" and has_released_steps:  # the owner then cancels its children
+                await import_journal(port, status.call, is_last=True)
+        elif is_unchanged or status.cancel_ms is not None:
             await jobs.cancel(wanted.job, wanted.lane)
-        elif status.phase == "cancelled" and status.owned is None:  # the owner then cancels its children
-            await import_journal(port, status.call, is_last=True)
-        elif entry is not None and not status.is_final:
-            if entry.state == "sent" and entry.index == (await whole_journal(port, status)).generation:
+        elif entry is not None and entry.state != "sent":
+            await ask(port, Wake(wanted.job))
+        elif entry is not None and has_released_steps:
+            if entry.index == (await whole_journal(port, status)).generation:
                 with suppress(InvalidRequest):  # its wait has timed out
                     await jobs.signal(wanted.job, wanted.lane, name=entry.name, value=bytes(entry.value))
             await ask(port, Wake(wanted.job))

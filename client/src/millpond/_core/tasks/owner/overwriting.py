@@ -1,0 +1,79 @@
+"""Decides the writes of released SDKs to a protected record (rule J9).
+
+A job can get an owner while its message is still one that released workers run, for example by a signal. Such
+a worker repeats the write of its outcome until that succeeds, and stores no other result meanwhile. So the
+owner takes over what the write says about the current message. It refuses a write that begins an attempt or
+gives the job another message, because the writer does not know the steps and signals that the owner has.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.commands import Answer, Done, Overtaken, Overwrite
+from millpond._core.tasks.owner.ending import BULK_MS, end
+from millpond._core.tasks.owner.records import load, save, with_owned
+from millpond._core.tasks.owner.steps import Steps
+from millpond._core.tasks.status import Status, decode_status
+from millpond.wire.jobs import owned_job_error
+
+
+def overwrite(change: Change, command: Overwrite) -> Answer:
+    """Answer Done if the write counts, and Overtaken if the record has another version. Raises Forbidden."""
+    kept = change.read(command.key)
+    stored = load(change, command.job)
+    if kept is None or stored is None or kept.version != command.version:
+        return Overtaken()
+    written = decode_status(command.value)
+    if not _is_about_released_message(stored, written) or _begins_attempt(stored, written):
+        raise owned_job_error()
+
+    status = _merged(stored, written)
+    # A released caller confirms its signal by writing the status unchanged. It would report that its signal
+    # counts, although the owner may have an earlier one of the same name.
+    if status == stored and Steps.of(change, stored).head.signals:
+        raise owned_job_error()
+    if status.cancel_ms != stored.cancel_ms:  # the writer may die before it has withdrawn the message
+        status = replace(status, withdraw_ms=change.now_ms + BULK_MS)
+    if written.has_steps:
+        status = with_owned(status, has_released_steps=True)
+
+    if status.is_final:
+        end(change, status)
+    elif status != stored:
+        save(change, status)
+    return Done()
+
+
+def _is_about_released_message(stored: Status, written: Status) -> bool:
+    """Whether an unfinished job has a message that no owner has posted, and the write keeps that message."""
+    if stored.is_final or not stored.has_message or stored.has_owned_message:
+        return False
+    return written.has_message and written.call.token == stored.call.token
+
+
+def _begins_attempt(stored: Status, written: Status) -> bool:
+    has_new_holder = written.holder not in (None, stored.holder)
+    is_reopened = stored.phase == "failing" and written.phase == "open"
+    return has_new_holder or is_reopened or (written.has_begun and not stored.has_begun)
+
+
+def _merged(stored: Status, written: Status) -> Status:
+    """Return the stored status with the fields that released SDKs change during and after an attempt."""
+    return replace(
+        stored,
+        phase=written.phase,
+        attempts=written.attempts,
+        errors=written.errors,
+        result=written.result,
+        progress=written.progress,
+        started_ms=written.started_ms,
+        finished_ms=written.finished_ms,
+        worker=written.worker,
+        has_begun=written.has_begun,
+        unfit_since_ms=written.unfit_since_ms,
+        cancel_ms=stored.cancel_ms or written.cancel_ms,
+        is_adopted=stored.is_adopted or written.is_adopted,
+        has_steps=stored.has_steps or written.has_steps,
+    )
