@@ -4,8 +4,11 @@ import asyncio
 import logging
 from unittest.mock import patch
 
+import pytest
+
 from millpond._core.tasks.call import NULL, Call
 from millpond._core.tasks.jobs import Jobs
+from millpond.errors import QueueFull
 from millpond.receipts import Outcome
 from millpond.tasks import TaskAdmin
 from millpond_broker.queues import flush_timer
@@ -113,3 +116,26 @@ def test_jobs_that_have_taken_the_offsets_of_scanned_ones_are_not_cancelled():
             assert (len(found), len(await scanned(tasks, "queued"))) == (20, 60)
 
     play(story, 1, 1)
+
+
+def test_no_reader_sees_a_job_that_its_full_queue_then_refuses():
+    """Rule J1."""
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await send(tasks, ["first"])
+            await client.admin.alter_queue(TOPIC, TOPIC, depth=1)
+            with pytest.raises(QueueFull):  # noqa: PT012 - each partition has a share of the depth
+                for number in range(100):
+                    await asyncio.sleep(1)
+                    await send(tasks, [f"filler-{number}"])
+            call = Call("second", "mail", "default", NULL, tasks._port.now_ms(), 10**8)
+            enqueueing = asyncio.ensure_future(tasks._jobs.enqueue(call, is_named=True))
+            reads = []
+            while not enqueueing.done():
+                reads.append(asyncio.ensure_future(tasks._jobs.read("second")))
+                await asyncio.sleep(0.0002)
+            assert not any(await asyncio.gather(*reads))
+            assert isinstance(enqueueing.exception(), QueueFull)
+
+    play(story, 1, 3)

@@ -19,6 +19,7 @@ from tests.sim.tasks.owner import Owners, Sleep
 
 START_MS = 1_800_000_000_000
 LEASE_MS = 10_000
+READ_TURNS = 150
 CALLS = [
     name
     for name, it in vars(Port).items()
@@ -161,6 +162,8 @@ class Process:
     async def _call(self, name, *given):
         world = self.world
         await self.pause()
+        if name == "get":
+            await self._until_decided(given[0])
         if name == "put":  # each on its own, so that a refusal comes after the writes before it
             result = [self._put(write) for write in given[0]]
         else:
@@ -168,6 +171,15 @@ class Process:
         world.note(self.name, name, *given, "->", result)
         await self.pause()
         return result
+
+    async def _until_decided(self, names):
+        """A leader holds back the read of a tentative record."""
+        keys = self.world.port.owner.keys
+        for _ in range(READ_TURNS):
+            if not any(keys.get(name).version in keys.index.tentative for name in names):
+                return
+            await Sleep(200)
+        raise OperationTimeout(what="a read", timeout=30)
 
     def _put(self, write):
         owner = self.world.port.owner

@@ -240,7 +240,8 @@ class PartitionKeys:
         now_ms, index, results = self._now_ms(), self.index, list[KeyResult]()
         self._delete_expired((read.key for read in reads), now_ms)
         for read in reads:
-            slot, is_locked = index.slots.get(read.digest), index.is_locked(read.digest)
+            slot = index.slots.get(read.digest)
+            is_locked = index.is_locked(read.digest) or slot[0] in index.jobs.tentative
             if is_locked or slot[0] == read.unless_version:
                 self._park(read, None if is_locked or slot[1] == NEVER else slot[1] - now_ms)
             else:

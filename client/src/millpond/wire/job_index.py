@@ -45,6 +45,8 @@ class JobIndex:
         """The version of the latest mark."""
         self.next_due_ms = NEVER_MS
         """No record is due before this time."""
+        self.tentative: set[int] = set()
+        """The versions of the records that readers must not see yet."""
         self._blocks: list[_Block] = []
         self._starts: list[int] = []
         """For each block, a version that is not above any of its own."""
@@ -62,6 +64,8 @@ class JobIndex:
         self.newest = version
         self.count += 1
         self.checked += mark.is_checked
+        if mark.is_tentative:
+            self.tentative.add(version)
 
     def remove(self, version: int) -> None:
         """Remove the mark of a record that is no longer current, if it has one."""
@@ -70,6 +74,7 @@ class JobIndex:
         number, at = found
         block = self._blocks[number]
         self.count -= 1
+        self.tentative.discard(version)
         self.checked -= bool(block.flags[at] & _CHECKED)
         del block.versions[at], block.dues[at], block.flags[at]
         if not block.versions:

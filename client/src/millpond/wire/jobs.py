@@ -25,7 +25,7 @@ client would take "not found" for an expired job (rule J9).
 
 NEVER_MS: Final = (1 << 63) - 1
 
-_FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?")
+_FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?( tentative)?")
 
 
 class Mark(NamedTuple):
@@ -37,18 +37,25 @@ class Mark(NamedTuple):
     """Whether the job depends on a message or on other jobs, so that the owner checks it now and then."""
     due_ms: int = NEVER_MS
     """When the owner has something to do for it. 0: at once."""
+    is_tentative: bool = False
+    """Whether the owner may still remove the record of a new job. Reads of its key wait meanwhile."""
 
     def __bytes__(self) -> bytes:
-        flags = b"%d%d" % (self.is_protected, self.is_checked)
-        return flags if self.due_ms == NEVER_MS else b"%s %d" % (flags, self.due_ms)
+        text = b"%d%d" % (self.is_protected, self.is_checked)
+        if self.due_ms != NEVER_MS:
+            text += b" %d" % self.due_ms
+        if self.is_tentative:
+            text += b" tentative"
+        return text
 
 
 def mark_in(header: bytes) -> Mark | None:
     """Decode the value of the header. None if it is not a mark."""
     if (found := _FORM.match(header)) is None:
         return None
-    is_protected, is_checked, due_ms = found.groups()
-    return Mark(is_protected == b"1", is_checked == b"1", NEVER_MS if due_ms is None else int(due_ms))
+    is_protected, is_checked, due, tentative = found.groups()
+    due_ms = NEVER_MS if due is None else int(due)
+    return Mark(is_protected == b"1", is_checked == b"1", due_ms, tentative is not None)
 
 
 def owned_job_error() -> Forbidden:

@@ -134,6 +134,13 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.owned is not None and bool(self.owned.token) and self.owned.token == self.call.token
 
     @property
+    def is_tentative(self) -> bool:
+        """Whether the record of a new job may still go: its unique key is taken, or its queue refuses it."""
+        if self.owned is None or self.phase != "held":
+            return False
+        return self.owned.is_refusable or self.owned.application is not None
+
+    @property
     def is_suspended(self) -> bool:
         """Whether the job waits in a step."""
         is_open = self.phase in ("held", "open") and self.cancel_ms is None

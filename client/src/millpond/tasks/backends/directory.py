@@ -28,6 +28,7 @@ from millpond._core.tasks.owner.effects import Post
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import MessageName
 from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repeated, Stored, Withdrawal
+from millpond._core.tasks.status import JOB, decode_status
 from millpond._runtime.job_owner import JobOwner
 from millpond.runner import Runner
 from millpond.tasks.backends.base import (
@@ -198,6 +199,16 @@ class DirectoryPort(RealPort):
     # --- keys -------------------------------------------------------------------------------------------
 
     async def get(self, keys: list[str]) -> list[Stored]:
+        """As on a cluster, the read of a tentative record waits for the owner's decision (rule J1)."""
+        found = await self._read(keys)
+        for at, key in enumerate(keys):
+            while _is_tentative(key, found[at]):
+                if (changed := await self.wait(key, found[at].version, self._timeout)) is None:
+                    raise OperationTimeout(what="reading a job that is being enqueued", timeout=self._timeout)
+                found[at] = changed
+        return found
+
+    async def _read(self, keys: list[str]) -> list[Stored]:
         entries = await self._in_thread(lambda: self._table.get_many([key.encode() for key in keys]))
         return [stored_of(entry) for entry in entries]
 
@@ -248,7 +259,7 @@ class DirectoryPort(RealPort):
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    while (stored := (await self.get([key]))[0]).version == version:
+                    while (stored := (await self._read([key]))[0]).version == version:
                         await changed.wait()
                         changed.clear()
                     return stored
@@ -283,6 +294,12 @@ class DirectoryPort(RealPort):
             yield _Taker(worker, self._in_thread)
         finally:
             await self._in_thread(worker.close)
+
+
+def _is_tentative(key: str, stored: Stored) -> bool:
+    if stored.value is None or not key.startswith(JOB) or b'"phase":"held"' not in stored.value:
+        return False
+    return decode_status(stored.value).is_tentative
 
 
 class _OwnerHost(RealPort):

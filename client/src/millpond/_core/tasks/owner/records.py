@@ -45,7 +45,7 @@ def save(change: Change, status: Status) -> Status:
     if (owned is not None and not is_closed(status)) or due_ms != NEVER_MS:
         is_waiting = owned is not None and owned.stage == "asleep" and owned.has_groups
         is_checked = owned is not None and not status.is_final and (owned.stage == "sent" or is_waiting)
-        mark = Mark(owned is not None, is_checked, due_ms)
+        mark = Mark(owned is not None, is_checked, due_ms, status.is_tentative)
     put = put_of(status, 0, change.now_ms)
     change.write(put.key, put.value, put.ttl_ms if due_ms == NEVER_MS else None, mark)
     return status
