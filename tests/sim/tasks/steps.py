@@ -13,6 +13,8 @@ from msgspec import Raw, json
 
 from millpond._core.tasks.attempts import Ending
 from millpond._core.tasks.journal import Entry, Journal, run_of
+from millpond._core.tasks.owner import steps as owner_steps
+from millpond._core.tasks.owner.records import load
 from millpond._core.tasks.passes import Overtaken, Pass
 from millpond._core.tasks.status import JOB, decode_status
 from millpond.errors import Forbidden, InvalidRequest, OperationTimeout
@@ -96,14 +98,25 @@ class Run:
             self.statuses.pop(key.removeprefix(JOB), None)
         elif kind == "job":
             self.statuses[key.removeprefix(JOB)] = decode_status(value)
+            self._read_slots(key.removeprefix(JOB))
+        elif kind == "steps" and value is not None:
+            self._read_slots(json.decode(value)["job"])
         elif kind == "step":  # a slot of the released SDK
             self.stored |= {
                 (run, it["name"]) for it in json.decode(value)["entries"] if it["state"] == "done"
             }
-        elif kind == "slot" and value is not None:
-            self._check_deadlines(self.journals[run], entries := json.decode(value, type=list[Entry]))
-            self.journals[run].apply_slots([value])
-            self.stored |= {(run, it.name) for it in entries if it.state == "done"}
+
+    def _read_slots(self, job):
+        """Note the slots that the owner has added to a job's journal, in whichever form it stores that."""
+        change = self.world.port.owner.change()
+        if (status := load(change, job)) is None or (
+            journal := self.journals.get(run_of(status.call))
+        ) is None:
+            return
+        for slot in owner_steps.Steps.of(change, status).page(status, journal.slots).slots:
+            self._check_deadlines(journal, entries := json.decode(slot, type=list[Entry]))
+            journal.apply_slots([slot])
+            self.stored |= {(journal.run, it.name) for it in entries if it.state == "done"}
 
     def _check_deadlines(self, journal, entries):
         for entry in entries if not self.has_released else ():

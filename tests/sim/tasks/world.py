@@ -8,8 +8,10 @@ from collections import Counter
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
+from unittest.mock import patch
 
 from millpond._core.tasks.call import encode
+from millpond._core.tasks.owner import steps
 from millpond._core.tasks.owner.commands import Done, Overwrite, decode_client_command
 from millpond._core.tasks.port import ABSENT, Port, Stored, peeked_page
 from millpond._core.tasks.status import JOB
@@ -47,6 +49,8 @@ class World:
         self._due, self._numbers = [], count()
         self.port.new_id = self.new_id
         self.port.owner = Owners(self)
+        self._small_journals = patch.object(steps, "SMALL_BYTES", self.random.choice([0, 600, 4096]))
+        self._small_journals.start()
 
     def new_id(self):
         return f"1{self.random.getrandbits(124):031x}"
@@ -98,6 +102,7 @@ class World:
         self.clock.now_ms = until_ms
 
     def close(self):
+        self._small_journals.stop()
         for _, _, work, _ in self._due:
             work.close()
 

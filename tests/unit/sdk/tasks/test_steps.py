@@ -9,6 +9,7 @@ from datetime import timedelta
 
 import pytest
 
+from millpond._core.tasks.asking import read_journal
 from millpond._core.tasks.owner import running
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
@@ -26,9 +27,10 @@ def app(millpond_tasks):
     return App("shop")
 
 
-def stored_slots(app):
+def journal_keys(app):
     port = app.session.port
-    return [key for key in port.owner.keys.names() if key.startswith("slot:") and port.stored(key).value]
+    kinds = ("steps:", "slot:", "signals:", "group:")
+    return [key for key in port.owner.keys.names() if key.startswith(kinds) and port.stored(key).value]
 
 
 def before_command(port, name, work):
@@ -63,10 +65,28 @@ def test_the_clock_skips_sleeps_and_timeouts_and_the_steps_go_with_the_job(app, 
 
     assert remind.using(delay=5, ttl=60).enqueue().result() == "no answer"
     assert (millpond_tasks.now - began).days == 1004
-    assert stored_slots(app)
+
+
+@pytest.mark.parametrize(("size", "has_keys"), [(100, False), (5000, True)])
+def test_only_a_large_journal_has_keys_while_its_job_waits_and_they_go_with_the_job(
+    app, millpond_tasks, size, has_keys
+):
+    @app.task
+    def order() -> int:
+        text = current().step("load", "x".__mul__, size)
+        current().wait("go")
+        return len(text)
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    assert bool(journal_keys(app)) == has_keys
+    job.signal("go")
+    assert job.result() == size
+    assert [step.name for step in job.info().steps] == ["load", "go"]
+    assert bool(journal_keys(app)) == has_keys
     millpond_tasks.advance(days=31)
     millpond_tasks.drain()
-    assert not stored_slots(app)
+    assert not journal_keys(app)
 
 
 def test_a_failure_that_was_compensated_is_raised_again_in_later_passes(app):
@@ -376,8 +396,10 @@ def test_a_step_that_snoozes_does_not_fill_the_journal(app, millpond_tasks):
             raise Snooze(2)
 
     polls = []
-    app.task(lambda: current().step("poll", poll)).enqueue().result()
-    assert (polls, len(stored_slots(app)) < 25) == (list(range(0, 200, 2)), True)
+    job = app.task(lambda: current().step("poll", poll)).enqueue()
+    job.result()
+    journal = app.session.call(lambda jobs: read_journal(jobs.port, jobs.port.statuses()[0].call))
+    assert (polls, 0 < journal.slots < 25) == (list(range(0, 200, 2)), True)
 
 
 def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpond_tasks):

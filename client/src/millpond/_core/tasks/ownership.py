@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 
-from millpond._core.tasks.call import Member
+from millpond._core.tasks.call import NULL, Member
 from millpond.wire.companions import Priority
 
 
@@ -110,3 +110,5 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """The job that this call has got."""
     has_released_steps: bool = False
     """Whether a released SDK may have stored steps that are not imported yet (rule J9)."""
+    journal: Raw = NULL
+    """The small journal of a job that sleeps or has ended, unless that has a key (see `owner.steps`)."""

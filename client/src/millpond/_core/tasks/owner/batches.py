@@ -66,8 +66,10 @@ def hold(change: Change, command: Hold) -> Answer:
     if status is None or is_given_up:
         request, home = command.request, change.partition.home
         owned = Owned("asleep", request.id, home=home, trace=request.trace, awaits_batch=True)
-        call = replace(call if stored is None else stored.call, token=NO_MESSAGE)  # which keeps its run
-        status = Status(call, "held", owned=owned)
+        if stored is not None:  # it keeps its run, and the members that are counted
+            call = stored.call
+            owned = replace(owned, journal=owned_of(stored).journal)
+        status = Status(replace(call, token=NO_MESSAGE), "held", owned=owned)
     if status.is_final or not owned_of(status).awaits_batch:
         return Done()
 
@@ -117,11 +119,10 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
         steps.count("", watcher.member.index, command.ended)
     elif steps.head.size_bytes + len(entry.value) <= JOURNAL_BYTES_MAX:
         steps.append([entry])
-        steps.save()
     elif not steps.head.is_overfull:  # the next pass fails the job
         steps.head.is_overfull = True
         steps.head.wakes += 1
-        steps.save()
+    steps.save()
 
     if steps.head.wakes > wakes and status.is_suspended:
         save(change, woken(change, status))

@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.journal import run_of
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
     Answer,
@@ -31,7 +30,7 @@ from millpond._core.tasks.owner.records import (
     without_message,
     woken,
 )
-from millpond._core.tasks.owner.steps import HEAD, Steps
+from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.ownership import Children
 from millpond._core.tasks.port import Found
 from millpond._core.tasks.status import FAILED_MS, Status, cancelled, concluded, kept_ms
@@ -55,10 +54,10 @@ def end(change: Change, status: Status) -> Status:
     status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
     if owned_of(status).edit_ms is not None:  # the edit must not wait for a worker's clock
         status = replace(status, finished_ms=min(status.finished_ms or 0, change.now_ms))
-    if change.has(HEAD + run_of(status.call)):
-        steps = Steps.of(change, status)
+    if (steps := Steps.of(change, status)).exists:
         steps.head.remove_ms = change.now_ms + (kept_ms(status, change.now_ms) or 0) + 1000
         steps.save()
+        status = steps.moved_into(status)
         if status.phase == "cancelled":
             status = with_owned(status, uncancelled=tuple(_children_of(steps)))
     return save(change, status)

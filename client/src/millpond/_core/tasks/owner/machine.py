@@ -26,6 +26,7 @@ from millpond._core.tasks.owner.effects import (
     timer_of,
 )
 from millpond._core.tasks.owner.records import (
+    HEAD,
     is_restored,
     load,
     may_be_scheduled,
@@ -37,7 +38,7 @@ from millpond._core.tasks.owner.records import (
     with_watcher,
     woken,
 )
-from millpond._core.tasks.owner.steps import HEAD, remove_if_forgotten
+from millpond._core.tasks.owner.steps import remove_if_forgotten
 from millpond._core.tasks.ownership import Request
 from millpond._core.tasks.port import Withdrawal
 from millpond._core.tasks.status import JOB, Status, remembered_ms

@@ -7,6 +7,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.journal import run_of
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Described
 from millpond._core.tasks.owner.effects import effects_of, message_name, owed_effects
@@ -14,6 +15,8 @@ from millpond._core.tasks.ownership import Owned, Watcher
 from millpond._core.tasks.status import JOB, Status, decode_status, put_of
 from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
 
+HEAD: Final = "steps:"
+"""The prefix of the keys of the heads of journals."""
 RELEASED_GRANT: Final = "released"
 """Stands for the grant of a job that took its unique key with a released SDK."""
 WATCHERS_MAX: Final = 100
@@ -39,6 +42,8 @@ def is_closed(status: Status) -> bool:
 
 def save(change: Change, status: Status) -> Status:
     """Write a status with its mark. It does not expire while something is still to be done for it."""
+    if _has_outdated_journal(change, status):
+        status = with_owned(status, journal=NULL)
     effects, due_ms = effects_of(change, status)
     due_ms = 0 if effects else due_ms
     owned, mark = status.owned, None
@@ -51,6 +56,13 @@ def save(change: Change, status: Status) -> Status:
     return status
 
 
+def _has_outdated_journal(change: Change, status: Status) -> bool:
+    """Whether the journal in a job's record has become a key of its own again."""
+    return (
+        status.owned is not None and status.owned.journal != NULL and change.has(HEAD + run_of(status.call))
+    )
+
+
 def described(status: Status) -> Described:
     """Return the answer that describes a job."""
     return Described(without_values(status))
@@ -58,6 +70,8 @@ def described(status: Status) -> Described:
 
 def without_values(status: Status) -> Status:
     """Leave out what may be large, and what the sender of a command has or does not need."""
+    if status.owned is not None and status.owned.journal != NULL:
+        status = with_owned(status, journal=NULL)
     return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
 
 

@@ -241,7 +241,8 @@ def suspend(change: Change, command: Suspend) -> Answer:
         end(change, cancelled(status, change.now_ms, may_have_run=True))
         return Done()
 
-    head = Steps.of(change, status).head
+    steps = Steps.of(change, status)
+    head = steps.head
     wake_ms = pause.wake_ms or None
     status = without_message(status, resumed(status.call, wake_ms), discards=False)
     # The queue counts the attempts of the next message from 1.
@@ -251,7 +252,7 @@ def suspend(change: Change, command: Suspend) -> Answer:
         status = posting(change, status)
     else:
         status = replace(status, call=replace(status.call, pause=pause))
-        status = status if wake_ms is None else planned(change, status, wake_ms)
+        status = steps.moved_into(status if wake_ms is None else planned(change, status, wake_ms))
     save(change, status)
     return Done()
 

@@ -1,8 +1,17 @@
 """The owner's side of a job's journal: its slots, its signals, and the groups of jobs that it waits for.
 
-All these keys lie in the partition of the job's record, and are named by the job's run. The *head* counts the
-slots, so a step does not rewrite the job's record. The owner never replays a journal. It keeps only what it
+A journal is a *head* and its *parts*. The owner never replays it. Besides the slots, it keeps only what it
 needs to decide a race: the state of each signal, and which members of each group have ended.
+
+Each key costs its leader memory, so a journal takes as few as it can. It has one of three forms:
+
+- A small journal of a job that runs is one key: the head, with its parts inside. A step then does not rewrite
+  the job's record, for which callers wait.
+- A small journal of a job that sleeps or has ended lies in the job's record. The next change makes it a key
+  again, and that key counts from then on.
+- A large journal has a key for each part, so that a step writes no more than its own slot and the head.
+
+All keys lie in the partition of the job's record, and are named by the job's run.
 """
 
 from __future__ import annotations
@@ -14,24 +23,24 @@ from typing import Final, Literal
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import encode
+from millpond._core.tasks.call import NULL, encode
 from millpond._core.tasks.ids import id_of_named_batch
 from millpond._core.tasks.journal import Entry, digest_of, run_of
 from millpond._core.tasks.owner.change import Change, Cold
 from millpond._core.tasks.owner.commands import Page
-from millpond._core.tasks.owner.records import load, owned_of
+from millpond._core.tasks.owner.records import HEAD, load, owned_of, with_owned
 from millpond._core.tasks.status import JOB, Status
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.jobs import NEVER_MS, Mark
 
-HEAD: Final = "steps:"
-"""The prefix of the keys of heads."""
+SMALL_BYTES: Final = 4096
+"""Up to this size, a head has its parts inside."""
 CHUNK: Final = 128
-"""The members of a group in one key. A member that ends alone rewrites about 3 KB."""
+"""The members of a group in one part. A member that ends alone rewrites about 3 KB."""
 MEMBERS_MAX: Final = 10_000_000
 """The members of a group. All its chunks are deleted in one change."""
-SIGNAL_KEYS: Final = 64
-"""How many keys the states of a job's signals are spread over."""
+SIGNAL_PARTS: Final = 64
+"""How many parts the states of a job's signals are spread over."""
 PAGE_SLOTS: Final = 500
 PAGE_BYTES: Final = 256 << 10
 """A page of slots ends when it has this many, or this size."""
@@ -40,6 +49,7 @@ REMOVED_TOGETHER: Final = 500
 LOOK_AGAIN_MS: Final = 3_600_000
 """How long a journal stays if its job is still stored when it was to go."""
 
+_SLOT: Final = "slot:"
 _PROTECTED: Final = Mark(is_protected=True)
 
 
@@ -60,6 +70,8 @@ class Head(Struct, omit_defaults=True):
     """Names the latest `Store`, so that a repeat of it adds no slot."""
     remove_ms: int = NEVER_MS
     """When the job may be forgotten."""
+    parts: dict[str, Raw] | None = None
+    """The parts of a small journal by name. None: each part has its own key."""
 
 
 class SignalState(Struct, frozen=True, omit_defaults=True):
@@ -94,33 +106,77 @@ _decode_chunk: Final = json.Decoder(dict[int, str]).decode
 class Steps:
     """The journal of one run, within one command. Call `save` after changing it."""
 
-    def __init__(self, change: Change, job: str, run: str) -> None:
+    def __init__(self, change: Change, job: str, run: str, in_record: Raw = NULL) -> None:
+        """`in_record`: the head that the job's record has."""
         self._change = change
         self._run = run
-        value = change.value(HEAD + run)
-        self.exists = value is not None
-        self.head = Head(job) if value is None else _decode_head(value)
+        self._stored = change.value(HEAD + run)
+        if self._stored is None and in_record != NULL:
+            self._stored = bytes(in_record)
+        self.exists = self._stored is not None
+        self.head = Head(job, parts={}) if self._stored is None else _decode_head(self._stored)
 
     @classmethod
     def of(cls, change: Change, status: Status) -> Steps:
-        return cls(change, status.call.id, run_of(status.call))
+        in_record = NULL if status.owned is None else status.owned.journal
+        return cls(change, status.call.id, run_of(status.call), in_record)
 
     def save(self) -> None:
-        self._change.write(HEAD + self._run, encode(self.head), None, Mark(True, due_ms=self.head.remove_ms))
+        head = self.head
+        value = encode(head)
+        if head.parts is not None and len(value) > SMALL_BYTES:
+            parts = head.parts
+            head.parts = None
+            for name, part in parts.items():
+                self._write_encoded(name, bytes(part))
+            value = encode(head)
+        if value != self._stored:
+            self._change.write(HEAD + self._run, value, None, Mark(True, due_ms=head.remove_ms))
+            self._stored = value
 
-    def _write(self, key: str, value: object) -> None:
-        self._change.write(key, encode(value), None, _PROTECTED)
+    def moved_into(self, status: Status) -> Status:
+        """Return the job's status with the saved journal inside, if that is small. The caller saves it."""
+        if self._stored is None or self.head.parts is None:
+            return status
+        self._change.delete(HEAD + self._run)
+        return with_owned(status, journal=Raw(self._stored))
+
+    # --- parts ------------------------------------------------------------------------------------------
+
+    def _key_of(self, name: str) -> str:
+        kind, _, rest = name.partition(":")
+        return f"{kind}:{self._run}:{rest}"
+
+    def _read(self, name: str) -> bytes | None:
+        if self.head.parts is None:
+            return self._change.value(self._key_of(name))
+        part = self.head.parts.get(name)
+        return None if part is None else bytes(part)
+
+    def _write(self, name: str, value: object) -> None:
+        self._write_encoded(name, encode(value))
+
+    def _write_encoded(self, name: str, value: bytes) -> None:
+        if self.head.parts is not None:
+            self.head.parts[name] = Raw(value)
+        else:  # the owner decides nothing by a slot, so that needs no mark in the leader's memory
+            self._change.write(
+                self._key_of(name), value, None, None if name.startswith(_SLOT) else _PROTECTED
+            )
+
+    def _delete(self, name: str) -> None:
+        if self.head.parts is not None:
+            self.head.parts.pop(name, None)
+        else:
+            self._change.delete(self._key_of(name))
 
     # --- slots ------------------------------------------------------------------------------------------
-
-    def _slot_key(self, number: int) -> str:
-        return f"slot:{self._run}:{number}"
 
     def append(self, entries: Iterable[Entry], attempt: int = 0) -> None:
         """Store the entries that have not lost a race, as one slot."""
         if taken := [entry for entry in entries if self._take(entry)]:
             head, slot = self.head, encode(taken)
-            self._change.write(self._slot_key(head.slots), slot)
+            self._write_encoded(f"{_SLOT}{head.slots}", slot)
             head.slots += 1
             head.size_bytes += len(slot)
             if attempt and any(entry.state == "done" for entry in taken):
@@ -143,7 +199,7 @@ class Steps:
         head, slots, size_bytes = self.head, list[Raw](), 0
         for number in range(start, min(head.slots, start + PAGE_SLOTS)):
             try:
-                slots.append(Raw(self._change.value(self._slot_key(number)) or b"[]"))
+                slots.append(Raw(self._read(f"{_SLOT}{number}") or b"[]"))
             except Cold:
                 if not slots:
                     raise
@@ -162,11 +218,11 @@ class Steps:
 
     # --- signals ----------------------------------------------------------------------------------------
 
-    def _signals_key(self, name: str) -> str:
-        return f"signals:{self._run}:{zlib.crc32(name.encode()) % SIGNAL_KEYS}"
+    def _signals_part(self, name: str) -> str:
+        return f"signals:{zlib.crc32(name.encode()) % SIGNAL_PARTS}"
 
     def _signals(self, name: str) -> dict[str, SignalState]:
-        return _decode_signals(self._change.value(self._signals_key(name)) or b"{}")
+        return _decode_signals(self._read(self._signals_part(name)) or b"{}")
 
     def signal(self, name: str) -> SignalState | None:
         return self._signals(name).get(name)
@@ -186,7 +242,7 @@ class Steps:
             self.head.wakes += 1
         else:
             signals[entry.name] = SignalState("timed_out")
-        self._write(self._signals_key(entry.name), signals)
+        self._write(self._signals_part(entry.name), signals)
         return True
 
     def drop(self, names: Sequence[str]) -> None:
@@ -195,7 +251,7 @@ class Steps:
             signals = self._signals(name)
             if (known := signals.pop(name, None)) is not None:
                 self.head.signals -= known.state == "sent"
-                self._write(self._signals_key(name), signals)
+                self._write(self._signals_part(name), signals)
             if name and name in self.head.groups:
                 self._remove_group(name)
 
@@ -204,7 +260,7 @@ class Steps:
     def group(self, name: str) -> Group | None:
         if name not in self.head.groups:
             return None
-        return _decode_group(self._change.value(self._group_key(name)) or b"")
+        return _decode_group(self._read(self._group_part(name)) or b"")
 
     def set_group(self, name: str, batch: str, group: Group) -> None:
         if group.size > MEMBERS_MAX:
@@ -212,17 +268,17 @@ class Steps:
                 reason=f"a job can wait for up to {MEMBERS_MAX:,} others, not {group.size:,}"
             )
         self.head.groups[name] = batch
-        self._write(self._group_key(name), group)
+        self._write(self._group_part(name), group)
 
-    def _group_key(self, name: str) -> str:
-        return f"group:{self._run}:{self.head.groups[name]}"
+    def _group_part(self, name: str) -> str:
+        return f"group:{self.head.groups[name]}"
 
-    def _chunk_key(self, name: str, number: int) -> str:
-        return f"{self._group_key(name)}:{number}"
+    def _chunk_part(self, name: str, number: int) -> str:
+        return f"{self._group_part(name)}:{number}"
 
     def chunk(self, name: str, number: int) -> dict[int, str]:
         """Return the counted members of a chunk, each with the job that stands for it."""
-        return _decode_chunk(self._change.value(self._chunk_key(name, number)) or b"{}")
+        return _decode_chunk(self._read(self._chunk_part(name, number)) or b"{}")
 
     def count(self, name: str, index: int, job: str) -> bool:
         """Count a member as ended. Returns False if it was. A step's group goes when it is complete."""
@@ -231,11 +287,11 @@ class Steps:
         chunk = self.chunk(name, number)
         if index in chunk or not 0 <= index < group.size:
             return False
-        self._write(self._chunk_key(name, number), chunk | {index: job})
+        self._write(self._chunk_part(name, number), chunk | {index: job})
         group.counted += 1
         while len(self.chunk(name, group.first_chunk)) == CHUNK:
             group.first_chunk += 1
-        self._write(self._group_key(name), group)
+        self._write(self._group_part(name), group)
         if name and group.counted == group.size:
             self._remove_group(name)
             self.head.wakes += 1
@@ -249,8 +305,8 @@ class Steps:
         group = self.group(name)
         assert group is not None, "the head names it"
         for number in range(-(-group.size // CHUNK)):
-            self._change.delete(self._chunk_key(name, number))
-        self._change.delete(self._group_key(name))
+            self._delete(self._chunk_part(name, number))
+        self._delete(self._group_part(name))
         del self.head.groups[name]
 
     # --- the end ----------------------------------------------------------------------------------------
@@ -261,15 +317,15 @@ class Steps:
         if head.slots:
             for _ in range(min(head.slots, REMOVED_TOGETHER)):
                 head.slots -= 1
-                self._change.delete(self._slot_key(head.slots))
+                self._delete(f"{_SLOT}{head.slots}")
         if head.groups:
             self._remove_group(next(iter(head.groups)))
         if head.slots or head.groups:
             self.head = replace(head, remove_ms=0)
             self.save()
             return
-        for number in range(SIGNAL_KEYS):
-            self._change.delete(f"signals:{self._run}:{number}")
+        for number in range(SIGNAL_PARTS):
+            self._delete(f"signals:{number}")
         self._change.delete(HEAD + self._run)
 
 
