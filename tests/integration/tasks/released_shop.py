@@ -1,4 +1,4 @@
-"""An app that runs on the last released millpond and on today's: `released_shop.py APP BOOTSTRAP ACTION`."""
+"""An app that runs on the last released millpond and on today's: `released_shop.py APP PLACE ACTION`."""
 
 from __future__ import annotations
 
@@ -65,14 +65,16 @@ def meddle(job):
 
 
 if __name__ == "__main__":
-    name, bootstrap, action = sys.argv[1:]
-    shop, charged = App(name, bootstrap=bootstrap, timeout=30), []
+    name, place, action = sys.argv[1:]
+    shop, charged = App(name, timeout=30, **{"directory" if "/" in place else "bootstrap": place}), []
     task = declare(shop, charged.append)
     if action == "leave":
         asyncio.run(leave_jobs(shop, task))
         outcome = charged
     elif action == "work":
         outcome = asyncio.run(run_one_job(shop, task))
+    elif action == "look":
+        outcome = shop.job("queued").info().state
     else:
         outcome = [meddle(shop.job(it)) for it in ALL]
     print(json.dumps(outcome), flush=True)

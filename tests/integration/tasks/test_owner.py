@@ -95,6 +95,21 @@ def test_jobs_of_the_released_sdk_go_on_and_no_stored_step_runs_again(released, 
     assert sorted(charged) == sorted(released_shop.ALL)
 
 
+def test_the_released_sdk_opens_a_directory_only_without_owned_jobs(start_released, name, tmp_path):
+    """Rule J9."""
+    directory = str(tmp_path / "jobs")
+    with closing(App(name, directory=directory)) as app:
+        released_shop.declare(app, str).using(id="queued").enqueue("queued")
+    _, errors = start_released("look", directory).communicate(timeout=90)
+    assert "UnsupportedFormat" in errors
+
+    with closing(App(name, directory=directory)) as app:
+        released_shop.declare(app, str)
+        with working(app):
+            app.job("queued").result(WAIT_SECONDS)
+    assert outcome_of(start_released("look", directory)) == "done"
+
+
 async def errands_of(app, bootstrap):
     """Count the messages with which a released caller asks a worker to repeat its signal or cancellation."""
     topic = f"tasks.{app}.queue-default"

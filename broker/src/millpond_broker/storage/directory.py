@@ -22,8 +22,11 @@ from millpond_broker.storage.document import DocumentDamaged, read_document, wri
 from millpond_broker.storage.files import Files, Lock
 from millpond_broker.storage.replacing import remove_outputs
 
-LAYOUT: Final = 2
-"""The version of the directory layout. Directories with a greater version are refused."""
+LAYOUT: Final = 3
+"""The latest version of the directory layout. Directories with a greater version are refused."""
+LAYOUT_WITH_OWNED_JOBS: Final = 3
+"""That of an app's embedded state while it has records of the owner of jobs (rule J9)."""
+LAYOUT_WITH_JOURNAL: Final = 2
 LAYOUT_WITHOUT_JOURNAL: Final = 1
 """That of a directory whose logs are whole without a journal, so that earlier versions may open it."""
 _IDENTITY: Final = "identity"
@@ -98,9 +101,23 @@ class DataDirectory:
         """False if no journal was used since the last clean stop, by any version."""
         return bool(self._identity["layout"] != LAYOUT_WITHOUT_JOURNAL)
 
+    @property
+    def may_have_owned_jobs(self) -> bool:
+        """Whether `note_owned_jobs` has shut out older versions."""
+        return bool(self._identity["layout"] == LAYOUT_WITH_OWNED_JOBS)
+
     def note_journal(self, files: Files, *, is_used: bool) -> None:
         """Durably shut out the versions that would ignore a journal, or let them in again. Raises OSError."""
-        wanted = self._identity | {"layout": LAYOUT if is_used else LAYOUT_WITHOUT_JOURNAL}
+        self._set_layout(files, LAYOUT_WITH_JOURNAL if is_used else LAYOUT_WITHOUT_JOURNAL)
+
+    def note_owned_jobs(self, files: Files, *, has_some: bool) -> None:
+        """As `note_journal`, for the versions that would let owned jobs expire. Only embedded queues call
+        this, and they have no journal.
+        """
+        self._set_layout(files, LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL)
+
+    def _set_layout(self, files: Files, layout: int) -> None:
+        wanted = self._identity | {"layout": layout}
         if wanted != self._identity:
             self._identity = wanted | {"layout": None}  # unknown if the write fails
             write_document(files, self.path / _IDENTITY, _IDENTITY, wanted)

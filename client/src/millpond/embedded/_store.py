@@ -9,6 +9,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -88,10 +89,7 @@ class Store:
                 self.upkeep.retain()
                 self.work.trim_letters()
             except OSError as error:
-                full = error.errno in DISK_FULL
-                raise (
-                    StorageFull(path=str(path)) if full else StorageFailed(path=str(path), reason=str(error))
-                ) from error
+                raise _storage_error(path, error) from error
             self.upkeep.start()
             self._taken = taken.pop_all()
 
@@ -162,7 +160,13 @@ class Store:
 
     def _create_upkeep(self, files: Files) -> Upkeep:
         if self.config.key_index == "true":
-            self.keys = Keys(self.data, self.commits, self.arrivals, self.config.keys_max)
+            self.keys = Keys(
+                self.data,
+                self.commits,
+                self.arrivals,
+                self.config.keys_max,
+                note_owned_jobs=partial(self._note_owned_jobs, has_some=True),
+            )
         return Upkeep(
             files,
             self.path,
@@ -247,11 +251,31 @@ class Store:
                 self.work.close()
                 self.intake.take_in(is_last=True)
                 self.upkeep.stop()
+                may_admit_older_versions = self._have_owned_jobs_ended()
                 close_logs(self._partitions, self._inventory, self.path)
+                if may_admit_older_versions:
+                    self._note_owned_jobs(has_some=False)
+
+    def _have_owned_jobs_ended(self) -> bool:
+        if self.keys is None or not self._directory.may_have_owned_jobs:
+            return False
+        return not self.keys.may_have_owned_jobs()
+
+    def _note_owned_jobs(self, *, has_some: bool) -> None:
+        try:
+            self._directory.note_owned_jobs(self._files, has_some=has_some)
+        except OSError as error:
+            raise _storage_error(self.path, error) from error
 
     def _abandon_logs(self) -> None:
         for partition in self._partitions:
             partition.log.abandon()
+
+
+def _storage_error(path: Path, error: OSError) -> StorageFull | StorageFailed:
+    if error.errno in DISK_FULL:
+        return StorageFull(path=str(path))
+    return StorageFailed(path=str(path), reason=str(error))
 
 
 def _now_ms() -> int:

@@ -31,6 +31,8 @@ from millpond_broker.storage.scan import StoredBatch
 
 _ROUND_BYTES_MAX: Final = 256 << 10
 """Reading one value takes as long as its whole batch."""
+_CLOSING_SECONDS: Final = 1.0
+"""How long a queue that closes lets its index catch up, to learn whether older versions may open it."""
 
 
 class _Thread(threading.local):
@@ -44,8 +46,16 @@ class Keys:
     """The indexes of a queue's partitions. Thread-safe."""
 
     def __init__(
-        self, partitions: Sequence[Partition], commits: Commits, arrivals: Arrivals, keys_max: int
+        self,
+        partitions: Sequence[Partition],
+        commits: Commits,
+        arrivals: Arrivals,
+        keys_max: int,
+        *,
+        note_owned_jobs: Callable[[], None],
     ) -> None:
+        """`note_owned_jobs` durably shuts out the versions that know no owner of jobs."""
+        self._note_owned_jobs = note_owned_jobs
         self._partitions = partitions
         self._commits = commits
         self._arrivals = arrivals
@@ -81,6 +91,18 @@ class Keys:
         """Return how far a partition's index has got. Compaction keeps the tombstones from there on."""
         generation, index = self._indexes[partition]
         return index.end if generation == partition.log.generation else 0
+
+    def may_have_owned_jobs(self) -> bool:
+        """False if the indexes reach the ends of their logs soon, and have no mark of an owner."""
+        deadline = Deadline.after(time.monotonic(), _CLOSING_SECONDS)
+        try:
+            for partition in self._partitions:
+                with self._locked(partition, deadline) as index:
+                    if index.jobs.count:
+                        return True
+        except MillpondError:
+            return True
+        return False
 
     def partition_of(self, key: bytes) -> int:
         """Return the number of a key's partition."""
@@ -218,7 +240,10 @@ class Keys:
                     is_local=lambda _: True,
                     no_room=lambda: self._too_many(partition) if index.weight >= self._keys_max else None,
                 )
-            if writes := change(self._records):
+            writes = change(self._records)
+            if index.jobs.count or any(write.mark is not None for write in writes):
+                self._note_owned_jobs()
+            if writes:
                 appended = partition.append_locked([job_batch_of(writes, _now_ms())])
                 self._records.appended(writes, appended.base_offset)
                 while self._step(partition) is None:  # the owner reads the index for its timers
