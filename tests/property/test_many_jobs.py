@@ -1,13 +1,13 @@
 """Jobs that are cancelled in bulk, or acknowledged in transactions, on simulated brokers."""
 
 import asyncio
-import logging
-from unittest.mock import patch
 
 import pytest
 
 from millpond._core.tasks.call import NULL, Call
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import Put
+from millpond._core.tasks.status import Status, put_of
 from millpond.errors import QueueFull
 from millpond.receipts import Outcome
 from millpond.tasks import TaskAdmin
@@ -80,25 +80,26 @@ def test_a_transaction_waits_for_no_tick_of_its_queue(monkeypatch):
     assert max(intervals[1:]) < 0.1, "in virtual time, with ticks that far apart"
 
 
-def test_jobs_beyond_one_listing_are_counted_as_retrying_and_traced(monkeypatch):
-    monkeypatch.setattr("millpond._core.tasks.listing.PEEK_MAX", 2)
+def test_jobs_beyond_one_page_are_counted_listed_and_traced(monkeypatch):
+    monkeypatch.setattr("millpond.tasks.backends.cluster.PAGE_MESSAGES", 1)
     monkeypatch.setattr("millpond.admin.trace.SCHEDULED_MAX", 2)
 
     async def story(_world, client):
         async with TaskAdmin(client, "shop") as tasks:
+            await client.admin.create_topic(TOPIC, partitions=1)
+            await client.admin.alter_queue(TOPIC, TOPIC)
             await send(tasks, "abcdef")
             for _ in range(5):
                 (taken,) = await client.receipts.receive(TOPIC, TOPIC, wait=5)
                 await client.receipts.settle([Outcome(receipt=taken.receipt, outcome="nack", delay=3600)])
-            counts, is_whole = await tasks.counts_within(1000)
+            counts, is_whole = await tasks.counts_within(2)
             assert (counts["retrying"], counts["queued"], is_whole) == (5, 1, False)
-            with patch.object(logging.getLogger("millpond"), "warning") as warned:
-                await tasks.counts()
-                await tasks.jobs(limit=2)
-            assert ["scan reads all" in call.args[0] for call in warned.call_args_list] == [True] * 2
+            assert await tasks.counts_within(1000) == (counts, True)
+            assert [job.id for job in await tasks.jobs(state="retrying", limit=2)] == ["e", "d"]
             for hours, name in enumerate("xyz", 1):
                 await send(tasks, [name], due_ms=tasks._port.now_ms() + hours * 3_600_000)
             assert (await client.admin.trace(TOPIC, id="z")).state == "scheduled"
+            assert (await tasks.counts(task="mail"))["scheduled"] == 3
 
     play(story, 1, 1)
 
@@ -139,3 +140,40 @@ def test_no_reader_sees_a_job_that_its_full_queue_then_refuses():
             assert isinstance(enqueueing.exception(), QueueFull)
 
     play(story, 1, 3)
+
+
+def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
+    """Rule J10."""
+    monkeypatch.setattr("millpond_broker.storage.job_records.STRETCH_BYTES", 2000)
+    monkeypatch.setattr("millpond._core.tasks.owner.catalog.LISTED_MAX", 3)
+    names = [f"a-long-common-prefix-{number:03}" for number in range(300)]
+
+    async def story(world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            port, now_ms = tasks._port, tasks._port.now_ms()
+            for number, name in enumerate(names):
+                call = Call(
+                    name, "mail" if number % 3 else "bill", "default", NULL, now_ms + number // 7, 10**8
+                )
+                await port.put(
+                    [put_of(Status(call).ended("done" if number % 10 else "cancelled", now_ms), 0, now_ms)]
+                )
+            await port.put([Put("job:spoilt", b"no status", 0)])
+            await send(tasks, ["waiting"])
+            assert [job.id for job in await tasks.jobs(state="cancelled")] == names[::10][::-1]
+            await tasks.retry(names[0])
+            for _ in range(2):
+                counts = await tasks.counts(task="bill")
+                assert {state: n for state, n in counts.items() if n} == {
+                    "done": 90,
+                    "cancelled": 9,
+                    "queued": 1,
+                }
+                page = await tasks.jobs(state="done", limit=20, before=names[150])
+                assert [job.id for job in page] == [it for it in names[149::-1] if it[-1] != "0"][:20]
+                for host in world.hosts.values():
+                    host.kill()
+                    await asyncio.sleep(1)
+                    host.start()
+
+    play(story, 1, 1)

@@ -404,6 +404,7 @@ def test_jobs_are_listed_counted_and_enqueued_by_name(world):
     assert [each.id for each in pages] == [job.id for job in (later, failed, *done[::-1])]
     wanted = {"scheduled": 1, "done": 3, "failed": 1}
     world.until(lambda: {state: n for state, n in admin(lambda it: it.counts()).items() if n} == wanted)
+    assert not any(admin(lambda it: it.counts(task="other")).values())
     with pytest.raises(InvalidArguments, match="'bye'"):
         admin(lambda tasks: tasks.enqueue(divide.name, {"number": 1, "bye": 0}))
     with pytest.raises(UnknownTask):
@@ -460,3 +461,24 @@ def test_jobs_that_come_again_or_by_a_schedule_do_not_wait_for_a_backlog(real):
         job.retry()
         real.until_state(job, "done")
     real.until(lambda: "periodic" in seen)
+
+
+def test_lists_and_counts_agree_beyond_a_page_of_messages_and_of_dead_letters(world, monkeypatch):
+    """Rule J10."""
+    monkeypatch.setattr("millpond.tasks.backends.cluster.PAGE_MESSAGES", 1)
+    monkeypatch.setattr("millpond.tasks.backends.directory.PAGE", 2)
+    monkeypatch.setattr("millpond._core.tasks.listing.LETTERS_READ_MAX", 2)
+    monkeypatch.setattr("millpond._core.tasks.listing.USUAL_MIN", 2)
+    broken = world.app.task(name="broken", retries=0)(lambda: 1 / 0)
+    idle = world.app.task(name="idle", queue="idle")(lambda: None)
+    world.start(queues=["default"])
+    failed = [broken.enqueue() for _ in range(5)]
+    for job in failed:
+        failure(job)
+    queued = [idle.using(priority=priority).enqueue() for priority in ("high", "normal") * 4]
+
+    for task, state, jobs in ("broken", "failed", failed), ("idle", "queued", queued):
+        assert [each.id for each in world.app.jobs(state=state)] == [job.id for job in jobs[::-1]]
+        for name in task, None:
+            counts = asyncio.run(world.app.call_admin(lambda it, name=name: it.counts(task=name)))
+            assert counts[state] == len(jobs)

@@ -6,6 +6,7 @@ job-unfinished  every job whose caller has got an answer ends, also in the resto
 job-lost        it is done, unless its queue was purged
 step-changed    all passes and the result have the value of a step that was acknowledged
 child-doubled   an order has one child
+job-unlisted    an order that is done is in the list of those
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Call, Options, call_of, decode_call
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.listing import newest_in_catalogs
 from millpond._core.tasks.passes import Admission, Overtaken, Pass
+from millpond._core.tasks.selection import Position, Selection
 from millpond.backup import back_up, restore
 from millpond.client import Client
 from millpond.tasks.backends.base import LOST_WAITS
@@ -39,6 +42,7 @@ from tests.sim.mixed.watch import UNWATCHED
 from tests.sim.tasks.steps import the_app
 
 TOPICS: Final = ("state", "queue-default")
+LISTED_SHARE: Final = 0.2
 
 
 @dataclass
@@ -132,10 +136,19 @@ class Approver(_User):
             return
         if status.phase == "done":
             book.charged(job, bytes(status.result))
+            if self.random.random() < LISTED_SHARE:
+                await self._check_listed(jobs, status.call)
         elif not (book.may_be_purged and status.phase == "expired"):
             raise Anomaly("job-lost", f"job {job} of {book.app} is {status.phase}")
         book.unfinished.remove(job)
         self.world.count(f"orders {status.phase} in {book.app}")
+
+    async def _check_listed(self, jobs: Jobs, call: Call) -> None:
+        just_after = Position(call.enqueued_ms + 1, "")
+        wanted = Selection(("done",), (call.task,))
+        found, _ = await newest_in_catalogs(jobs.port, wanted, just_after, 10)
+        if Position.of(call) not in found:
+            raise Anomaly("job-unlisted", f"job {call.id} of {self.book.app} is not among {found}")
 
 
 class Clerk(_User):

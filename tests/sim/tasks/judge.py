@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
 
 from msgspec import json
 
 from millpond._core.tasks.deploys import GONE_MS
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.listing import count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_task
 from millpond._core.tasks.schedules import list_schedules
 from millpond._core.tasks.schemas import check_types
@@ -30,6 +31,7 @@ TYPES = "callers may send the types of a release that has just declared"
 ONE_ATTEMPT = "a job without retries has one attempt"
 NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
+LISTS = "lists and counts have each job in the state that a look at it gives"
 STORED = "a released worker can store the outcome of a job that it holds"
 
 
@@ -247,18 +249,36 @@ class Judge:
             else:
                 is_due = collects or (ids is not None and all("done" in self._ends[it] for it in ids))
                 require(not is_due or then in self.unguarded, THEN, then, "is not enqueued")
+        states = {}
         for job in dict.fromkeys([*self.told, *self.statuses]):
             try:
-                status = (await Jobs(Process(self._world, "judge")).look(job)).status
+                view = await Jobs(Process(self._world, "judge")).look(job)
+                status = view.status
+                message = self._world.port.messages.get((status.call.lane, status.call.message_key))
+                has_letter = message is not None and message.place == "dead"
+                if status.call.keep_ms and (view.state != "failed" or has_letter):
+                    states[job] = view.state
                 require(status.is_final or status.awaits_batch, ENDS, job, status.phase)
             except UnknownJob:
                 require(job in self.statuses or self.is_purged, ENDS, job, "is unknown")
+        await self._check_lists(states)
         for task, edits in self._edits.items() if not self.is_purged else ():
             if acknowledged := [began_ms for began_ms, ended_ms in edits if ended_ms]:
                 calls = [it.call for it in self.statuses.values() if it.call.task == task]
                 require(calls, EDITS, task, "never ran")
                 _, ended_ms = edits[version := json.decode(calls[-1].arguments)["version"]]
                 require(ended_ms is None or ended_ms >= max(acknowledged), EDITS, task, version, edits)
+
+    async def _check_lists(self, states):
+        jobs, listed = Jobs(Process(self._world, "judge")), []
+        while page := await list_jobs(
+            jobs, (), None, None, limit=30, before=listed[-1].id if listed else None
+        ):
+            listed += page
+        counts, _ = await count_jobs(jobs, (), None, None)
+        require(Counter(counts) == Counter(it.state for it in listed), LISTS, counts)
+        found = {it.id: it.state for it in listed if not it.task.startswith("millpond:")}
+        require(found == states, LISTS, found.items() ^ states.items())
 
     def check_nothing_waits(self):
         for job, status in self.statuses.items():

@@ -11,6 +11,7 @@ from millpond._core.tasks import schedules, schemas, ticks
 from millpond._core.tasks.owner import batches, ending, overwriting, records, running, starting, unique
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
+from millpond.wire.job_index import JobIndex
 from tests.sim.tasks import judge, steps, troubles
 
 
@@ -58,6 +59,9 @@ MUTANTS = {
     ),
     "an edit of a running job is dropped": Mutant(
         judge.EDITS, starting._debounce, "save(change, with_owned(status, edit_ms=call.enqueued_ms))", "pass"
+    ),
+    "a catalog keeps a replaced record": Mutant(
+        judge.LISTS, JobIndex.remove, "self.catalog.remove(version)", "pass"
     ),
     "a stored start is overlooked": Mutant(
         judge.ONE_ATTEMPT, running._without_unbegun_attempts, "status.holder is not None or ", ""

@@ -9,10 +9,11 @@ from __future__ import annotations
 import re
 import zlib
 
-from millpond._core.tasks.owner.commands import Later
+from millpond._core.tasks.owner.commands import CountJobs, Later
 from millpond._core.tasks.owner.effects import Post
 from millpond._core.tasks.owner.machine import Performed, Tick, Unsure, checks_for, decide, effects_for
 from millpond._core.tasks.owner.performing import perform
+from millpond._core.tasks.selection import Selection
 from millpond._core.tasks.status import JOB, decode_status
 from millpond.errors import OperationTimeout
 from millpond.tasks.backends._memory_owner import MemoryOwner
@@ -136,6 +137,7 @@ class Owners(MemoryOwner):
                     self._begin(key, effects_for(self.change(), key))
             if now_ms >= checked_ms + (CHECK_MS if world.fault_rate else 4 * CHECK_MS):
                 checked_ms = now_ms
+                decide(self.change(), CountJobs("any", Selection(())))  # so the catalog follows each change
                 for key in map(keys.key_at, keys.index.checked_after(0, 100)):
                     self._begin(key, checks_for(self.change(), key))
 

@@ -7,8 +7,9 @@ from contextlib import closing
 from typing import NamedTuple
 from unittest.mock import patch
 
-from millpond._core.tasks import batches, describing, releases, schedules
+from millpond._core.tasks import batches, describing, listing, releases, schedules
 from millpond._core.tasks.owner import steps
+from millpond.wire import job_catalog
 from tests.sim.tasks.actors import Caller, Worker
 from tests.sim.tasks.judge import Broken, Judge
 from tests.sim.tasks.programs import EVERY, LEVEL_10, LEVEL_11, app_of, rules_of
@@ -141,6 +142,8 @@ def run(seed, trace=None):
         patch.object(rules_of(LEVEL_10).members, "CHUNK", 2),
         patch.object(rules_of(LEVEL_11).members, "CHUNK", 2),
         patch.object(batches, "TOGETHER", 2),
+        patch.object(job_catalog, "BLOCK_JOBS", 4),
+        patch.object(listing, "LETTERS_READ_MAX", seed % 2 * 1000),
         patch.object(schedules, "INDEX_KEYS", 1),
         patch.object(releases, "AGAIN_MS", 100_000),
         closing(World(seed, trace)) as world,

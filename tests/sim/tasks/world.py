@@ -13,7 +13,7 @@ from unittest.mock import patch
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner import steps
 from millpond._core.tasks.owner.commands import Done, Overwrite, decode_client_command
-from millpond._core.tasks.port import ABSENT, Port, Stored, peeked_page
+from millpond._core.tasks.port import ABSENT, Port, Stored, page_of
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, LeaseLost, OperationTimeout
 from millpond.tasks.backends.memory import Clock, MemoryPort
@@ -162,7 +162,7 @@ class Process:
         return [results[at] for at in sorted(results)]
 
     async def page(self, lane, place, _cursor):
-        return await peeked_page(self, lane, place)
+        return page_of(self, lane, await self.peek(lane, place, 10_000))
 
     async def _call(self, name, *given):
         world = self.world

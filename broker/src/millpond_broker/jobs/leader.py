@@ -52,6 +52,7 @@ class PartitionJobs:
             keys.index,
             keys.read_log,
             home=name_of_id(keys.partition.topic_id),
+            log_start=lambda: keys.partition.leading()[0].log_start,
             is_warm=keys.partition.is_warm,
             is_local=self.is_local,
             no_room=self._no_room,
@@ -82,8 +83,8 @@ class PartitionJobs:
             self._records.appended(writes, self._partition.append_keys(batch_of(writes, self.now_ms())))
         return self.keys.committed(arrived_at)
 
-    async def warm(self, version: int) -> None:
-        await self._partition.warmth.wait(version - 1)
+    async def warm(self, version: int, size_bytes: int) -> None:
+        await self._partition.warmth.wait(version - 1, size_bytes)
         self._records.note_brought(version)
 
     async def send(self, commands: Sequence[Command]) -> list[Answer]:

@@ -5,24 +5,30 @@ Brokers and embedded queues share this. Nothing else may append while an owner d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from millpond._core.tasks.owner.change import Cold, Kept, Write
+from millpond._core.tasks.owner.change import Cold, Kept, Stretch, Write
+from millpond._core.tasks.status import JOB
 from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
-from millpond.wire.errors import TooManyKeys
+from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat
+from millpond.wire.header import Attributes
 from millpond.wire.jobs import MARK
 from millpond.wire.record import Headers
+from millpond.wire.slices import Slices
 from millpond_broker.core.keys.index import KeyIndex, digest_of
-from millpond_broker.storage.keys import Read, RecordReader
+from millpond_broker.storage.keys import IsWarm, Read, RecordReader
 
 RECENT_BYTES_MAX: Final = 2 << 20
 """The latest records stay in memory up to this size, since the next command often needs them."""
 BROUGHT_MAX: Final = 4096
 """How many of the records that a thread has read last are taken to be in memory."""
+STRETCH_BYTES: Final = 128 << 10
+"""How much of the log the catalog of jobs reads in one step."""
+_JOB: Final = JOB.encode()
 _RECORD_BYTES: Final = 200
-"""What each of them takes besides its value."""
+"""What each recent record takes besides its value."""
 
 
 class JobRecords:
@@ -34,16 +40,18 @@ class JobRecords:
         read: Read,
         *,
         home: str = "",
-        is_warm: Callable[[int], bool],
+        log_start: Callable[[], int],
+        is_warm: IsWarm,
         is_local: Callable[[str], bool],
         no_room: Callable[[], TooManyKeys | None],
     ) -> None:
-        """`is_warm` takes an offset. `no_room` returns the error if the index has as many keys as it may."""
+        """`no_room` returns the error if the index has as many keys as it may."""
         self.keys: Final = keys
         self.index: Final = keys.jobs
         self.home: Final = home
         self.is_local: Final = is_local
         self._read = read
+        self._log_start = log_start
         self._is_warm = is_warm
         self._no_room = no_room
         self._reader = RecordReader(read)
@@ -71,8 +79,32 @@ class JobRecords:
             key = (self._reader_of(version).key(version) or b"").decode(errors="replace")
         return key if self._version(key) == version else None
 
+    def jobs_after(self, version: int) -> Stretch:
+        offset = max(version, self._log_start())
+        if offset >= self.keys.end:
+            return Stretch([], offset, is_last=True)
+        if not (offset + 1 in self._brought or self._is_warm(offset, STRETCH_BYTES)):
+            raise Cold(offset + 1, STRETCH_BYTES)
+        batches = [stored.batch for stored in self._read(offset, STRETCH_BYTES)]
+        records = [found for batch in batches for found in self._current_jobs(batch) if found[0] > version]
+        end = batches[-1].header.next_offset if batches else self.keys.end
+        return Stretch(records, end, is_last=end >= self.keys.end)
+
+    def _current_jobs(self, batch: Batch) -> Iterator[tuple[int, bytes]]:
+        if batch.header.attributes & Attributes.CONTROL:
+            return
+        try:
+            records = Slices(batch)
+            offsets = records.offsets()
+        except (CorruptBatch, UnsupportedFormat):  # the key index has left it out too
+            return
+        for position, key in enumerate(records.keys()):
+            version = offsets[position] + 1
+            if key is not None and key.startswith(_JOB) and self.keys.slots.get(digest_of(key))[0] == version:
+                yield version, records.value(position)
+
     def _reader_of(self, version: int) -> RecordReader:
-        if not (self._reader.has(version) or version in self._brought or self._is_warm(version - 1)):
+        if not (self._reader.has(version) or version in self._brought or self._is_warm(version - 1, 1)):
             raise Cold(version)
         return self._reader
 

@@ -79,8 +79,8 @@ class Host(Surroundings, Protocol):
         written is committed. The call and the future raise MillpondError.
         """
 
-    async def warm(self, version: int) -> None:
-        """Wait until a record can be read without waiting for the disk."""
+    async def warm(self, version: int, size_bytes: int) -> None:
+        """Wait until so much of the log, from a record on, can be read without waiting for the disk."""
 
 
 class _Input:
@@ -216,9 +216,9 @@ class JobOwner:
         answered = []
         for each in batch.inputs:
             if isinstance(each.result, Cold):
-                self._tasks.start(self._add_when_warm(each, each.result.version), "warming")
+                self._tasks.start(self._add_when_warm(each, each.result), "warming")
             elif isinstance(each.result, Later) and self._loop.time() < each.until:
-                self._add(each) if each.is_outdated else self._park(each)
+                self._add(each) if each.is_outdated or each.result.is_reading else self._park(each)
             else:
                 answered.append(each)
         committed.add_done_callback(partial(_tell, answered))
@@ -228,9 +228,9 @@ class JobOwner:
         if batch.written:
             self._has_changed.set()
 
-    async def _add_when_warm(self, given: _Input, version: int) -> None:
+    async def _add_when_warm(self, given: _Input, cold: Cold) -> None:
         try:
-            await self._host.warm(version)
+            await self._host.warm(cold.version, cold.size_bytes)
         except MillpondError as error:
             given.done(error)
             return

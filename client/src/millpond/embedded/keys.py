@@ -236,7 +236,8 @@ class Keys:
                 self._records = JobRecords(
                     index,
                     partial(_read, partition),
-                    is_warm=lambda _: True,
+                    log_start=lambda: partition.log.log_start,
+                    is_warm=lambda _offset, _bytes_max: True,
                     is_local=lambda _: True,
                     no_room=lambda: self._too_many(partition) if index.weight >= self._keys_max else None,
                 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -15,7 +14,7 @@ from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_
 from millpond._core.tasks.describing import with_steps
 from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
 from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.listing import PEEK_MAX, count_jobs, list_jobs
+from millpond._core.tasks.listing import LIST_MAX, count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_task, declared_tasks
 from millpond._core.tasks.schedules import (
     ScheduleInfo,
@@ -53,6 +52,10 @@ async def list_apps(client: Client) -> list[str]:
     return [app for topic in await client.admin.list_topics() if (app := app_in(topic.name)) is not None]
 
 
+def _names_of(task: str | None) -> tuple[str, ...]:
+    return () if task is None else (task,)
+
+
 class JobCalls:
     """The calls of `TaskAdmin`, on any backend."""
 
@@ -83,30 +86,20 @@ class JobCalls:
         before: str | None = None,
     ) -> list[JobInfo]:
         """List jobs, as `App.jobs` does. `task` is a full name, or the part after its last dot."""
-        return await list_jobs(
-            self._jobs,
-            () if task is None else (task,),
-            state,
-            queue,
-            limit=limit,
-            before=before,
-            warn=logging.getLogger("millpond").warning,
-        )
+        return await list_jobs(self._jobs, _names_of(task), state, queue, limit=limit, before=before)
 
-    async def counts(self, *, queue: str | None = None) -> dict[State, int]:
-        """Count the jobs in each state. This reads all kept results, and is not of one instant."""
-        counts, is_whole = await count_jobs(self._jobs, queue, None)
-        if not is_whole:
-            logging.getLogger("millpond").warning(
-                "too many jobs wait for exact counts; TaskAdmin.scan reads all"
-            )
+    async def counts(self, *, queue: str | None = None, task: str | None = None) -> dict[State, int]:
+        """Count the jobs in each state, as `jobs` would list them. The counts are not of one instant."""
+        counts, _ = await count_jobs(self._jobs, _names_of(task), queue, None)
         return counts
 
-    async def counts_within(self, limit: int, *, queue: str | None = None) -> tuple[dict[State, int], bool]:
-        """Count as `counts` does, but begin no further page after `limit` records. Also return whether all
-        were read. If not, there may be more jobs that are scheduled, done, cancelled or expired.
+    async def counts_within(
+        self, limit: int, *, queue: str | None = None, task: str | None = None
+    ) -> tuple[dict[State, int], bool]:
+        """Count as `counts` does, but begin no further page of a queue after `limit` messages in one state.
+        Also return whether all were read. If not, the counts of unfinished and failed jobs are estimates.
         """
-        return await count_jobs(self._jobs, queue, limit)
+        return await count_jobs(self._jobs, _names_of(task), queue, limit)
 
     async def cancel(self, id: str) -> State:  # noqa: A002 - as above
         """Cancel a job, as `Job.cancel` does."""
@@ -167,9 +160,9 @@ class JobCalls:
 
         ids, before = list[str](), None
         while True:
-            page = await self.jobs(state=state, queue=queue, limit=PEEK_MAX, before=before)
+            page = await self.jobs(state=state, queue=queue, limit=LIST_MAX, before=before)
             ids += [info.id for info in page if chooses(info)]
-            if len(page) < PEEK_MAX:
+            if len(page) < LIST_MAX:
                 return len(ids) if dry_run else sum(await for_each(self._jobs.port, ids, change))
             before = page[-1].id
 
@@ -267,7 +260,7 @@ class TaskAdmin(JobCalls):
     ) -> Scan[ScannedJob | None]:
         """Read the next jobs, however many there are, with up to `each` from one partition.
 
-        Unfinished jobs come oldest first, ended ones newest first. A failed job is found while it has its
+        Jobs in queues come oldest first, all others newest first. A failed job is found while it has its
         dead letter. None stands for a record that was read and is not such a job.
         """
         return await self._scans.scan(state, queue, after, each)

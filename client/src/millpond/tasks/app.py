@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
@@ -252,7 +251,7 @@ class App:
     ) -> list[JobInfo]:
         """List jobs, the newest first. For the next page, pass the id of the last one as `before`.
 
-        It sees only the first 10,000 jobs that wait in each queue.
+        Unless the `state` is done, cancelled, failed or running, this reads all jobs that wait in the queues.
         """
         known = self.find_task(task) if isinstance(task, str) else task
         if known is not None:
@@ -260,15 +259,7 @@ class App:
         else:
             names = (task,) if isinstance(task, str) else ()
         return self.session.call(
-            lambda jobs: list_jobs(
-                jobs,
-                names,
-                state,
-                queue,
-                limit=limit,
-                before=before,
-                warn=logging.getLogger("millpond").warning,
-            ),
+            lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before),
             repeats=True,
         )
 

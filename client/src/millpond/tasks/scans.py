@@ -8,25 +8,20 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
-from msgspec.structs import replace
-
-from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn
+from millpond._core.scans import Cursor, Scan, foreign_cursor, in_turn
 from millpond._core.tasks.asking import TOGETHER, call_in
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.describing import described
-from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.listing import WITHOUT_MESSAGE, newest_in_catalogs, views_in_catalogs, views_of
 from millpond._core.tasks.port import Found, Port
+from millpond._core.tasks.selection import Position, Selection, is_listed
 from millpond._core.tasks.status import (
-    JOB,
     STATES,
     JobInfo,
     State,
-    Status,
     View,
-    concluded,
-    decode_status,
-    status_in,
 )
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
@@ -86,6 +81,15 @@ async def for_each(
     for start in range(0, len(items), AT_ONCE):
         results += await port.together([work(each) for each in items[start : start + AT_ONCE]])
     return results
+
+
+def _position_in(cursor: Cursor) -> Position:
+    """Decode the time and the id of the last job that a scan has taken from the catalogs."""
+    try:
+        enqueued_ms, *job = cursor.position
+        return Position(enqueued_ms, bytes(job).decode())
+    except ValueError:
+        raise foreign_cursor() from None
 
 
 class JobScans:
@@ -154,62 +158,35 @@ class JobScans:
 
     async def _views(self, messages: Sequence[Found]) -> list[View | None]:
         """Join messages with their statuses. None stands for a message that does not count."""
-        port, calls = self._jobs.port, [call_in(found) for found in messages]
-        keys = [JOB + call.id for call in calls if call is not None]
-        stored, now_ms, views = iter(await port.get(keys) if keys else ()), port.now_ms(), list[View | None]()
-        for found, call in zip(messages, calls, strict=True):
-            status = None if call is None else status_in(next(stored))
-            if status is None and call is not None and call.claim is None:
-                status = Status(call)
-            if call is None or status is None or status.call.token != call.token:
-                views.append(None)
-            elif status.phase == "failed":  # outside the dead letters, it was redriven
-                views.append(View(status if found.place == "dead" else replace(status, phase="open"), found))
-            else:
-                views.append(
-                    None if status.is_final else View(concluded(status, found, now_ms) or status, found)
-                )
-        return views
+        calls = {at: call for at, call in enumerate(map(call_in, messages)) if call is not None}
+        views = await views_of(self._jobs.port, [(call, messages[at]) for at, call in calls.items()])
+        by_index = dict(zip(calls, views, strict=True))
+        return [by_index.get(at) for at in range(len(messages))]
 
     async def _scan_statuses(
         self, state: State | None, queue: str | None, cursor: Cursor | None, each: int
     ) -> Scan[ScannedJob | None]:
         """Read the jobs that have no message, the newest first. Failed ones are found as dead letters."""
-        topic, port = self._prefix + "state", self._jobs.port
-        if cursor is None:
-            starts, ends = (
-                await self._admin.list_offsets(topic),
-                await self._admin.list_offsets(topic, at="end"),
-            )
-            if (cursor := cursor_of({key: (starts[key], end) for key, end in ends.items()})) is None:
-                return Scan([], lambda _: None)
-        if list(cursor.spans or ()) != [topic]:
-            raise foreign_cursor()
-        step = await self._admin.scan_records(cursor, backward=True, each=each)
-        phase = b"" if state is None else f'"phase":"{"held" if state == "scheduled" else state}"'.encode()
-        now_ms, statuses = port.now_ms(), dict[int, Status]()
-        for index, record in enumerate(step.items):
-            if (
-                record.value is not None
-                and (record.key or b"").startswith(JOB.encode())
-                and phase in record.value
-            ):
-                status = decode_status(record.value)
-                is_listed = status.phase in ("held", "done", "cancelled", "expired")
-                if is_listed and queue in (None, status.call.queue) and not status.is_forgotten(now_ms):
-                    statuses[index] = status
-        views: list[View | None] = [None] * len(step.items)
-        current = await port.get([JOB + status.call.id for status in statuses.values()]) if statuses else []
-        for (index, status), stored in zip(statuses.items(), current, strict=True):
-            if stored.version == step.items[index].offset + 1:  # nothing has overwritten it
-                views[index] = View(status)
-        return Scan(await self._described(views, state), step.rest)
+        port = self._jobs.port
+        wanted = Selection(WITHOUT_MESSAGE if state is None else (state,), queue=queue)
+        before = None if cursor is None else _position_in(cursor)
+        positions, has_more = await newest_in_catalogs(port, wanted, before, each * STATE_PARTITIONS)
+
+        def rest(taken: int) -> Cursor | None:
+            if taken >= len(positions) and not has_more:
+                return None
+            if taken == 0:
+                return cursor or Cursor()
+            last = positions[taken - 1]
+            return Cursor(position=(last.enqueued_ms, *last.id.encode()))
+
+        return Scan(await self._described(await views_in_catalogs(port, wanted, positions), state), rest)
 
     async def _described(self, views: Sequence[View | None], state: State | None) -> list[ScannedJob | None]:
         wanted = {
             at: view
             for at, view in enumerate(views)
-            if view is not None and state in (None, view.state) and purpose_of(view.status.call) != "wake"
+            if view is not None and state in (None, view.state) and is_listed(view.status.call)
         }
         jobs: list[ScannedJob | None] = [None] * len(views)
         for at, info in zip(wanted, await described(self._jobs.port, list(wanted.values())), strict=True):

@@ -10,6 +10,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from typing import Final
 
+from millpond.wire.job_catalog import JobCatalog
 from millpond.wire.jobs import NEVER_MS, Mark
 
 BLOCK_MARKS: Final = 1024
@@ -47,9 +48,16 @@ class JobIndex:
         """No record is due before this time."""
         self.tentative: set[int] = set()
         """The versions of the records that readers must not see yet."""
+        self.catalog: JobCatalog | None = None
+        """The owner makes it for the first list or count, and adds to it. Only removals happen here."""
         self._blocks: list[_Block] = []
         self._starts: list[int] = []
         """For each block, a version that is not above any of its own."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether `remove` may have anything to do."""
+        return self.count > 0 or self.catalog is not None
 
     def add(self, version: int, mark: Mark) -> None:
         """Add the mark of the newest record."""
@@ -68,7 +76,9 @@ class JobIndex:
             self.tentative.add(version)
 
     def remove(self, version: int) -> None:
-        """Remove the mark of a record that is no longer current, if it has one."""
+        """Forget a record that is no longer current."""
+        if self.catalog is not None:
+            self.catalog.remove(version)
         if (found := self._locate(version)) is None:
             return
         number, at = found

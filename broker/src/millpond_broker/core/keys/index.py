@@ -131,7 +131,7 @@ class KeyIndex:
         return iter(())
 
     def _change(self, digest: bytes, version: int, expires_ms: int, header: bytes | None) -> None:
-        if self.jobs.count and (replaced := self.slots.get(digest)[0]):
+        if self.jobs.is_used and (replaced := self.slots.get(digest)[0]):
             self.jobs.remove(replaced)
         if header is not None and expires_ms != _DELETED and (mark := mark_in(header)) is not None:
             self.jobs.add(version, mark)

@@ -179,14 +179,15 @@ class Jobs(msgspec.Struct, kw_only=True):
 
 
 class CountJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Which jobs to count: by default those of all queues. After `limit` results, no page is begun."""
+    """Which jobs to count: by default all. No page of a queue is begun after `limit` messages."""
 
     queue: str | None = None
+    task: str | None = None
     limit: Annotated[int, msgspec.Meta(ge=1)] | None = None
 
 
 class JobCounts(msgspec.Struct, kw_only=True):
-    """The number of jobs in each state. Unless it is `complete`, more may be scheduled, or have ended."""
+    """The number of jobs in each state. Unless it is `complete`, those in queues are estimates."""
 
     counts: dict[str, int]
     complete: bool
@@ -302,9 +303,9 @@ async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
 
 
 async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
-    """Count the jobs of an app by state. Without a `limit`, this reads all kept results."""
+    """Count the jobs of an app by state."""
     tasks, limit = await tasks_of(gateway, call), call.query.limit or sys.maxsize
-    counts, complete = await tasks.counts_within(limit, queue=call.query.queue)
+    counts, complete = await tasks.counts_within(limit, queue=call.query.queue, task=call.query.task)
     return JobCounts(counts={str(state): count for state, count in counts.items()}, complete=complete)
 
 

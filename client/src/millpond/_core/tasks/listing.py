@@ -1,72 +1,55 @@
-"""Lists and counts the jobs of an app, from the statuses and from the messages in its queues.
+"""Lists and counts the jobs of an app (rule J10).
 
-Memory is bounded by the size of a page, however many results are kept.
+A job without a message comes from the catalog of its owner, at a cost that follows the answer. Only its queue
+knows the state of a job with a message, so those are read page by page.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
-from typing import Final, NamedTuple
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import TOGETHER, call_in
+from millpond._core.tasks.asking import TOGETHER, ask_all, call_in
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.describing import described
-from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Found, History, Place, Port
-from millpond._core.tasks.status import (
-    FINAL,
-    JOB,
-    STATES,
-    JobInfo,
-    State,
-    Status,
-    View,
-    concluded,
-    decode_status,
-    status_in,
-)
+from millpond._core.tasks.owner.commands import Counted, CountJobs, Listing, ListJobs
+from millpond._core.tasks.port import Found, Place, Port
+from millpond._core.tasks.selection import Position, Selection, catalog_state, is_listed
+from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, status_in
 from millpond.wire.errors import InvalidConfig
 
-PEEK_MAX: Final = 10_000
-"""The most messages that are read in each place of a queue, and the most jobs of one list."""
-READY_READ_MAX: Final = 1000
-"""How many ready messages a count reads. Those that are retried or have expired stand first in a queue."""
+LIST_MAX: Final = 10_000
+"""The most jobs of one list. `before` gives the next ones."""
+LETTERS_READ_MAX: Final = 1000
+"""Up to this many dead letters, a list of failed jobs reads them all. Beyond that, it asks the catalogs."""
+USUAL_MIN: Final = 1000
+"""After this many messages in a row whose jobs are in their place's usual state, a count takes the rest of
+that place from its queue. The messages of jobs that are retried stand first in a queue.
+"""
 FIND_TOGETHER: Final = 50
 """How many dead letters a list looks for at once."""
 
 _PLACES: Final[dict[State | None, tuple[Place, ...]]] = {
-    None: ("scheduled", "ready", "leased", "waiting", "dead"),
+    None: ("scheduled", "ready", "leased", "waiting"),
     "scheduled": ("scheduled", "waiting"),
     "queued": ("ready", "leased", "waiting"),
     "running": ("leased",),
     "retrying": ("ready", "leased", "waiting"),
-    "failed": ("dead",),
     "expired": ("ready", "waiting"),
 }
-"""Where the messages of jobs in a state can be."""
+"""Where the messages of jobs in a state can be, besides the dead letters."""
+_USUAL: Final[dict[Place, State]] = {"ready": "queued", "dead": "failed"}
+WITHOUT_MESSAGE: Final[tuple[State, ...]] = ("scheduled", "queued", "done", "cancelled", "expired")
+"""The states that a catalog knows for certain."""
 
-Position = tuple[int, str]
+Message = tuple[Call, Found]
 
 
-class Filter(NamedTuple):
-    """Which jobs to list. `tasks` has full names, or their last parts."""
-
-    tasks: tuple[str, ...]
-    state: State | None
-    queue: str | None
-    before: Position | None
-
-    def takes(self, call: Call) -> bool:
-        if purpose_of(call) == "wake":
-            return False
-        if self.tasks and call.task not in self.tasks and call.task.rpartition(".")[2] not in self.tasks:
-            return False
-        return self.queue in (None, call.queue) and (self.before is None or _position(call) < self.before)
+# --- lists ----------------------------------------------------------------------------------------------
 
 
 async def list_jobs(
@@ -77,153 +60,235 @@ async def list_jobs(
     *,
     limit: int,
     before: str | None,
-    warn: Callable[[str], None],
 ) -> list[JobInfo]:
     """Return the newest jobs that match. Raises InvalidConfig, and UnknownJob for `before`."""
     if state is not None and state not in STATES:
         raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
-    if type(limit) is not int or not 1 <= limit <= PEEK_MAX:
-        raise InvalidConfig(key="limit", reason=f"must be from 1 to {PEEK_MAX}, not {limit!r}")
-    position = None if before is None else _position((await jobs.look(before)).status.call)
-    wanted, port = Filter(tasks, state, queue, position), jobs.port
-    views: list[View] = []
-    has_all_messages = True
-    for lane in await port.lanes():
-        for place in _PLACES.get(state, ()) if queue in (None, queue_of(lane)) else ():
-            if len(found := await port.peek(lane, place, PEEK_MAX)) >= PEEK_MAX:
-                has_all_messages = False
-                warn(
-                    f"only the first {PEEK_MAX} {place} jobs of {lane!r} are listed; TaskAdmin.scan reads all"
-                )
-            views = _newest([*views, *await _in_queue(port, found, wanted, limit)], limit)
-    has_all_failed = state == "failed" and has_all_messages  # a failed job has a dead letter
-    if state in (None, "scheduled", *FINAL) and not has_all_failed:
-        async for statuses, page in _without_messages(port, wanted):
-            views = await _with_unpurged(port, views, statuses, limit)
-            if len(views) == limit and views[-1].status.call.enqueued_ms > (page.rest_before_ms or 1 << 62):
-                break
-    return await described(port, views)
+    if type(limit) is not int or not 1 <= limit <= LIST_MAX:
+        raise InvalidConfig(key="limit", reason=f"must be from 1 to {LIST_MAX}, not {limit!r}")
+    port = jobs.port
+    position = None if before is None else Position.of((await jobs.look(before)).status.call)
+    wanted = Selection(STATES if state is None else (state,), tasks, queue)
+    lanes = await _lanes_of(port, queue)
+
+    places = _PLACES.get(state, ())
+    in_catalog = [each for each in wanted.states if each in WITHOUT_MESSAGE]
+    if "failed" in wanted.states:
+        if sum([(await port.count(lane))["dead"] for lane in lanes]) <= LETTERS_READ_MAX:
+            places = (*places, "dead")
+        else:
+            in_catalog.append("failed")
+
+    newest = _Newest(limit, position)
+    for lane in lanes:
+        for place in places:
+            async for messages in _pages(port, lane, place):
+                await _add_messages(port, newest, wanted, messages)
+    if in_catalog:
+        await _add_from_catalogs(port, newest, replace(wanted, states=tuple(in_catalog)))
+    return await described(port, newest.views)
 
 
-async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[dict[State, int], bool]:
-    """Count the jobs in each state, and say whether all were counted. Unfinished and failed ones are counted
-    by their queues. For the others, no further page is begun after `limit` records.
-    """
-    counts, port, is_whole = dict.fromkeys(STATES, 0), jobs.port, True
-    for lane in await port.lanes():
-        if queue in (None, queue_of(lane)):
-            is_whole &= await _count_lane(port, lane, counts)
-    read = 0
-    async with aclosing(_without_messages(port, Filter((), None, queue, None))) as pages:
-        async for statuses, page in pages:
-            for status in statuses:
-                counts[View(status).state] += status.phase != "failed"
-            if limit is not None and (read := read + len(page.writes)) >= limit and page.cursor is not None:
-                return counts, False
-    return counts, is_whole
+class _Newest:
+    """The newest jobs so far, among those before a position."""
+
+    def __init__(self, limit: int, before: Position | None) -> None:
+        self.limit = limit
+        self.before = before
+        self.views: list[View] = []
+
+    def has_room_for(self, position: Position) -> bool:
+        order = position.order
+        if self.before is not None and order >= self.before.order:
+            return False
+        return len(self.views) < self.limit or order >= _order_of(self.views[-1])
+
+    def is_full_down_to(self, position: Position) -> bool:
+        """Whether no job before this position gets into the list."""
+        return len(self.views) == self.limit and _order_of(self.views[-1]) >= position.order
+
+    def add(self, views: Iterable[View]) -> None:
+        """Of several views of one job, the last counts."""
+        unique = {view.status.call.id: view for view in (*self.views, *views)}
+        self.views = sorted(unique.values(), key=_order_of, reverse=True)[: self.limit]
 
 
-async def _count_lane(port: Port, lane: str, counts: dict[State, int]) -> bool:
-    """Add the jobs that have a message in one lane. Returns whether their states are exact."""
-    sizes, is_exact = await port.count(lane), True
-    counts["failed"] += sizes["dead"]
-    places: tuple[Place, ...] = ("scheduled", "leased", "waiting", "ready")
-    for place in places:
-        limit = READY_READ_MAX if place == "ready" else PEEK_MAX
-        peeked = await port.peek(lane, place, limit) if sizes.get(place, 1) else []
-        states = Counter(view.state for view in await _views_of(port, _with_calls(peeked)))
-        if len(peeked) == limit:
-            unseen = max(0, sizes.get(place, 0) - limit)
-            usual: State = "queued" if place == "ready" or not states else states.most_common(1)[0][0]
-            states[usual] += unseen
-            is_exact &= place == "ready"
-        for state, count in states.items():
-            counts[state] += count
-    return is_exact
+def _order_of(view: View) -> tuple[int, str]:
+    return Position.of(view.status.call).order
 
 
-async def _with_unpurged(port: Port, views: list[View], statuses: list[Status], limit: int) -> list[View]:
-    """Return the newest of both. A failed job counts only while it has its dead letter."""
-    views = _newest([*views, *(View(it) for it in statuses if it.phase != "failed")], limit)
-    failed = sorted((it for it in statuses if it.phase == "failed"), key=lambda it: _position(it.call))
-    while failed and (len(views) < limit or _position(failed[-1].call) > _position(views[-1].status.call)):
-        failed, part = failed[:-FIND_TOGETHER], failed[-FIND_TOGETHER:]
-        found = await port.together([port.find(it.call.lane, it.call.message_key) for it in part])
-        kept = (View(it) for it, at in zip(part, found, strict=True) if at and at.place == "dead")
-        views = _newest([*views, *kept], limit)
-    return views
+async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages: Sequence[Message]) -> None:
+    """Read the statuses only of those messages that may get into the list."""
+    matching = [(call, found) for call, found in messages if wanted.has_task(call.task, call.queue)]
+    left = sorted(matching, key=lambda message: Position.of(message[0]).order, reverse=True)
+    size = min(newest.limit, TOGETHER)
+    while left := [message for message in left if newest.has_room_for(Position.of(message[0]))]:
+        views = await views_of(port, left[:size])
+        newest.add(view for view in views if view is not None and view.state in wanted.states)
+        left, size = left[size:], TOGETHER
 
 
-async def _in_queue(port: Port, waiting: Sequence[Found], wanted: Filter, limit: int) -> list[View]:
-    """Return the newest matching jobs whose messages are in one place."""
-    messages = [(call, found) for call, found in _with_calls(waiting) if wanted.takes(call)]
-    messages.sort(key=lambda message: _position(message[0]), reverse=True)
-    views: list[View] = []
-    for start in range(0, len(messages), TOGETHER):
-        part = await _views_of(port, messages[start : start + TOGETHER])
-        views += [view for view in part if wanted.state in (None, view.state)]
-        if len(views) >= limit:
-            break
-    return views
-
-
-def _with_calls(messages: Sequence[Found]) -> list[tuple[Call, Found]]:
-    """Leave out the messages that are no jobs."""
-    calls = ((call_in(found), found) for found in messages)
-    return [(call, found) for call, found in calls if call is not None and purpose_of(call) != "wake"]
-
-
-async def _views_of(port: Port, messages: Sequence[tuple[Call, Found]]) -> list[View]:
-    """Join messages with their statuses, and leave out those that no longer count. Lists and counts both go
-    by this rule.
-    """
-    views: list[View] = []
-    for start in range(0, len(messages), TOGETHER):
-        part, now_ms = messages[start : start + TOGETHER], port.now_ms()
-        for (call, found), stored in zip(part, await port.get([JOB + it.id for it, _ in part]), strict=True):
-            status = status_in(stored) or (Status(call) if call.claim is None else None)
-            if status is None or status.call.token != call.token:
-                continue
-            if status.phase == "failed":
-                is_redriven = found.place != "dead"
-                views.append(View(replace(status, phase="open"), found) if is_redriven else View(status))
-            elif not status.is_final:
-                views.append(View(concluded(status, found, now_ms) or status, found))
-    return views
-
-
-async def _without_messages(port: Port, wanted: Filter) -> AsyncGenerator[tuple[list[Status], History], None]:
-    """Yield pages of the jobs that have ended or are held, each with the records that it was made of."""
-    cursor: list[int] | None = None
-    phase = b"" if wanted.state in (None, "scheduled") else f'"phase":"{wanted.state}"'.encode()
+async def _add_from_catalogs(port: Port, newest: _Newest, wanted: Selection) -> None:
+    before = newest.before
     while True:
-        writes, cursor, _ = page = await port.history(cursor)
-        now_ms, statuses = port.now_ms(), []
-        doubtful: dict[tuple[str, int], Status] = {}
-        for key, (value, version) in writes:
-            if value is None or not key.startswith(JOB) or phase not in value:
-                continue
-            status = decode_status(value)
-            if not (status.is_final or status.phase == "held") or status.is_forgotten(now_ms):
-                continue
-            if wanted.takes(status.call) and wanted.state in (None, View(status).state):
-                if status.phase == "done" and not status.call.is_debounced:  # nothing overwrites it
-                    statuses.append(status)
-                else:
-                    doubtful[key, version] = status
-        current = await port.get([key for key, _ in doubtful]) if doubtful else []
-        for ((_, version), status), stored in zip(doubtful.items(), current, strict=True):
-            statuses += [status] if stored.version == version else []
-        yield statuses, page
+        positions, has_more = await newest_in_catalogs(port, wanted, before, min(newest.limit, TOGETHER))
+        candidates = [position for position in positions if newest.has_room_for(position)]
+        newest.add(view for view in await views_in_catalogs(port, wanted, candidates) if view is not None)
+        if not has_more or newest.is_full_down_to(positions[-1]):
+            return
+        before = positions[-1]
+
+
+async def newest_in_catalogs(
+    port: Port, wanted: Selection, before: Position | None, limit: int
+) -> tuple[list[Position], bool]:
+    """Return up to `limit` of the newest jobs of all owners, and whether there may be more."""
+    answers = await ask_all(port, [ListJobs(owner, wanted, limit, before) for owner in await port.owners()])
+    listings = [answer for answer in answers if isinstance(answer, Listing)]
+    # An owner that has more may have a job just before its last one.
+    ends = [listing.jobs[-1].order for listing in listings if listing.has_more]
+    oldest = max(ends, default=(0, ""))
+    positions = [position for listing in listings for position in listing.jobs if position.order >= oldest]
+    positions.sort(key=lambda position: position.order, reverse=True)
+    return positions[:limit], bool(ends) or len(positions) > limit
+
+
+async def views_in_catalogs(
+    port: Port, wanted: Selection, positions: Sequence[Position]
+) -> list[View | None]:
+    """Read the jobs that catalogs have listed. None stands for one that is no longer in a wanted state."""
+    stored = await port.get([JOB + position.id for position in positions]) if positions else []
+    now_ms = port.now_ms()
+
+    async def with_letter(status: Status) -> View | None:
+        found = await port.find(status.call.lane, status.call.message_key)
+        if found is None or found.place != "dead":
+            return None
+        return _view_of(status.call, found, status, now_ms)
+
+    views: list[View | None] = [None] * len(positions)
+    failed: list[tuple[int, Status]] = []
+    for at, status in enumerate(map(status_in, stored)):
+        if status is None or status.is_forgotten(now_ms) or catalog_state(status) not in wanted.states:
+            continue
+        if catalog_state(status) == "failed":
+            failed.append((at, status))
+        else:
+            views[at] = View(status)
+
+    for start in range(0, len(failed), FIND_TOGETHER):
+        part = failed[start : start + FIND_TOGETHER]
+        for (at, _), view in zip(part, await port.together([with_letter(it) for _, it in part]), strict=True):
+            views[at] = view
+    return views
+
+
+# --- counts ---------------------------------------------------------------------------------------------
+
+
+async def count_jobs(
+    jobs: Jobs, tasks: tuple[str, ...], queue: str | None, limit: int | None
+) -> tuple[dict[State, int], bool]:
+    """Count the jobs in each state, and say whether all were counted. In each place of a queue, no further
+    page is begun after `limit` messages.
+    """
+    port = jobs.port
+    wanted = Selection(WITHOUT_MESSAGE, tasks, queue)
+    counts = Counter[State]()
+    is_whole = True
+    for lane in await _lanes_of(port, queue):
+        sizes = await port.count(lane)
+        for place in (*_PLACES[None], "dead"):
+            if sizes.get(place) != 0:
+                its_counts, is_exact = await _count_place(
+                    port, lane, place, wanted, size=sizes.get(place, 0), limit=limit
+                )
+                counts.update(its_counts)
+                is_whole &= is_exact
+    for answer in await ask_all(port, [CountJobs(owner, wanted) for owner in await port.owners()]):
+        assert isinstance(answer, Counted), "any other answer is a refusal"
+        counts.update(answer.counts)
+    return {state: counts[state] for state in STATES}, is_whole
+
+
+async def _count_place(
+    port: Port, lane: str, place: Place, wanted: Selection, *, size: int, limit: int | None
+) -> tuple[Counter[State], bool]:
+    """Count the jobs whose messages are in one place, of which the queue has `size`. Also return whether the
+    counts are exact.
+    """
+    counts = Counter[State]()
+    read = usual = 0
+    cursor = None
+    while True:
+        found, _, cursor = await port.page(lane, place, cursor)
+        read += len(found)
+        messages = [(call, at) for call, at in with_calls(found) if wanted.has_task(call.task, call.queue)]
+        for view in await views_of(port, messages):
+            if view is not None:
+                counts[view.state] += 1
+            usual = usual + 1 if _is_usual(view, place) else 0
+        if cursor is None:
+            return counts, True
+
+        unread = max(0, size - read)
+        if usual >= USUAL_MIN and not wanted.tasks:
+            counts[_USUAL[place]] += unread
+            return counts, True
+        if limit is not None and read >= limit:
+            if counts and not wanted.tasks:
+                counts[_USUAL.get(place) or counts.most_common(1)[0][0]] += unread
+            return counts, False
+
+
+def _is_usual(view: View | None, place: Place) -> bool:
+    """Whether a job is in the usual state of its place, and stays in it. One with a `ttl` can expire."""
+    if view is None or view.state != _USUAL.get(place):
+        return False
+    return place == "dead" or view.status.call.expires_ms is None
+
+
+# --- messages -------------------------------------------------------------------------------------------
+
+
+async def _lanes_of(port: Port, queue: str | None) -> list[str]:
+    return [lane for lane in await port.lanes() if queue in (None, queue_of(lane))]
+
+
+async def _pages(port: Port, lane: str, place: Place) -> AsyncGenerator[list[Message], None]:
+    cursor = None
+    while True:
+        found, _, cursor = await port.page(lane, place, cursor)
+        yield with_calls(found)
         if cursor is None:
             return
 
 
-def _newest(views: list[View], limit: int) -> list[View]:
-    """Return the newest jobs. Of several views of one job, the last counts."""
-    unique = {view.status.call.id: view for view in views}
-    return sorted(unique.values(), key=lambda view: _position(view.status.call), reverse=True)[:limit]
+def with_calls(messages: Sequence[Found]) -> list[Message]:
+    """Decode messages, and leave out those that are no jobs."""
+    calls = ((call_in(found), found) for found in messages)
+    return [(call, found) for call, found in calls if call is not None and is_listed(call)]
 
 
-def _position(call: Call) -> Position:
-    return call.enqueued_ms, call.id
+async def views_of(port: Port, messages: Sequence[Message]) -> list[View | None]:
+    """Join messages with their statuses. None stands for a message that no longer counts. Lists, counts and
+    scans all go by this rule.
+    """
+    views: list[View | None] = []
+    for start in range(0, len(messages), TOGETHER):
+        part = messages[start : start + TOGETHER]
+        stored = await port.get([JOB + call.id for call, _ in part])
+        now_ms = port.now_ms()
+        views += [_view_of(*message, status_in(it), now_ms) for message, it in zip(part, stored, strict=True)]
+    return views
+
+
+def _view_of(call: Call, found: Found, status: Status | None, now_ms: int) -> View | None:
+    if status is None and call.claim is None:
+        status = Status(call)
+    if status is None or status.call.token != call.token:
+        return None
+    if status.phase == "failed":
+        is_redriven = found.place != "dead"
+        return View(replace(status, phase="open") if is_redriven else status, found)
+    return None if status.is_final else View(concluded(status, found, now_ms) or status, found)

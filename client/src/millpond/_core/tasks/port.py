@@ -13,7 +13,6 @@ T = TypeVar("T")
 
 ROUNDS_MAX: Final = 1000
 """How often a conditional write is tried. Each conflict means that somebody else has made progress."""
-PEEKED_MAX: Final = 10_000
 AHEAD_MAX: Final = 100
 """How many messages are read to find the place of one among them. Programs poll for it."""
 
@@ -76,7 +75,7 @@ class Withdrawal(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Messages that were waiting in a queue, and a cheap way to cancel some of them."""
+    """Messages that were in one place of a queue, and a cheap way to cancel some of them."""
 
     found: list[Found]
     withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
@@ -99,16 +98,6 @@ class Put(NamedTuple):
     value: bytes
     if_version: int | None
     ttl_ms: int | None = None
-
-
-class History(NamedTuple):
-    """A page of all writes of keys, some of which may have been overwritten."""
-
-    writes: list[tuple[str, Stored]]
-    cursor: list[int] | None
-    """Where the next page begins. None after the last."""
-    rest_before_ms: int | None = None
-    """If it is known: a time before which all writes of later pages happened."""
 
 
 ABSENT: Final = Stored(None, 0)
@@ -155,8 +144,8 @@ class Port(Protocol):
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         """Return the first messages in a place other than `settled`."""
 
-    async def page(self, lane: str, place: Literal["ready", "waiting"], cursor: Any, /) -> Page:
-        """Return the page at a cursor, or the first page. The pages need not have all messages."""
+    async def page(self, lane: str, place: Place, cursor: Any, /) -> Page:
+        """Return the page of a place other than `settled` at a cursor, or the first page."""
 
     async def count(self, lane: str) -> dict[Place, int]:
         """Return how many messages are ready, leased and waiting."""
@@ -180,8 +169,8 @@ class Port(Protocol):
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Return a key's value as soon as it has another version, or None after `seconds`."""
 
-    async def history(self, cursor: list[int] | None) -> History:
-        """Return the page at a cursor, or the first page."""
+    async def owners(self) -> list[str]:
+        """Return for each owner of jobs an id that belongs to its partition."""
 
 
 class Lease(Protocol):
@@ -206,14 +195,14 @@ class Lease(Protocol):
     def expire(self) -> None: ...
 
 
-async def peeked_page(port: Port, lane: str, place: Place) -> Page:
-    """Return the only page of a backend in which it is cheap to find a message by its key."""
+def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Page:
+    """Return a page of a backend in which it is cheap to find a message by its key."""
 
     async def withdraw(keys: list[str]) -> dict[str, bool]:
         ends = await port.together([port.withdraw(lane, key) for key in keys])
         return {key: it.may_have_run for key, it in zip(keys, ends, strict=True) if it.is_cancelled}
 
-    return Page(await port.peek(lane, place, PEEKED_MAX), withdraw)
+    return Page(found, withdraw, cursor)
 
 
 async def peeked_outlook(port: Port, lane: str, key: str) -> Outlook:

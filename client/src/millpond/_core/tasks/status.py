@@ -17,7 +17,7 @@ from millpond._core.tasks.call import NULL, Call, encode
 from millpond._core.tasks.ownership import Owned
 from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.errors import JobFailed
-from millpond.wire.jobs import NO_MESSAGE
+from millpond.wire.jobs import NEVER_MS, NO_MESSAGE
 
 State: TypeAlias = Literal[
     "scheduled", "queued", "running", "retrying", "done", "failed", "cancelled", "expired"
@@ -158,15 +158,19 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return f"{self.call.token}/{self.phase}/{self.attempts}/{self.earlier_attempts}/{holder}"
 
     def is_forgotten(self, now_ms: int) -> bool:
-        """Whether `keep` has passed. A failed job stays as long as its dead letter, and so does one whose
-        batch waits for its retry.
+        return now_ms >= self.forgotten_ms
+
+    @property
+    def forgotten_ms(self) -> int:
+        """When `keep` has passed. A failed job stays as long as its dead letter, and so does one whose batch
+        waits for its retry.
         """
         if self.finished_ms is None or not self.is_final or self.phase == "failed":
-            return False
+            return NEVER_MS
         is_awaited = self.is_adopted or (self.call.member is not None and not self.call.member.collects)
         if self.phase != "done" and is_awaited:
-            return False
-        return now_ms >= self.finished_ms + self.call.keep_ms
+            return NEVER_MS
+        return self.finished_ms + self.call.keep_ms
 
     def ended(self, phase: Phase, now_ms: int) -> Status:
         return replace(self, phase=phase, finished_ms=now_ms)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterator, Sequence
-from itertools import count
+from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from millpond._core.tasks.owner.change import Change, Kept, Write
-from millpond._core.tasks.owner.commands import Answer, Command, Later, Sighting
+from millpond._core.tasks.owner.change import Change, Kept, Stretch, Write
+from millpond._core.tasks.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
 from millpond._core.tasks.owner.effects import Effect, Post
 from millpond._core.tasks.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
 from millpond._core.tasks.owner.performing import perform, sighting_of
 from millpond._core.tasks.ownership import MessageName
 from millpond._core.tasks.port import ABSENT, Put, Stored, Withdrawal
+from millpond._core.tasks.status import JOB
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.job_index import JobIndex
 from millpond.wire.jobs import NEVER_MS, OWNED_VERSION, owned_job_error
@@ -38,7 +39,8 @@ class MemoryKeys:
         """That of the latest write."""
         self._port = port
         self._values: dict[str, tuple[Stored, int]] = {}
-        self._marked: dict[int, str] = {}
+        self._keys: dict[int, str] = {}
+        """By version, in ascending order."""
         self._versions = count(1)
 
     def names(self) -> Iterator[str]:
@@ -60,16 +62,16 @@ class MemoryKeys:
     def write(self, write: Write) -> None:
         before, _ = self._values.get(write.key, (ABSENT, 0))
         self.index.remove(before.version)
-        self._marked.pop(before.version, None)
+        self._keys.pop(before.version, None)
         self.version = version = next(self._versions)
         if write.value is None:
             self._values.pop(write.key, None)
             return
         expires_ms = NEVER_MS if write.ttl_ms is None else self._port.now_ms() + write.ttl_ms
         self._values[write.key] = Stored(write.value, version), expires_ms
+        self._keys[version] = write.key
         if write.mark is not None:
             self.index.add(version, write.mark)
-            self._marked[version] = write.key
 
     def read(self, key: str) -> Kept | None:
         value, version = self.get(key)
@@ -79,7 +81,19 @@ class MemoryKeys:
         return self.get(key).value is not None
 
     def key_at(self, version: int) -> str | None:
-        return self._marked.get(version)
+        return self._keys.get(version)
+
+    def expire(self) -> None:
+        """Delete the keys whose time to live has passed, as a leader does in the background."""
+        for key in [key for key in self._values if not self.has(key)]:
+            self.write(Write(key, None))
+
+    def jobs_after(self, version: int) -> Stretch:
+        newer = [*takewhile(lambda each: each > version, reversed(self._keys))]
+        found = (self.get(key) for each in reversed(newer) if (key := self._keys[each]).startswith(JOB))
+        return Stretch(
+            [(it.version, it.value) for it in found if it.value is not None], self.version, is_last=True
+        )
 
     def is_local(self, _key: str) -> bool:
         return True
@@ -112,8 +126,11 @@ class MemoryOwner:
     def ask(self, command: Command) -> Answer:
         """Return the final answer to a command."""
         self.catch_up()
+        if isinstance(command, CountJobs | ListJobs):
+            self.keys.expire()
         for _ in range(ROUNDS_MAX):
-            answer = self.decide(command)
+            while (answer := self.decide(command)) == Later(is_reading=True):
+                pass
             self.catch_up()
             if not isinstance(answer, Later):
                 return answer

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from itertools import count
+from typing import Any, Final, TypeVar
 
 from millpond._core.producer.accumulator import Preferred
 from millpond._core.scans import Cursor, Scan
@@ -17,7 +18,6 @@ from millpond._core.tasks.owner.commands import Refused, decode_answer
 from millpond._core.tasks.port import (
     ABSENT,
     Found,
-    History,
     Outgoing,
     Outlook,
     Page,
@@ -26,7 +26,9 @@ from millpond._core.tasks.port import (
     Repeated,
     Stored,
     Withdrawal,
+    page_of,
 )
+from millpond._core.tasks.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
@@ -58,6 +60,7 @@ from millpond.wire.errors import (
     UnsupportedFormat,
 )
 from millpond.wire.jobs import JOBS_LEVEL
+from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
 from millpond.worker import Worker
@@ -65,12 +68,8 @@ from millpond.worker import Worker
 T = TypeVar("T")
 
 STATE_CONFIG: Final = {"cleanup_policy": "compact", "key_index": "true"}
-PAGE_OFFSETS: Final = (200, 5000)
-"""How many offsets of each partition the first page of the history spans, and each later one."""
 PAGE_MESSAGES: Final = 500
 """How many messages of each partition a page of a queue has."""
-PAGE_BYTES_MAX: Final = 4 << 20
-"""The read-ahead of each partition while a page is read."""
 PARKED_LEVEL: Final = 11
 """The feature level from which brokers say that a message waits at its limit."""
 BEHIND_SECONDS: Final = 0.01
@@ -263,7 +262,10 @@ class ClusterPort(RealPort):
             return [found_of(each) for each in await admin.peek(topic, topic, state=place, limit=limit)]
         return []
 
-    async def page(self, lane: str, place: Literal["ready", "waiting"], cursor: Cursor | None) -> Page:
+    async def page(self, lane: str, place: Place, cursor: Cursor | None) -> Page:
+        assert place != "settled", "a queue does not list these"
+        if place == "scheduled":
+            return await self._scheduled_page(lane, cursor)
         topic, step = self._topic(lane), Scan[QueueMessage]([], lambda _: None)
         with suppress(UnknownTopic, UnknownGroup):
             step = await self._client.admin.scan_queue(
@@ -277,6 +279,16 @@ class ClusterPort(RealPort):
             ),
             step.rest(len(step.items)),
         )
+
+    async def _scheduled_page(self, lane: str, cursor: Cursor | None) -> Page:
+        try:
+            step = await self._client.admin.scan_scheduled(
+                self._topic(lane), after=cursor, each=PAGE_MESSAGES, values=True
+            )
+        except UnknownTopic:
+            return page_of(self, lane, [])
+        found = [Found("scheduled", each.value or b"") for each in step.items]
+        return page_of(self, lane, found, step.rest(len(found)))
 
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):
@@ -390,49 +402,19 @@ class ClusterPort(RealPort):
             return None
         return stored_of(entry)
 
-    async def history(self, cursor: list[int] | None) -> History:
-        """Read all partitions backwards. A cursor has the offset of each at which the last page began."""
+    async def owners(self) -> list[str]:
+        connection = self._client.connection
         try:
-            partitions = (await self._client.admin.describe_topic(self._state)).partitions
+            view = await connection.topic(self._state, connection.deadline(None))
         except UnknownTopic:
-            return History([], None)
-        if cursor is None:
-            found = await self._client.admin.list_offsets(self._state, at="end")
-            ends = [end for _, end in sorted(found.items())]
-        else:
-            ends = cursor
-        starts = [
-            max(each.log_start or 0, end - PAGE_OFFSETS[cursor is not None])
-            for each, end in zip(partitions, ends, strict=True)
-        ]
-        pages = await self.together([self._read(*each) for each in enumerate(zip(starts, ends, strict=True))])
-        writes = [write for page, _ in pages for write in page]
-        left = [
-            at
-            for (_, at), start, it in zip(pages, starts, partitions, strict=True)
-            if start > (it.log_start or 0)
-        ]
-        return History(writes, starts if left else None, max(left, default=None))
-
-    async def _read(self, partition: int, span: tuple[int, int]) -> tuple[list[tuple[str, Stored]], int]:
-        """Return the writes from one offset up to another, and a time before which all earlier ones were."""
-        (start, end), writes, first_ms = span, [], self.now_ms()
-        if start < end:
-            async with self._client.consumer(
-                self._state,
-                partitions=(partition,),
-                start=start,
-                stop="end",
-                buffer_bytes=PAGE_BYTES_MAX,
-                trouble_timeout=self._timeout,
-            ) as consumer:
-                async for record in consumer:
-                    first_ms = min(first_ms, record.timestamp)
-                    if record.offset >= end:
-                        break
-                    key = (record.key or b"").decode(errors="replace")
-                    writes.append((key, Stored(record.value, record.offset + 1)))
-        return writes, first_ms
+            return []
+        place, partitions = KEY_HASHES[view.key_hash], len(view.partitions)
+        ids: dict[int, str] = {}
+        for number in count():
+            ids.setdefault(place(f"{JOB}{number}".encode(), partitions), str(number))
+            if len(ids) == partitions:
+                break
+        return list(ids.values())
 
     # --- workers ----------------------------------------------------------------------------------------
 

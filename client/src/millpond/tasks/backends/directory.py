@@ -6,12 +6,13 @@ The embedded queue blocks, so its calls run in threads, where they share their s
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from millpond._core.tasks.call import encode, headers_of
 from millpond._core.tasks.owner.change import Partition, Write
@@ -27,7 +28,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.effects import Post
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import MessageName
-from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repeated, Stored, Withdrawal
+from millpond._core.tasks.port import Found, Outgoing, Place, Put, Repeated, Stored, Withdrawal
 from millpond._core.tasks.status import JOB, decode_status
 from millpond._runtime.job_owner import JobOwner
 from millpond.runner import Runner
@@ -53,6 +54,7 @@ from millpond.wire.errors import (
     Outcome,
     PartialDelivery,
 )
+from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
 
@@ -62,6 +64,18 @@ THREADS: Final = 16
 PAGE: Final = 5000
 READINGS_MAX: Final = 16
 """How many histories can be read at a time."""
+
+Offsets: TypeAlias = dict[str, int]
+"""Where the next page of a queue begins, by the topic of each of its logs."""
+
+
+class History(NamedTuple):
+    """A page of all writes of keys, from which a process with a released SDK lists jobs."""
+
+    writes: list[tuple[str, Stored]]
+    cursor: list[int] | None
+    """Where the next page begins. None after the last."""
+    rest_before_ms: int | None = None
 
 
 class DirectoryPort(RealPort):
@@ -191,6 +205,19 @@ class DirectoryPort(RealPort):
             found_of(it) for it in await self._in_thread(lambda: queue.peek(GROUP, state=place, limit=limit))
         ]
 
+    async def peek_after(
+        self, lane: str, place: Place, after: Offsets | None
+    ) -> tuple[list[Found], Offsets | None]:
+        """Return a page of messages, and where the next begins if there may be one."""
+        if place == "scheduled":  # an embedded queue lists these only from the first on
+            return await self.peek(lane, place, sys.maxsize), None
+        queue, offsets = self._queue(lane), dict(after or {})
+        starts = {TopicPartition(topic, 0): offset for topic, offset in offsets.items()}
+        messages = await self._in_thread(lambda: queue.peek(GROUP, state=place, limit=PAGE, after=starts))
+        for record in (message.record for message in messages):
+            offsets[record.topic] = max(offsets.get(record.topic, 0), record.offset + 1)
+        return [found_of(message) for message in messages], offsets if len(messages) == PAGE else None
+
     async def count(self, lane: str) -> dict[Place, int]:
         queue = self._queue(lane)
         found = await self._in_thread(lambda: queue.describe(GROUP))
@@ -269,8 +296,11 @@ class DirectoryPort(RealPort):
             if not waiting:
                 del self._waiting[key]
 
+    async def owners(self) -> list[str]:
+        return ["any"]
+
     async def history(self, cursor: list[int] | None) -> History:
-        """Read the log from its beginning. A cursor is the number of a reading that has begun."""
+        """Read the log from its beginning, for a released SDK. A cursor is the number of a reading."""
         if cursor is not None and cursor[0] not in self._readings:
             raise InvalidRequest(reason="the listing was interrupted; try again")
         records = self._state.consume(GROUP, timeout=0) if cursor is None else self._readings.pop(cursor[0])
@@ -318,7 +348,7 @@ class _OwnerHost(RealPort):
         (committed := asyncio.get_running_loop().create_future()).set_result(None)
         return committed
 
-    async def warm(self, _version: int) -> None:
+    async def warm(self, _version: int, _size_bytes: int) -> None:
         pass  # its threads may wait for the disk
 
     async def post(self, post: Post) -> str:

@@ -15,7 +15,6 @@ from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner.commands import decode_client_command
 from millpond._core.tasks.port import (
     Found,
-    History,
     Outgoing,
     Outlook,
     Page,
@@ -24,8 +23,8 @@ from millpond._core.tasks.port import (
     Repeated,
     Stored,
     Withdrawal,
+    page_of,
     peeked_outlook,
-    peeked_page,
 )
 from millpond._core.tasks.status import JOB, Status, status_in
 from millpond._core.tasks.ticks import next_run
@@ -244,7 +243,7 @@ class MemoryPort:
         ]
 
     async def page(self, lane: str, place: Place, _cursor: object) -> Page:
-        return await peeked_page(self, lane, place)
+        return page_of(self, lane, await self.peek(lane, place, len(self.messages) + 1))
 
     async def count(self, lane: str) -> dict[Place, int]:
         places: tuple[Place, ...] = ("ready", "leased", "waiting", "dead")
@@ -286,5 +285,5 @@ class MemoryPort:
                 return None
             self.clock.now_ms = min(until_ms, self.next_timer_ms() or until_ms)
 
-    async def history(self, _cursor: list[int] | None) -> History:
-        return History([(key, self.stored(key)) for key in self.owner.keys.names()], None)
+    async def owners(self) -> list[str]:
+        return ["any"]

@@ -28,10 +28,10 @@ from typing import Any, Final, get_type_hints
 from msgspec import Raw, msgpack
 
 from millpond import _system
-from millpond._core.tasks.port import Page, Place, Port, peeked_page
+from millpond._core.tasks.port import Page, Place, Port, page_of
 from millpond._runtime.tasks import Tasks
 from millpond.tasks.backends.base import RealPort, Taker
-from millpond.tasks.backends.directory import DirectoryPort
+from millpond.tasks.backends.directory import DirectoryPort, Offsets
 from millpond.wire.errors import (
     ERRORS,
     DirectoryInUse,
@@ -56,7 +56,8 @@ CALLS_MAX: Final = 64
 """The most calls that a process has at the holder, waits aside. Each takes a descriptor."""
 
 _CALLS: Final = frozenset(
-    "append repeat unschedule find withdraw redrive purge lanes peek count get put ask wait history".split()
+    "append repeat unschedule find withdraw redrive purge lanes peek peek_after count".split()
+    + "get put ask wait owners history".split()
 )
 _HAND_OVER: Final = "hand_over"
 _GREETING: Final = b"1"
@@ -85,8 +86,8 @@ class SharedDirectory(RealPort):
             raise AttributeError(name)
         return lambda *given: self._call(name, given)
 
-    async def page(self, lane: str, place: Place, _cursor: object) -> Page:
-        return await peeked_page(self, lane, place)
+    async def page(self, lane: str, place: Place, cursor: Offsets | None) -> Page:
+        return page_of(self, lane, *await self.peek_after(lane, place, cursor))
 
     async def _call(self, name: str, given: tuple[Any, ...]) -> Any:
         deadline = None

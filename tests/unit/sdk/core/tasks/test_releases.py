@@ -195,7 +195,7 @@ async def test_a_list_that_is_too_large_loses_only_its_largest_schemas_and_the_w
     await shop.wait(600)
     assert (await shop.takes("small"), await shop.takes("huge")) == ([1], [1, "one", None])
     assert [line.endswith("types of huge") for line in shop.log] == [True]
-    assert max(len(stored.value) for _, stored in (await shop.port.history(None)).writes) < LIST_BYTES_MAX
+    assert max(len(shop.port.stored(key).value) for key in shop.port.owner.keys.names()) < LIST_BYTES_MAX
 
 
 @pytest.mark.parametrize("reads", range(1, 6))

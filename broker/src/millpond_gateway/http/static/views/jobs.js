@@ -10,8 +10,8 @@ const ACTIONS = {
   scheduled: ["cancel"], queued: ["cancel"], running: ["cancel"], retrying: ["cancel"],
   done: [], failed: ["retry", "purge"], cancelled: ["retry"], expired: ["retry"],
 };
-const RESULTS_MAX = 10_000; // counting reads the kept results, so it stops after this many, and then repeats less often
-const FROM_RESULTS = ["done", "cancelled", "expired"];
+const MESSAGES_MAX = 10_000; // counting reads messages, so it estimates the rest after this many, and then repeats less often
+const FROM_CATALOGS = ["done", "cancelled"];
 
 const FIELDS = [
   ...["id", "task", "queue", "state", "arguments", "result", "worker"].map((name) => ({ name, of: (job) => job[name] })),
@@ -48,10 +48,10 @@ export function JobActions({ app, job, small }) {
 
 function States({ app, state, filter }) {
   const every = (found) => (found.complete ? 1 : 6) * REFRESH_MS;
-  const { counts, complete } = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, limit: RESULTS_MAX }, { every }).data ?? {};
+  const { counts, complete } = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, task: filter.task, limit: MESSAGES_MAX }, { every }).data ?? {};
   return html`<nav class="pills" aria-label="States">${["", ...Object.keys(ACTIONS)].map((each) => html`
     <a href=${href(["tasks", app], { tab: "jobs", ...filter, state: each })} aria-current=${each === state ? "true" : undefined}>
-      ${capitalized(each || "all")}${each && counts && !filter.task && html` <b>${count(counts[each])}${!complete && (FROM_RESULTS.includes(each) || (each === "scheduled" && counts[each] >= RESULTS_MAX)) && "+"}</b>`}
+      ${capitalized(each || "all")}${each && counts && html` <b>${count(counts[each])}${!complete && !FROM_CATALOGS.includes(each) && counts[each] > 0 && "+"}</b>`}
     </a>`)}</nav>`;
 }
 

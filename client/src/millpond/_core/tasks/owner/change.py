@@ -21,8 +21,10 @@ Rights: TypeAlias = Callable[[Right, "Call"], None]
 class Cold(Exception):
     """Reading the record with this version would wait for the disk (rule 70)."""
 
-    def __init__(self, version: int) -> None:
+    def __init__(self, version: int, size_bytes: int = 1) -> None:
+        """`size_bytes`: how much of the log is wanted from there on."""
         self.version = version
+        self.size_bytes = size_bytes
 
 
 class Kept(NamedTuple):
@@ -32,6 +34,15 @@ class Kept(NamedTuple):
     is_protected: bool
     version: int = 0
     """0 if the current change has written it."""
+
+
+class Stretch(NamedTuple):
+    """The current records of jobs in a stretch of the log, each as its version and its value."""
+
+    records: list[tuple[int, bytes]]
+    end: int
+    """The last version of the stretch."""
+    is_last: bool
 
 
 class Write(NamedTuple):
@@ -60,6 +71,9 @@ class Partition(Protocol):
 
     def key_at(self, version: int) -> str | None:
         """Return the key of a current record. Raises Cold."""
+
+    def jobs_after(self, version: int) -> Stretch:
+        """Read the next stretch of the log, which takes a millisecond or two. Raises Cold."""
 
     def is_local(self, key: str) -> bool:
         """Whether commands for this key belong to this partition."""

@@ -17,7 +17,8 @@ from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.ownership import MessageName, Request, Watcher
 from millpond._core.tasks.port import Place
-from millpond._core.tasks.status import JOB, Status
+from millpond._core.tasks.selection import Position, Selection
+from millpond._core.tasks.status import JOB, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
 
 
@@ -152,6 +153,20 @@ class Recall(_Command, frozen=True):
     enqueued_ms: int
 
 
+class CountJobs(_Command, frozen=True):
+    """Count the jobs in the catalog of a partition. `job` is any id that belongs to that partition."""
+
+    wanted: Selection
+
+
+class ListJobs(_Command, frozen=True):
+    """List the newest jobs in the catalog of a partition. `job` is any id that belongs to that partition."""
+
+    wanted: Selection
+    limit: int
+    before: Position | None = None
+
+
 # --- of workers -----------------------------------------------------------------------------------------
 
 
@@ -280,7 +295,7 @@ class MemberEnded(_Command, frozen=True):
     entry: Entry | None = None
 
 
-Reading: TypeAlias = ReadSteps | ReadMembers | Recall
+Reading: TypeAlias = ReadSteps | ReadMembers | Recall | CountJobs | ListJobs
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Cancel | Withdrawn | Retry | Report | Keep
 OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Finish | Import | Wake
 Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
@@ -299,6 +314,9 @@ class Done(_Answer, frozen=True):
 
 class Later(_Answer, frozen=True):
     """The answer depends on something that the owner is still doing."""
+
+    is_reading: bool = False
+    """Whether the command has done a step of that work itself, and is to be decided again at once."""
 
 
 class Unknown(_Answer, frozen=True):
@@ -377,6 +395,19 @@ class Members(_Answer, frozen=True):
     ids: tuple[str, ...] = ()
 
 
+class Counted(_Answer, frozen=True):
+    """The number of jobs in each state that has some."""
+
+    counts: dict[State, int]
+
+
+class Listing(_Answer, frozen=True):
+    """Some jobs, the newest first. There may be more even if they are fewer than the limit."""
+
+    jobs: tuple[Position, ...]
+    has_more: bool
+
+
 class Taken(_Answer, frozen=True):
     """The job has the unique key now, or could have it."""
 
@@ -425,6 +456,8 @@ Answer: TypeAlias = (
     | Page
     | Admitted
     | Members
+    | Counted
+    | Listing
     | Taken
     | Occupied
     | Unchecked

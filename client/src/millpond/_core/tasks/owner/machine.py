@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import check_call, is_id
-from millpond._core.tasks.owner import batches, ending, overwriting, running, starting, unique
+from millpond._core.tasks.owner import batches, catalog, ending, overwriting, running, starting, unique
 from millpond._core.tasks.owner import commands as c
 from millpond._core.tasks.owner.change import Change, Cold, Rights, allow_all
 from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Sighting
@@ -358,6 +358,8 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.ReadMembers: batches.read_members,
     c.Wake: batches.wake,
     c.Watch: _watch,
+    c.CountJobs: catalog.count_jobs,
+    c.ListJobs: catalog.list_jobs,
     c.Overwrite: overwriting.overwrite,
     Tick: _tick,
     Performed: _performed,

@@ -1,0 +1,97 @@
+"""Lists and counts the jobs of one partition from its catalog (rule J10).
+
+The first such command makes the catalog, so an app that nobody looks at pays nothing for it. Each command
+first reads what the log has got since the last one, a step at a time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from itertools import groupby
+from typing import Final, cast
+
+from millpond._core.tasks.owner.change import Change, Cold
+from millpond._core.tasks.owner.commands import Answer, Counted, CountJobs, Later, Listing, ListJobs
+from millpond._core.tasks.selection import Position, Selection, catalog_state
+from millpond._core.tasks.status import JOB, State, decode_status
+from millpond.wire.job_catalog import POSITION_BYTES, Group, JobCatalog
+from millpond.wire.jobs import NEVER_MS
+
+LISTED_MAX: Final = 500
+"""The most jobs in one answer. Each costs a read of the log."""
+STEP_BYTES: Final = 256 << 10
+"""What a step of reading, or a list, counts towards the size of its change. The change then takes no more."""
+_NEWEST: Final = (1 << 8 * POSITION_BYTES) - 1
+
+
+def count_jobs(change: Change, command: CountJobs) -> Answer:
+    """Count the wanted jobs by state."""
+    if (catalog := _current_catalog(change)) is None:
+        return Later(is_reading=True)
+    counts = Counter[State]()
+    for group, count in catalog.counts():
+        if _is_wanted(command.wanted, group):
+            counts[cast(State, group.state)] += count
+    return Counted(dict(counts))
+
+
+def list_jobs(change: Change, command: ListJobs) -> Answer:
+    """List the newest of the wanted jobs."""
+    if (catalog := _current_catalog(change)) is None:
+        return Later(is_reading=True)
+    change.size_bytes += STEP_BYTES
+    limit = min(max(1, command.limit), LISTED_MAX)
+    before = (_NEWEST, "") if command.before is None else command.before.order
+    newest = catalog.newest(partial(_is_wanted, command.wanted), up_to=before[0])
+    found: list[Position] = []
+    for _, tied in groupby(newest, key=lambda listed: listed.position):
+        if len(found) >= limit:
+            return Listing(tuple(found[:limit]), has_more=True)
+        try:
+            positions = [_position_at(change, *listed) for listed in tied]
+        except Cold:
+            if not found:
+                raise
+            return Listing(tuple(found), has_more=True)
+        found += sorted((it for it in positions if it is not None and it.order < before), reverse=True)
+    return Listing(tuple(found[:limit]), has_more=len(found) > limit)
+
+
+def _is_wanted(wanted: Selection, group: Group) -> bool:
+    return group.state in wanted.states and wanted.has_task(group.task, group.queue)
+
+
+def _position_at(change: Change, number: int, version: int) -> Position | None:
+    """Return None for a record that a client has stored under the key of another job."""
+    key = change.partition.key_at(version) or ""
+    position = Position.with_number(number, key.removeprefix(JOB))
+    return position if position.number == number else None
+
+
+def _current_catalog(change: Change) -> JobCatalog | None:
+    """Do a step towards a catalog of the whole log, and return that if it is complete. Raises Cold."""
+    index = change.partition.index
+    if index.catalog is None:
+        index.catalog = JobCatalog()
+    catalog = index.catalog
+
+    stretch = change.partition.jobs_after(catalog.end)
+    for version, value in stretch.records:
+        _add(catalog, version, value, change.now_ms)
+    catalog.end = stretch.end
+    if stretch.is_last and catalog.forget(change.now_ms):
+        return catalog
+    change.size_bytes += STEP_BYTES
+    return None
+
+
+def _add(catalog: JobCatalog, version: int, value: bytes, now_ms: int) -> None:
+    try:
+        status = decode_status(value)
+    except (ValueError, RecursionError):  # any writer of the topic can spoil a record
+        return
+    call = status.call
+    forgotten_ms = min(status.forgotten_ms, NEVER_MS)
+    if (state := catalog_state(status)) is not None and now_ms < forgotten_ms:
+        catalog.add(version, Group(state, call.task, call.queue), Position.of(call).number, forgotten_ms)

@@ -1,0 +1,76 @@
+"""Which jobs a list or a count has, and in which order. Owners and callers both go by this (rule J10)."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.status import State, Status, View
+
+_ID_BYTES: Final = 16
+_ENQUEUED_MS_MAX: Final = (1 << 48) - 1
+_GENERATED: Final = re.compile(r"[0-9a-f]{32}")
+
+
+class Selection(Struct, frozen=True, omit_defaults=True):
+    """The jobs in these states. `tasks` has full names, or their last parts; if it is empty, all count."""
+
+    states: tuple[State, ...]
+    tasks: tuple[str, ...] = ()
+    queue: str | None = None
+
+    def has_task(self, task: str, queue: str) -> bool:
+        is_named = task in self.tasks or task.rpartition(".")[2] in self.tasks
+        return (is_named or not self.tasks) and self.queue in (None, queue)
+
+
+class Position(NamedTuple):
+    """The place of a job in lists. Compare `order`, and not the tuple."""
+
+    enqueued_ms: int
+    id: str
+
+    @classmethod
+    def of(cls, call: Call) -> Position:
+        return cls(call.enqueued_ms, call.id)
+
+    @classmethod
+    def with_number(cls, number: int, job: str) -> Position:
+        """Return the position of a job that a catalog has under this number."""
+        return cls(number >> 8 * _ID_BYTES, job)
+
+    @property
+    def number(self) -> int:
+        """The position in a catalog. Jobs of one millisecond share it if their chosen ids begin alike."""
+        is_generated = _GENERATED.fullmatch(self.id) is not None
+        start = (
+            bytes.fromhex(self.id) if is_generated else self.id.encode()[:_ID_BYTES].ljust(_ID_BYTES, b"\0")
+        )
+        enqueued_ms = min(max(0, self.enqueued_ms), _ENQUEUED_MS_MAX)
+        return enqueued_ms << 8 * _ID_BYTES | int.from_bytes(start)
+
+    @property
+    def order(self) -> tuple[int, str]:
+        """It is greater for a newer job."""
+        return self.number, self.id
+
+
+def is_listed(call: Call) -> bool:
+    """False for the continuation with which a released SDK wakes a parent."""
+    return purpose_of(call) != "wake"
+
+
+def catalog_state(status: Status) -> State | None:
+    """Return the state under which a catalog has a job. None: only its queue can tell, or it is no job yet.
+
+    A job that is there as failed counts only while it has its dead letter.
+    """
+    if status.is_tentative or not is_listed(status.call):
+        return None
+    if status.phase == "failing":
+        return "failed"
+    return View(status).state if status.is_final or status.phase == "held" else None
