@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
+
 import pytest
 
 import millpond.sync
+from millpond.tasks import App
 from millpond.testing import LocalCluster
 from tests.integration.gateway.dead_letters import with_dead_letters
 from tests.support.gateway import running
@@ -25,6 +29,22 @@ def test_dead_letters_without_a_worker_need_attention_until_they_are_purged(gate
     gateway.ok("POST", f"/v1/queues/{name}/purge")
     gateway.ok("POST", f"/v1/queues/{name}/purge?state=dead")
     assert gateway.ok("GET", f"/v1/attention?search={name}")["items"] == []
+
+
+async def test_jobs_that_no_running_worker_takes_need_attention(gateway, cluster, name):
+    def findings():
+        return {each["kind"]: each for each in gateway.ok("GET", f"/v1/attention?search={name}")["items"]}
+
+    with (
+        closing(App(name, bootstrap=cluster.bootstrap)) as workers,
+        closing(App(name, bootstrap=cluster.bootstrap)) as callers,
+    ):
+        await workers.task(name="flaky", retries=[3600])(lambda: 1 / 0).aenqueue()
+        await callers.task(name="new")(lambda: None).aenqueue()
+        async with workers.running():
+            found = await asyncio.to_thread(block_until, lambda: findings().get("jobs_refused"))
+    assert found["text"] == f"The workers of app {name} do not take at least 1 job of the task new."
+    assert "does not know the task new" in found["cause"]
 
 
 def test_refused_writes_need_attention(gateway, cluster, name):

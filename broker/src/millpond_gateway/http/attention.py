@@ -12,6 +12,7 @@ import msgspec
 from millpond.admin import ClusterStatus
 from millpond.admin.activity import Figures, GroupFigures, QueueFigures, TopicFigures, explain_refusal
 from millpond.tasks import app_in, app_of_queue
+from millpond_gateway.http.refused_jobs import RefusedJobs
 
 LATE_SECONDS: Final = 60.0
 """How long a group may be behind, a scheduled message overdue, or a message without a worker."""
@@ -29,6 +30,7 @@ Kind = Literal[
     "writes_refused",
     "dead_letters",
     "no_workers",
+    "jobs_refused",
     "queue_full",
     "group_stuck",
     "queue_paused",
@@ -80,6 +82,14 @@ def findings(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
     if not figures.complete:
         cause = "A broker does not answer in time, or runs an earlier version."
         yield Finding("not_measured", "warning", "Some figures are missing.", cause, 1)
+
+
+def finding_of_refused(refused: RefusedJobs) -> Finding:
+    """Word that the workers of an app leave the jobs of a task for another release."""
+    app, queue, task, count, why = refused
+    text = f"The workers of app {app} do not take at least {_counted(count, 'job')} of the task {task}."
+    topic = f"tasks.{app}.queue-{queue}"
+    return Finding("jobs_refused", "warning", text, why, count, topic=topic, group=topic, app=app)
 
 
 def rank_of(finding: Finding) -> tuple[str, int, str, str, str]:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import msgspec
 
 from millpond.admin.activity import History
-from millpond_gateway.http.attention import Finding, findings, folded, rank_of
+from millpond_gateway.http.attention import Finding, finding_of_refused, findings, folded, rank_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
+from millpond_gateway.http.refused_jobs import find_refused_jobs
 
 
 class Findings(msgspec.Struct, kw_only=True):
@@ -74,7 +75,8 @@ async def attention(gateway: Gateway, call: Call) -> Findings:
     """List what needs attention, such as dead letters, queues without workers and troubles of brokers."""
     admin = await gateway.admin()
     status, figures = await admin.status(topics=False), await admin.measure()
-    found = list(findings(status, figures))
+    refused = await find_refused_jobs(await gateway.cluster.client(), figures)
+    found = [*findings(status, figures), *map(finding_of_refused, refused)]
     if call.query.fold and not call.query.search:
         found = folded(found, figures)
     items, after, total = listing_of(found, call.query, rank_of, tuple[str, int, str, str, str])

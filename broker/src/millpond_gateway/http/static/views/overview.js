@@ -8,6 +8,7 @@ const APP_TABS = { ...TABS, queue_paused: "queues", queue_at_depth: "queues", qu
 
 // The address at which the cause of an item can be seen.
 function causeOf({ kind, topic, group, app, broker }) {
+  if (kind === "jobs_refused") return href(["tasks", app], { tab: "jobs", state: "retrying" });
   if (app) return href(["tasks", app], { tab: APP_TABS[kind] });
   if (topic && group) return href(["queues", topic, group], { tab: TABS[kind] });
   if (group) return href(["groups", group]);
