@@ -24,6 +24,7 @@ from tests.sim.mixed import (
     from_files,
     keepers,
     ledger,
+    orders,
     receivers,
     repeaters,
     tourists,
@@ -43,8 +44,10 @@ from tests.sim.mixed.writers import Scheduler, Writer
 TOPICS: Final = ("a", "b")
 """So few that features meet. The second one is compacted, if any is."""
 SEGMENT_BYTES: Final = 4096
-SHARES: Final = {"transactions": 0.85, "backlogs": 1.0, "balancing": 0.15, "journal loss": 0.3}
+SHARES: Final = {"transactions": 0.85, "backlogs": 1.0, "balancing": 0.15, "journal loss": 0.3, "tasks": 0.3}
 """Of the runs, those that have these features."""
+TASKS_FIRST_SEED: Final = 1000
+"""Earlier seeds are those of the quick tests, which run tasks apart."""
 
 
 def _nothing(_stage: Stage) -> None:
@@ -199,6 +202,7 @@ FEATURES: Final = (
     Feature("tunnels", travellers.Traveller, lambda stage: stage.own_topics.update(travellers.TOPICS)),
     Feature("sendfile", from_files.begin),
     Feature("tour", tourists.Tourist, lambda stage: stage.own_topics.update(tourists.TOPICS)),
+    Feature("tasks", orders.begin),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
@@ -207,7 +211,8 @@ def drawn(seed: int) -> frozenset[str]:
     """Few in some runs, nearly all in others, transactions in most, and backlogs in all."""
     random = Random(f"features {seed}")
     share = random.choice((0.25, 0.5, 0.8))
-    return whole(name for name in NAMES if random.random() < SHARES.get(name, share))
+    chosen = whole(name for name in NAMES if random.random() < SHARES.get(name, share))
+    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks"}
 
 
 def whole(names: Iterable[str]) -> frozenset[str]:

@@ -25,7 +25,7 @@ from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.sim.mixed import features, judge, ledger, losses, orders, reach
+from tests.sim.mixed import features, judge, ledger, losses, reach
 from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.keepers import Founder
@@ -67,7 +67,7 @@ class Plan:
 
 def plan_with_tasks(seed: int, seconds: float = RUN_SECONDS) -> Plan:
     """Return a run of `orders`, under the faults that the seed draws."""
-    return Plan(seed, seconds, features=(), story=orders.begin)
+    return Plan(seed, seconds, features=("tasks",))
 
 
 @dataclass(frozen=True)
