@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
+from millpond._core.tasks.owner.catalog import current_catalog
 from millpond._core.tasks.owner.change import Change, Cold, Partition, Rights, Write, allow_all
 from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Watched
 from millpond._core.tasks.owner.effects import Effect, Post
@@ -58,6 +59,8 @@ ROUND_TURNS: Final = 20
 """A round takes about this many turns, unless each would then check more jobs than a new owner does."""
 ROUND_SECONDS: Final = 2.0
 """The pause after all jobs were checked."""
+CATALOG_SECONDS: Final = 10.0
+"""How often a catalog catches up with the log if no command makes it."""
 REPEATS_MAX: Final = 100
 """How often one job is checked in a row while each check gets it on."""
 
@@ -134,6 +137,7 @@ class JobOwner:
         """Also do what no command asks for: fire timers, repeat effects, and check jobs."""
         self._tasks.keep(self._fire_timers, "timers")
         self._tasks.keep(self._check_jobs, "checks")
+        self._tasks.keep(self._follow_log, "catalog")
 
     async def stop(self, error: MillpondError) -> None:
         """End all work. Commands without an answer get this error."""
@@ -355,6 +359,15 @@ class JobOwner:
                 decide(change, Tick(key))
                 if key not in self._next:
                     self._due_keys.append(key)
+
+    async def _follow_log(self) -> None:
+        """Keep a catalog near the end of the log, so that a list has little to read first."""
+        while True:
+            await asyncio.sleep(CATALOG_SECONDS)
+            if self._partition is not None and self._partition.index.catalog is not None:
+                with suppress(MillpondError):
+                    while await self._run(current_catalog) is None:
+                        pass
 
     # --- checks -----------------------------------------------------------------------------------------
 

@@ -8,8 +8,9 @@ import time
 import pytest
 
 from millpond._core.tasks.call import Options, TaskInfo, call_of
-from millpond._core.tasks.owner.commands import Accepted, Enqueue, Refused, _Command
+from millpond._core.tasks.owner.commands import Accepted, CountJobs, Enqueue, Refused, _Command
 from millpond._core.tasks.ownership import Request
+from millpond._core.tasks.selection import Selection
 from millpond._core.tasks.status import JOB, status_in
 from millpond._runtime import job_owner
 from millpond._runtime.job_owner import JobOwner
@@ -160,3 +161,15 @@ async def test_an_effect_is_repeated_although_the_clock_is_set_back(host):
     host.owner.start_timers()
     await until(lambda: len(host.posts) == 3)
     assert await asking == [Accepted("job", is_new=True)]
+
+
+async def test_a_catalog_is_made_for_the_first_count_and_then_follows_the_log(host, monkeypatch):
+    """Rule J10."""
+    monkeypatch.setattr(job_owner, "CATALOG_SECONDS", 0.01)
+    host.commit.set_result(None)
+    host.owner.start_timers()
+    await host.enqueue("first")
+    assert host.keys.index.catalog is None
+    await host.owner.ask([CountJobs("any", Selection(("done",)))])
+    await host.enqueue("second")
+    await until(lambda: host.keys.index.catalog.end == host.keys.version)

@@ -27,7 +27,7 @@ _NEWEST: Final = (1 << 8 * POSITION_BYTES) - 1
 
 def count_jobs(change: Change, command: CountJobs) -> Answer:
     """Count the wanted jobs by state."""
-    if (catalog := _current_catalog(change)) is None:
+    if (catalog := current_catalog(change)) is None:
         return Later(is_reading=True)
     counts = Counter[State]()
     for group, count in catalog.counts():
@@ -38,7 +38,7 @@ def count_jobs(change: Change, command: CountJobs) -> Answer:
 
 def list_jobs(change: Change, command: ListJobs) -> Answer:
     """List the newest of the wanted jobs."""
-    if (catalog := _current_catalog(change)) is None:
+    if (catalog := current_catalog(change)) is None:
         return Later(is_reading=True)
     change.size_bytes += STEP_BYTES
     limit = min(max(1, command.limit), LISTED_MAX)
@@ -69,7 +69,7 @@ def _position_at(change: Change, number: int, version: int) -> Position | None:
     return position if position.number == number else None
 
 
-def _current_catalog(change: Change) -> JobCatalog | None:
+def current_catalog(change: Change) -> JobCatalog | None:
     """Do a step towards a catalog of the whole log, and return that if it is complete. Raises Cold."""
     index = change.partition.index
     if index.catalog is None:
