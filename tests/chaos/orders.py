@@ -1,6 +1,9 @@
 """Orders with steps, while workers, signalling callers and brokers are killed, and a release adds and
 reorders steps: `python -m tests.chaos.orders --orders 1000`.
 
+With `--restore`, a backup is made under load, and later replaces the cluster. With `--released`, all programs
+begin on the last released millpond, and are upgraded one by one.
+
 Each process appends what it does to one file, whose order the judge takes for the order of time.
 """
 
@@ -15,7 +18,8 @@ import tempfile
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 
 from millpond.errors import MillpondError
@@ -25,6 +29,10 @@ from millpond.testing import LocalCluster
 app = App("orders")
 STEPS = {"old": ("charge", "reserve"), "new": ("check", "reserve", "charge")}
 END_SECONDS = 900
+BACKING_UP, RESTORED = ["cluster", "-", "backup"], ["cluster", "-", "restored"]
+PROGRAMS = ("worker 0", "caller 0", "worker 1", "caller 1")
+UPGRADED_IN_ROUND = dict(zip(PROGRAMS, (0, 1, 2, 2), strict=True))
+"""With `--released`: from which round of kills on each program starts with today's millpond."""
 
 
 def note(*words):
@@ -34,6 +42,14 @@ def note(*words):
 
 def notes():
     return [line.split() for line in Path(os.environ["ORDERS_FILE"]).read_text().splitlines()]
+
+
+def lasting_notes():
+    """Leave out what happened between the start of the backup and its restore. The backup may lack it."""
+    found = notes()
+    if RESTORED not in found:
+        return found
+    return found[: found.index(BACKING_UP)] + found[found.index(RESTORED) :]
 
 
 def work(order: int, name: str) -> int:
@@ -63,9 +79,14 @@ def fulfil(order: int) -> str:
     return approver
 
 
-def approve(count):
+def enqueue(orders):
+    with ThreadPoolExecutor(20) as threads:
+        list(threads.map(lambda at: fulfil.using(id=f"order-{at}").enqueue(at), orders))
+
+
+def approve(orders):
     """A signal that nobody has acknowledged is sent again, with another value."""
-    answered = {int(it[1]) for it in notes() if it[0] == "signalled"}
+    answered = {int(it[1]) for it in lasting_notes() if it[0] == "signalled"}
 
     def send(order):
         while True:
@@ -75,14 +96,15 @@ def approve(count):
             with suppress(MillpondError):
                 if app.job(f"order-{order}").info().is_final:
                     return note("signalled", order, os.getpid(), False)
+            time.sleep(0.2)
 
     with ThreadPoolExecutor(16) as threads:
-        list(threads.map(send, sorted(set(range(count)) - answered)))
+        list(threads.map(send, sorted(set(orders) - answered)))
 
 
 def wrong(results):
     stored, found = {}, []
-    for what, order, name, *rest in notes():
+    for what, order, name, *rest in lasting_notes():
         if what == "ran" and (order, name) in stored:
             found.append(f"order {order}: the stored step {name} ran again")
         elif what == "stored" and stored.setdefault((order, name), rest) != rest:
@@ -92,67 +114,135 @@ def wrong(results):
     return found
 
 
-def prove(cluster, count, draw):
-    processes, kills = {}, Counter()
+class Run:
+    def __init__(self, stack, options):
+        self._stack, self._options, self._count = stack, options, options.orders
+        self._draw = random.Random(options.seed)
+        self._directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._processes, self._kills = {}, Counter()
+        os.environ["ORDERS_FILE"] = str(self._directory / "notes")
+        note("cluster", "-", "start")
+        self._start_cluster()
+        stack.callback(app.close)
+        stack.callback(self._kill_programs)
+        if options.released:
+            from tests.support.history import SOURCES, extract_source  # noqa: PLC0415 - programs do without it
 
-    def is_over():
-        return len({it[1] for it in notes() if it[2] == "confirm"}) == count
+            extract_source("dcfd3290", self._directory)
+            self._released_path = os.pathsep.join(str(self._directory / source) for source in SOURCES)
 
-    def start(name):
-        is_new = 3 * sum(it[0] == "signalled" for it in notes()) > count
-        words = ["millpond", "tasks", "run", "tests.chaos.orders:app", "--log-level", "error"]
-        words = words if "worker" in name else ["tests.chaos.orders", "--approve", "--orders", str(count)]
+    def _start_cluster(self):
+        self._cluster = self._stack.enter_context(LocalCluster(brokers=3))
+        os.environ["MILLPOND_BOOTSTRAP"] = self._cluster.bootstrap
+
+    def _spawn(self, *words, is_released):
+        is_new = 3 * sum(it[0] == "signalled" for it in notes()) > self._count
         variables = os.environ | {"RELEASE": "new" if is_new else "old"}
-        processes[name] = subprocess.Popen(
-            [sys.executable, "-m", *words], env=variables, stderr=subprocess.DEVNULL
-        )
+        if is_released:
+            variables["PYTHONPATH"] = self._released_path
+        return subprocess.Popen([sys.executable, "-m", *words], env=variables, stderr=subprocess.DEVNULL)
 
-    with ThreadPoolExecutor(20) as threads:
-        jobs = list(threads.map(lambda at: fulfil.using(id=f"order-{at}").enqueue(at), range(count)))
-    try:
-        for name in (names := ("worker 1", "worker 2", "caller")):
-            start(name)
-        until = time.monotonic() + END_SECONDS
-        while not is_over() and time.monotonic() < until:
-            for victim in draw.sample([*names, "broker"], 4):
-                first, latest = len(notes()), time.monotonic() + 30
-                while len(notes()) < first + count and time.monotonic() < latest and not is_over():
-                    time.sleep(draw.uniform(0.2, 1))  # a kill has to hit processes at work
-                kills[victim.split()[0]] += 1
-                if victim == "broker":
-                    cluster.kill(broker := draw.randrange(3))
-                    cluster.restart(broker)
-                else:
-                    processes[victim].kill()
-                    processes[victim].wait()
-                    start(victim)
-        results = [job.result(120) for job in jobs]
-        processes["caller"].wait(120)
-    finally:
-        for process in processes.values():
+    def _start(self, name, round_):
+        kind, number = name.split()
+        words = ["millpond", "tasks", "run", "tests.chaos.orders:app", "--log-level", "error"]
+        if kind == "caller":
+            words = ["tests.chaos.orders", "--orders", str(self._count), "--approve", number]
+        is_released = self._options.released and round_ < UPGRADED_IN_ROUND[name]
+        self._processes[name] = self._spawn(*words, is_released=is_released)
+
+    def _kill_programs(self):
+        for process in self._processes.values():
             process.kill()
             process.wait()
-    runs = Counter((it[1], it[2]) for it in notes() if it[0] == "ran")
-    print(f"all {count:,} orders are done; kills: {dict(kills)}; {len(runs):,} steps,", end=" ")
-    print(f"of which {sum(n > 1 for n in runs.values())} ran again before they were stored", end=", ")
-    print(f"and {sum(name == 'check' for _, name in runs)} were new")
-    return wrong(results)
+
+    def _is_over(self):
+        return len({it[1] for it in notes() if it[2] == "confirm"}) == self._count
+
+    def _await_work(self):
+        """A kill has to hit processes at work. A released caller that is refused makes none for them."""
+        first, latest = len(notes()), time.monotonic() + (5 if self._options.released else 30)
+        while len(notes()) < first + self._count and time.monotonic() < latest and not self._is_over():
+            time.sleep(self._draw.uniform(0.2, 1))
+
+    def _kill(self, victim, round_):
+        self._kills[victim.split()[0]] += 1
+        if victim == "broker":
+            self._cluster.kill(broker := self._draw.randrange(3))
+            self._cluster.restart(broker)
+        else:
+            self._processes[victim].kill()
+            self._processes[victim].wait()
+            self._start(victim, round_)
+
+    def _back_up_and_restore(self, round_):
+        def run(command):
+            words = [sys.executable, "-m", "millpond", command, str(self._directory / "backup")]
+            subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+
+        note(*BACKING_UP)
+        run("backup")
+        self._kill_programs()
+        for broker in range(3):
+            self._cluster.kill(broker)
+        self._start_cluster()
+        run("restore")
+        note(*RESTORED)
+        self._kills["cluster"] += 1
+        for name in PROGRAMS:
+            self._start(name, round_)
+
+    def _enqueue(self):
+        """With `--released`, today's millpond makes only every fourth order."""
+        if self._options.released:
+            old = self._spawn(
+                "tests.chaos.orders", "--orders", str(self._count), "--enqueue", is_released=True
+            )
+            assert old.wait(END_SECONDS) == 0
+        enqueue(range(self._count))
+        app.close()  # a restore changes the cluster
+
+    def prove(self):
+        self._enqueue()
+        for name in PROGRAMS:
+            self._start(name, -1)
+        until = time.monotonic() + END_SECONDS
+        for round_ in count():
+            for turn, victim in enumerate(self._draw.sample([*PROGRAMS, "broker"], 5)):
+                self._await_work()
+                if self._options.restore and (round_, turn) == (0, 4):
+                    self._back_up_and_restore(round_)
+                self._kill(victim, round_)
+            is_upgraded = not self._options.released or round_ >= max(UPGRADED_IN_ROUND.values())
+            if (self._is_over() and is_upgraded) or time.monotonic() >= until:
+                break
+
+        results = [app.job(f"order-{at}").result(120) for at in range(self._count)]
+        for name in ("caller 0", "caller 1"):
+            self._processes[name].wait(120)
+        runs = Counter((it[1], it[2]) for it in lasting_notes() if it[0] == "ran")
+        print(
+            f"all {self._count:,} orders are done; kills: {dict(self._kills)}; {len(runs):,} steps,", end=" "
+        )
+        print(f"of which {sum(n > 1 for n in runs.values())} ran again before they were stored", end=", ")
+        print(f"and {sum(name == 'check' for _, name in runs)} were new")
+        return wrong(results)
 
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.orders", description=__doc__)
     parser.add_argument("--orders", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--approve", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--restore", action="store_true", help="replace the cluster by a backup of it")
+    parser.add_argument("--released", action="store_true", help="begin with the last released millpond")
+    parser.add_argument("--approve", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--enqueue", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.approve:
-        return approve(options.orders)
-    with tempfile.NamedTemporaryFile() as file, LocalCluster(brokers=3) as cluster:
-        os.environ |= {"ORDERS_FILE": file.name, "MILLPOND_BOOTSTRAP": cluster.bootstrap}
-        try:
-            found = prove(cluster, options.orders, random.Random(options.seed))
-        finally:
-            app.close()
+    if options.approve is not None:
+        return approve(range(options.approve, options.orders, 2))
+    if options.enqueue:
+        return enqueue(at for at in range(options.orders) if at % 4)
+    with ExitStack() as stack:
+        found = Run(stack, options).prove()
     print(*found[:20] or ["no stored step ran again, and no acknowledged signal was lost"], sep="\n")
     return int(bool(found))
 
