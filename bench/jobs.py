@@ -1,6 +1,7 @@
 """Jobs of each kind, beside a released version in the same run: `python -m bench.jobs`.
 
 Each version has one broker of its own, and one process that is caller and worker. The versions take turns.
+With `--dbos`, DBOS takes a turn too; `make bench-steps` installs it and its PostgreSQL.
 """
 
 from __future__ import annotations
@@ -14,20 +15,26 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-import millpond
 from millpond.tasks import App, current
 from millpond.testing import LocalCluster
+from millpond.wire.errors import CorruptBatch
+from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.header import MAGIC_COLUMNS, parse_header
 
 AT_ONCE: Final = 50
 BATCH_JOBS: Final = 200
+LONE_JOBS: Final = 20
 WAIT_SECONDS: Final = 120.0
 
 Run = Callable[[], Awaitable[int]]
 """Runs some jobs to their end, and returns how many."""
+Figures = dict[str, float]
+"""By the kind of job."""
 
 
 def kinds_of(app: App) -> dict[str, Run]:
@@ -40,6 +47,9 @@ def kinds_of(app: App) -> dict[str, Run]:
 
     @app.task(unique=True)
     async def unique(_key: str) -> None: ...
+
+    @app.task(queue="idle")
+    async def idle() -> None: ...
 
     @app.task
     async def steps() -> None:
@@ -68,6 +78,10 @@ def kinds_of(app: App) -> dict[str, Run]:
         await job.aresult(WAIT_SECONDS)
         return 1
 
+    async def cancelled() -> int:
+        await (await idle.aenqueue()).acancel()
+        return 1
+
     async def batch() -> int:
         sent = await plain.aenqueue_many([()] * BATCH_JOBS, then=plain.later())
         assert sent.then is not None, "it was given"
@@ -77,6 +91,7 @@ def kinds_of(app: App) -> dict[str, Run]:
     return {
         "plain": lambda: one(plain),
         "unique": lambda: one(unique, os.urandom(8).hex()),
+        "cancelled": cancelled,
         "ten steps": lambda: one(steps),
         "one signal": signalled,
         "one child": lambda: one(parent),
@@ -84,56 +99,120 @@ def kinds_of(app: App) -> dict[str, Run]:
     }
 
 
-async def records_in(client: millpond.Client) -> int:
-    """Count what the app's topics have ever stored. Scheduled messages are not among them."""
-    topics = [topic.name for topic in await client.admin.list_topics() if topic.name.startswith("tasks.")]
-    return sum([sum((await client.admin.list_offsets(topic, at="end")).values()) for topic in topics])
+def dbos_kinds(system: Any) -> dict[str, Run]:
+    """Its workflows start in the caller's process, without a queue, which is its quickest way."""
+    waiting: dict[str, asyncio.Event] = {}
+
+    async def waits() -> None:
+        waiting.setdefault(system.workflow_id, asyncio.Event()).set()
+        assert await system.recv_async("go", timeout_seconds=WAIT_SECONDS)
+
+    async def child() -> int:
+        return 1
+
+    async def parent() -> int:
+        return int(await child_workflow())
+
+    waiting_workflow, child_workflow, parent_workflow = (
+        system.workflow()(it) for it in (waits, child, parent)
+    )
+
+    async def signalled() -> int:
+        handle = await system.start_workflow_async(waiting_workflow)
+        await waiting.setdefault(handle.workflow_id, asyncio.Event()).wait()
+        await system.send_async(handle.workflow_id, True, "go")
+        await handle.get_result()
+        return 1
+
+    return {"one signal": signalled, "one child": parent_workflow}
 
 
-async def jobs_until(run: Run, until: float) -> int:
-    jobs = 0
-    while time.perf_counter() < until:
+def batches_in(data_dir: Path) -> int:
+    """Count the batches in all logs of a broker. On a cluster, each is one replicated write."""
+    count = 0
+    for segment in data_dir.glob("**/partitions/*/*.log"):
+        data, at = segment.read_bytes(), FRAME_BYTES
+        with suppress(CorruptBatch):  # the end of the file, or the space that is prepared for further batches
+            while (header := parse_header(data, at)).magic == MAGIC_COLUMNS:
+                count += 1
+                at += header.size_bytes + FRAME_BYTES
+    return count
+
+
+async def writes_of(run: Run, data_dir: Path) -> float:
+    """Return the writes for each job that has the broker to itself, so that it shares none."""
+    await asyncio.sleep(0.5)  # acknowledgements of earlier jobs are still on their way
+    before, jobs = batches_in(data_dir), 0
+    while jobs < LONE_JOBS:
         jobs += await run()
-    return jobs
+        await asyncio.sleep(0.05)
+    return (batches_in(data_dir) - before) / jobs
 
 
-async def measure(seconds: float) -> dict[str, tuple[float, float]]:
-    """Return the jobs a second and the records for each job, by kind, for the millpond of this process."""
-    figures = {}
-    async with LocalCluster() as cluster, millpond.connect(cluster.bootstrap) as client:
+async def rate_of(run: Run, seconds: float) -> float:
+    async def jobs_until(until: float) -> int:
+        jobs = 0
+        while time.perf_counter() < until:
+            jobs += await run()
+        return jobs
+
+    callers = max(2, AT_ONCE // await run())
+    began = time.perf_counter()
+    jobs = sum(await asyncio.gather(*(jobs_until(began + seconds) for _ in range(callers))))
+    return jobs / (time.perf_counter() - began)
+
+
+async def measure(options: argparse.Namespace) -> Figures:
+    """Measure the millpond of this process."""
+    async with LocalCluster() as cluster:
         app = App("bench", bootstrap=cluster.bootstrap, timeout=WAIT_SECONDS)
-        kinds = kinds_of(app)
-        async with app.running(concurrency=AT_ONCE):
+        kinds = {kind: run for kind, run in kinds_of(app).items() if kind in (options.only or (kind,))}
+        figures = {}
+        async with app.running(queues=["default"], concurrency=AT_ONCE):
             for kind, run in kinds.items():
-                callers = max(2, AT_ONCE // await run())
-                records, began = await records_in(client), time.perf_counter()
-                jobs = sum(await asyncio.gather(*(jobs_until(run, began + seconds) for _ in range(callers))))
-                rate = jobs / (time.perf_counter() - began)
-                figures[kind] = rate, (await records_in(client) - records) / jobs
+                await run()  # which creates its topics
+                figures[kind] = await (
+                    writes_of(run, cluster.data_dir) if options.writes else rate_of(run, options.seconds)
+                )
         app.close()
     return figures
 
 
-def measured_with(python_path: str, seconds: float) -> dict[str, list[float]]:
-    command = [sys.executable, "-P", __file__, "--alone", "--seconds", str(seconds)]
+async def measure_dbos(options: argparse.Namespace) -> Figures:
+    from bench.steps import configured_dbos  # noqa: PLC0415 - a released millpond runs without the other benchmarks
+
+    with tempfile.TemporaryDirectory() as directory, configured_dbos(Path(directory)) as system:
+        kinds = dbos_kinds(system)
+        system.launch()
+        return {kind: await rate_of(run, options.seconds) for kind, run in kinds.items()}
+
+
+def measured_with(python_path: str, system: str) -> Figures:
+    command = [sys.executable, "-P", __file__, *sys.argv[1:], "--alone", system]
     output = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": python_path})
-    figures: dict[str, list[float]] = json.loads(output)
+    figures: Figures = json.loads(output)
     return figures
 
 
-def compare(commit: str, rounds: int, seconds: float) -> None:
+def compare(options: argparse.Namespace) -> None:
     from tests.support.history import SOURCES, extract_source  # noqa: PLC0415 - `--alone` runs without the tests
 
     with tempfile.TemporaryDirectory() as directory:
-        extract_source(commit, Path(directory))
+        extract_source(options.commit, Path(directory))
         released = os.pathsep.join(str(Path(directory) / source) for source in SOURCES)
-        pairs = [(measured_with("", seconds), measured_with(released, seconds)) for _ in range(rounds)]
-    print(f"{'':16} {'jobs/s':>8} {commit:>9} {'ratio':>6} {'records':>8} {commit:>9}")
-    for kind in pairs[0][0]:
-        rate, records = (median(new[kind][at] for new, _ in pairs) for at in (0, 1))
-        old_rate, old_records = (median(old[kind][at] for _, old in pairs) for at in (0, 1))
-        ratio = median(new[kind][0] / old[kind][0] for new, old in pairs)
-        print(f"{kind:16} {rate:8,.0f} {old_rate:9,.0f} {ratio:6.2f} {records:8.1f} {old_records:9.1f}")
+        systems = {"today": ("", "millpond"), options.commit: (released, "millpond")}
+        if options.dbos:
+            systems["DBOS"] = str(Path(__file__).parents[1]), "dbos"
+        rounds = [{name: measured_with(*how) for name, how in systems.items()} for _ in range(options.rounds)]
+
+    print("writes for each job" if options.writes else "jobs a second", "and today's ratio to each")
+    for kind in rounds[0]["today"]:
+        cells = [f"{kind:16}"]
+        for name in (name for name in systems if kind in rounds[0][name]):
+            figure = median(each[name][kind] for each in rounds)
+            ratio = median(each["today"][kind] / each[name][kind] for each in rounds)
+            cells.append(f"{name} {figure:7,.1f}" + ("" if name == "today" else f" ({ratio:.2f})"))
+        print(*cells, sep="   ")
 
 
 def main() -> None:
@@ -141,12 +220,19 @@ def main() -> None:
     parser.add_argument("--commit", default="dcfd3290", help="the version to compare with")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="for each kind of job in a round")
-    parser.add_argument("--alone", action="store_true", help="only the installed version, once, as JSON")
+    parser.add_argument("--only", nargs="+", metavar="KIND", help="only these kinds of jobs")
+    parser.add_argument(
+        "--writes", action="store_true", help="count replicated writes in place of jobs a second"
+    )
+    parser.add_argument("--dbos", action="store_true", help="also compare signals and children with DBOS")
+    parser.add_argument("--alone", choices=("millpond", "dbos"), help="only this system, once, as JSON")
     options = parser.parse_args()
-    if options.alone:
-        print(json.dumps(asyncio.run(measure(options.seconds))))
-    else:
-        compare(options.commit, options.rounds, options.seconds)
+    if options.alone is None:
+        compare(options)
+        return
+    figures = asyncio.run(measure_dbos(options) if options.alone == "dbos" else measure(options))
+    print(json.dumps(figures), flush=True)
+    os._exit(0)  # the threads of DBOS would keep the process
 
 
 if __name__ == "__main__":

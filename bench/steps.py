@@ -73,40 +73,41 @@ async def millpond(_directory: Path) -> AsyncIterator[RunJob]:
             yield run
 
 
-@asynccontextmanager
-async def dbos(directory: Path) -> AsyncIterator[RunJob]:
-    """Its workflows start in the caller's process, without a queue, which is its quickest way."""
+@contextmanager
+def configured_dbos(directory: Path) -> Iterator[Any]:
+    """Yield the class `DBOS`, on a PostgreSQL of its own. The caller declares workflows, and launches it."""
     from dbos import DBOS  # noqa: PLC0415 - `make bench-steps` installs it
 
     (port,), data, user = free_ports(1), directory / "postgresql", None if os.geteuid() else "nobody"
     data.mkdir()
     if user:  # PostgreSQL does not run as root
-        directory.chmod(0o755)  # noqa: ASYNC240 - nothing else runs
+        directory.chmod(0o755)
         shutil.chown(data, user)
     options: dict[str, Any] = {"user": user, "cwd": data, "stdout": subprocess.DEVNULL}
-    subprocess.run(["initdb", "-U", "bench", "-A", "trust", data], check=True, **options)  # noqa: ASYNC221 - nothing else runs
+    subprocess.run(["initdb", "-U", "bench", "-A", "trust", data], check=True, **options)
     with running("postgres", "-D", str(data), "-h", "127.0.0.1", "-p", str(port), "-k", "", **options):
         until_listening(port)
-        await asyncio.sleep(1)
+        time.sleep(1)
         url = f"postgresql://bench@127.0.0.1:{port}/bench"
-        DBOS(
-            config={
-                "name": "bench",
-                "system_database_url": url,
-                "log_level": "ERROR",
-            }
-        )
-        step = DBOS.step()(echo)
+        DBOS(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
+        try:
+            yield DBOS
+        finally:
+            DBOS.destroy()
 
-        @DBOS.workflow()
+
+@asynccontextmanager
+async def dbos(directory: Path) -> AsyncIterator[RunJob]:
+    """Its workflows start in the caller's process, without a queue, which is its quickest way."""
+    with configured_dbos(directory) as system:
+        step = system.step()(echo)
+
         async def job() -> int:
             return sum([await step(at) for at in range(STEPS)])
 
-        DBOS.launch()
-        try:
-            yield job
-        finally:
-            DBOS.destroy()
+        workflow = system.workflow()(job)
+        system.launch()
+        yield workflow
 
 
 @asynccontextmanager
