@@ -93,16 +93,9 @@ def with_owned(status: Status, **changes: Any) -> Status:
     return replace(status, owned=replace(owned_of(status), **changes))
 
 
-def may_be_with_released_worker(status: Status) -> bool:
-    """Whether a released worker may be running a job, and may still give it another message."""
-    return status.owned is None and status.phase in ("open", "failing") and not status.is_suspended
-
-
 def with_watcher(status: Status, watcher: Watcher) -> Status:
     """Make a job tell a watcher of its end. If it stays as it is, the watcher's checks find out (rule J6)."""
     watchers = owned_of(status).watchers
-    if may_be_with_released_worker(status):
-        return status
     if watcher in watchers or (len(watchers) >= WATCHERS_MAX and not status.is_final):
         return status
     is_adopted = status.is_adopted or status.call.member != watcher.member

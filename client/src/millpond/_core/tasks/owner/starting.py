@@ -37,7 +37,6 @@ from millpond._core.tasks.owner.records import (
     described,
     load,
     may_be_scheduled,
-    may_be_with_released_worker,
     owned_of,
     planned,
     posting,
@@ -189,8 +188,6 @@ def _stands_for(change: Change, status: Status, call: Call, request: Request) ->
 
 def _found_by_id(change: Change, status: Status, call: Call, request: Request) -> Answer:
     if call.is_debounced and request.is_named and not status.is_final:
-        if _cannot_take_edit(status):
-            return Later()
         change.partition.check_room()
         return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
     if request.watcher is not None:
@@ -252,11 +249,6 @@ def _is_replaceable(status: Status) -> bool:
     is_waiting = status.phase in ("held", "open") and not status.has_begun and status.cancel_ms is None
     is_fenced = bool(call.token)  # the first delivery of a plain message would not ask the owner
     return is_waiting and is_fenced and not (status.has_steps or call.is_fixed or call.batch_size is not None)
-
-
-def _cannot_take_edit(status: Status) -> bool:
-    """Whether a debounced call has to wait until a released worker has stored the job's end (rule J9)."""
-    return may_be_with_released_worker(status) and not _is_replaceable(status)
 
 
 def _debounce(change: Change, status: Status, call: Call, request: Request) -> Accepted | None:
@@ -336,8 +328,6 @@ def _offer(change: Change, command: Offer) -> Answer:
     if call is None:
         _watch(change, status, request)
         return Accepted(command.job)
-    if call.is_unique and _cannot_take_edit(status):
-        return Later()
     found = _debounce(change, status, call, request)
     return Vacated() if found is None else _note(change, call, request, found)
 
