@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner import steps
-from millpond._core.tasks.owner.commands import Done, Overwrite, decode_client_command
+from millpond._core.tasks.owner.commands import Done, Overwrite, Refused, decode_client_command
 from millpond._core.tasks.port import ABSENT, Port, Stored, page_of
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, LeaseLost, OperationTimeout
@@ -193,8 +193,12 @@ class Process:
             keys.put(write)
         except Forbidden:  # as a leader does, ask the owner
             command = Overwrite(write.key.removeprefix(JOB), write.value, write.if_version)
-            if not isinstance(owner.decide(command), Done):
+            if write.if_version != keys.get(write.key).version or isinstance(
+                answer := owner.decide(command), Refused
+            ):
                 raise
+            if not isinstance(answer, Done):
+                return keys.get(write.key)
             self.world.counts["released writes that an owner took"] += 1
             return Stored(write.value, write.if_version)
         if keys.version != version:

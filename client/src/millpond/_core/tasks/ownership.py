@@ -110,5 +110,7 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """The job that this call has got."""
     has_released_steps: bool = False
     """Whether a released SDK may have stored steps that are not imported yet (rule J9)."""
+    is_doubted: bool = False
+    """Whether a released reader has missed the job's message, so that the owner looks for it at once."""
     journal: Raw = NULL
     """The small journal of a job that sleeps or has ended, unless that has a key (see `owner.steps`)."""

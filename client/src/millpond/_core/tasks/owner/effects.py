@@ -104,6 +104,8 @@ def effects_of(change: Change, status: Status) -> tuple[list[Effect], int]:
 
     effects += owed_effects(status, owned)
     if not status.is_final:
+        if owned.is_doubted and status.has_message:
+            effects.append(Find(message_name(status), status.stamp))
         return effects, min(due_ms, timer_of(status, owned))
     if owned.edit_ms is not None and not effects:
         edit = edit_of(change, status.call.id)

@@ -219,9 +219,8 @@ def _performed(change: Change, performed: Performed) -> None:
             save(change, with_owned(status, stale=tuple(it for it in owned.stale if it != effect.message)))
         case Withdraw() if isinstance(outcome, Searched):
             _after_withdrawal(change, status, effect, outcome)
-        case Find() if isinstance(outcome, Searched) and status.stamp == effect.stamp and not status.is_final:
-            if outcome.sighting is not None or not may_be_scheduled(status):
-                ending.reconciled(change, status, outcome.sighting)
+        case Find() if isinstance(outcome, Searched):
+            _after_search(change, status, effect, outcome.sighting)
         case Send() if not isinstance(outcome, Posted | Unsure | Searched):
             _after_send(change, status, effect, outcome)
 
@@ -244,6 +243,14 @@ def _after_post(change: Change, status: Status, outcome: Outcome) -> None:
             ending.end(change, status.ended("expired", change.now_ms))
     else:  # the message may have arrived, so the next one must not have the same key
         save(change, posting(change, status))
+
+
+def _after_search(change: Change, status: Status, effect: Find, sighting: Sighting | None) -> None:
+    if owned_of(status).is_doubted:
+        status = save(change, with_owned(status, is_doubted=False))
+    is_current = status.stamp == effect.stamp and not status.is_final
+    if is_current and (sighting is not None or not may_be_scheduled(status)):
+        ending.reconciled(change, status, sighting)
 
 
 def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome: Searched) -> None:

@@ -11,11 +11,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from millpond._core.tasks.owner.change import Change
-from millpond._core.tasks.owner.commands import Answer, Done, Overtaken, Overwrite
+from millpond._core.tasks.owner.commands import Answer, Done, Later, Overtaken, Overwrite
 from millpond._core.tasks.owner.ending import BULK_MS, end
-from millpond._core.tasks.owner.records import load, save, with_owned
+from millpond._core.tasks.owner.records import load, owned_of, save, with_owned
 from millpond._core.tasks.owner.steps import Steps
-from millpond._core.tasks.status import Status, decode_status
+from millpond._core.tasks.status import Status, decode_status, has_expired
 from millpond.wire.jobs import owned_job_error
 
 
@@ -26,6 +26,11 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
     if kept is None or stored is None or kept.version != command.version:
         return Overtaken()
     written = decode_status(command.value)
+    if _has_missed_message(stored, written):
+        # After a refusal, the reader would report the job as expired, although a lost message is posted again.
+        if not owned_of(stored).is_doubted:
+            save(change, with_owned(stored, is_doubted=True))
+        return Later()
     if not _is_about_released_message(stored, written) or _begins_attempt(stored, written):
         raise owned_job_error()
 
@@ -44,6 +49,13 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
     elif status != stored:
         save(change, status)
     return Done()
+
+
+def _has_missed_message(stored: Status, written: Status) -> bool:
+    """Whether a released reader takes a job for expired because it has not found its owned message."""
+    if stored.is_final or not stored.has_owned_message or written.phase != "expired":
+        return False
+    return not has_expired(stored.call, written.finished_ms or 0)
 
 
 def _is_about_released_message(stored: Status, written: Status) -> bool:
