@@ -66,8 +66,7 @@ async def handle(jobs: Jobs, errand: Call) -> bool:
         case "edit":
             return await _enqueue_edit(jobs, _decode_edit(errand.arguments))
         case "wake":
-            await _wake(jobs, _decode_wake(errand.arguments))
-            return True
+            return await _wake(jobs, _decode_wake(errand.arguments))
     return False  # it is for a later millpond
 
 
@@ -94,11 +93,11 @@ async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
     return True
 
 
-async def _wake(jobs: Jobs, wanted: _Wake) -> None:
+async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
     port, entry = jobs.port, wanted.entry
     (stored,) = await port.get([JOB + wanted.job])
     if (status := status_in(stored)) is None or run_of(status.call) != wanted.run:
-        return
+        return True
     if wanted.timer and status.call.token != wanted.timer:
         with suppress(Forbidden):  # it then comes once, in vain
             await port.unschedule(wanted.lane, wanted.timer)
@@ -114,10 +113,13 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> None:
                 await import_journal(port, status.call, is_last=True)
         elif is_unchanged or status.cancel_ms is not None:
             await jobs.cancel(wanted.job, wanted.lane)
-        elif entry is not None and entry.state != "sent":
+        elif entry is not None and entry.state != "sent":  # its children have ended
+            if status.owned is None and not status.is_suspended:
+                return False  # a released worker may be about to suspend it, and not know of that
             await ask(port, Wake(wanted.job))
         elif entry is not None and has_released_steps:
             if entry.index == (await whole_journal(port, status)).generation:
                 with suppress(InvalidRequest):  # its wait has timed out
                     await jobs.signal(wanted.job, wanted.lane, name=entry.name, value=bytes(entry.value))
             await ask(port, Wake(wanted.job))
+    return True
