@@ -132,13 +132,17 @@ class Pass:
             return
         if not self._has_all_slots:
             await self._store(jobs, takes_over=self._has_rival and self._page is None)
+        await self._import(jobs)
+        self._note_loaded()
+
+    async def _import(self, jobs: Jobs) -> None:
+        """Give the owner what released SDKs have stored of the job's steps, if they may have."""
         assert self._page is not None, "the owner has answered"
         if self._may_have_released_steps:
             # Released callers can store further signals until the job has an owned message.
             is_last = self._page.has_released_steps and self._call.is_owned
             if await import_journal(jobs.port, self._call, self.journal, is_last=is_last):
                 await self._store(jobs)
-        self._note_loaded()
 
     def _note_loaded(self) -> None:
         self.is_loaded, self._stored_names = True, len(self.journal.steps)
@@ -235,7 +239,11 @@ class Pass:
         entry = Entry(name, "waiting", now_ms, "signal", now_ms, until_ms)
         if name not in journal.signals or name in journal.steps:
             entry = self._begin_wait(entry)
-        if name not in journal.signals and entry.until_ms is not None and now_ms >= entry.until_ms:
+        is_overdue = entry.until_ms is not None and now_ms >= entry.until_ms
+        if is_overdue and name not in journal.signals and not self._call.is_owned:
+            await self.flush(jobs)  # from then on, the owner lets no released caller confirm a signal
+            await self._import(jobs)
+        if is_overdue and name not in journal.signals:
             self.pending.append(replace(entry, state="timed_out", at_ms=now_ms))
             await self.flush(jobs)
         if name in journal.signals:

@@ -36,8 +36,8 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
 
     status = _merged(stored, written)
     # A released caller confirms its signal by writing the status unchanged. It would report that its signal
-    # counts, although the owner may have an earlier one of the same name.
-    if status == stored and Steps.of(change, stored).head.signals:
+    # counts, although the owner may have an earlier one of the same name, or its timeout.
+    if status == stored and Steps.of(change, stored).head.has_signal_states:
         raise owned_job_error()
     if status.cancel_ms != stored.cancel_ms:  # the writer may die before it has withdrawn the message
         status = replace(status, withdraw_ms=change.now_ms + BULK_MS)

@@ -21,6 +21,7 @@ from millpond._core.tasks.owner.commands import (
     Later,
     Overtaken,
     ReadSteps,
+    Refused,
     Signal,
     Signalled,
     Store,
@@ -280,7 +281,10 @@ def signal(change: Change, command: Signal) -> Answer:
     is_late = known is not None and known.until_ms is not None and known.until_ms <= change.now_ms
     if status.is_final or is_late or (known is not None and known.state == "timed_out"):
         why = f"job {command.job} is {View(status).state}" if status.is_final else "its wait has timed out"
-        raise InvalidRequest(reason=f"the signal {name!r} comes too late: {why}")
+        if is_late and owned_of(status).has_released_steps and not status.is_final:
+            steps.note_refusal(name)
+            steps.save()
+        return Refused.of(InvalidRequest(reason=f"the signal {name!r} comes too late: {why}"))
     if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > JOURNAL_BYTES_MAX:
         raise InvalidRequest(reason=f"job {command.job} has as many signals, or bytes of steps, as it may")
     change.partition.check_room()
