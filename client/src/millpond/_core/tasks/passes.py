@@ -24,7 +24,7 @@ from millpond._core.tasks.journal import (
 )
 from millpond._core.tasks.owner.commands import Delivery, Enqueue, Page, Store
 from millpond._core.tasks.ownership import Watcher
-from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.released.journals import fence_released_pass, import_journal
 from millpond._core.tasks.status import JOB, Status, status_in
 from millpond.wire.errors import InvalidArguments, InvalidRequest
 
@@ -76,6 +76,9 @@ class Pass:
         """How far the owner's clock is ahead of this one at least, or behind it. Waits go by the owner's."""
         self._attempt = attempt
         self._has_rival = has_rival
+        ended_attempts = 0 if admission.status is None else admission.status.attempts
+        # The last worker has lost its lease without a word. If that was a released one, no owner stops it.
+        self._may_have_released_rival = has_rival and not call.is_owned and attempt - 1 > ended_attempts
         self._names: set[str] = set()
         self._new = 0
         self._stored_names = 0
@@ -132,6 +135,8 @@ class Pass:
             return
         if not self._has_all_slots:
             await self._store(jobs, takes_over=self._has_rival and self._page is None)
+        if self._may_have_released_rival:
+            await fence_released_pass(jobs.port, self._call)
         await self._import(jobs)
         self._note_loaded()
 

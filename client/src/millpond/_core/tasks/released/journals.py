@@ -12,11 +12,12 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask, read_journal
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import Call, encode
 from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.journal import Entry, Journal, first_slot_of, run_of
 from millpond._core.tasks.owner.commands import Import
-from millpond._core.tasks.port import Port
+from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, too_many_conflicts
+from millpond._core.tasks.status import FAILED_MS
 
 READ_SLOTS: Final = (4, 1000)
 """How many slots the first read asks for, and the most that a later one does."""
@@ -69,6 +70,20 @@ def _entries_of(journal: Journal) -> Iterator[Entry]:
 async def entries_of_released(port: Port, call: Call) -> list[Entry]:
     """Return what a released SDK has stored of a job's steps."""
     return list(_entries_of(await _read(port, call)))
+
+
+async def fence_released_pass(port: Port, call: Call) -> None:
+    """Take the next slot, as a released successor would. A released pass that still runs then stops."""
+    until_ms = port.now_ms() + FAILED_MS
+    value = encode(
+        {"entries": [], "until_ms": until_ms, "writer": port.new_id(), "message": call.message_key}
+    )
+    for _ in range(ROUNDS_MAX):
+        key = _slot_key(run_of(call), (await _read(port, call)).slots)
+        (stored,) = await port.put([Put(key, value, 0, FAILED_MS)])
+        if stored.value == value:
+            return
+    raise too_many_conflicts()
 
 
 async def import_journal(port: Port, call: Call, known: Journal | None = None, *, is_last: bool) -> bool:
