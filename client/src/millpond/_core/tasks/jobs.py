@@ -37,7 +37,7 @@ from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import Request, Watcher
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
 from millpond._core.tasks.released.journals import import_journal
-from millpond._core.tasks.released.notes import found_by_released
+from millpond._core.tasks.released.notes import after_released_edit, found_by_released
 from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
 from millpond.wire.errors import (
     Forbidden,
@@ -105,6 +105,8 @@ class Jobs:
         if not (is_named or is_stored or call.key):
             await self.send([call])
             return Enqueued(call.id, is_new=True)
+        if call.is_debounced and not is_stored:
+            call = await after_released_edit(self.port, call)
         request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
         return (await self.enqueue_owned([Enqueue(call.id, call, request)]))[0]
 

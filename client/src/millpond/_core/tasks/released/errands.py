@@ -20,6 +20,7 @@ from millpond._core.tasks.journal import Entry, run_of
 from millpond._core.tasks.owner.commands import Enqueue, Wake
 from millpond._core.tasks.port import update
 from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.released.notes import LatestEdit, decode_latest_edit, latest_edit_key
 from millpond._core.tasks.status import FAILED_MS, JOB, status_in
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownJob
 
@@ -28,20 +29,6 @@ class _Edit(Struct, frozen=True):
     call: Call
     number: int
     """It orders the edits of one millisecond."""
-
-
-class _Latest(Struct, frozen=True):
-    """The latest edit of a job. A released caller reads it to learn which job its call has got."""
-
-    order: tuple[int, int] = (0, 0)
-    job: str = ""
-    """It is empty while the edit waits."""
-    errand: tuple[str, str] | None = None
-    after: str = ""
-    """The job for whose end it waits, or has waited."""
-
-    def outdates(self, order: tuple[int, int]) -> bool:
-        return (self.order, bool(self.job)) > (order, False)
 
 
 class _Wake(Struct, frozen=True):
@@ -56,7 +43,6 @@ class _Wake(Struct, frozen=True):
 
 
 _decode_edit: Final = json.Decoder(_Edit).decode
-_decode_latest: Final = json.Decoder(_Latest).decode
 _decode_wake: Final = json.Decoder(_Wake).decode
 
 
@@ -72,9 +58,9 @@ async def handle(jobs: Jobs, errand: Call) -> bool:
 
 async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
     call, port = edit.call, jobs.port
-    key, order = f"edit:{call.key or call.id}", (call.enqueued_ms, edit.number)
+    key, order = latest_edit_key(call), (call.enqueued_ms, edit.number)
     (stored,) = await port.get([key])
-    latest = _decode_latest(stored.value or b"{}")
+    latest = decode_latest_edit(stored.value or b"{}")
     if latest.outdates(order):
         return True
     with suppress(UnknownJob):
@@ -86,8 +72,8 @@ async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
     (job,) = await jobs.enqueue_owned([Enqueue(call.id, call, request)])
 
     def with_job(value: bytes | None) -> bytes | None:
-        known = _decode_latest(value or b"{}")
-        return None if known.outdates(order) else encode(_Latest(order, job.id, after=known.after))
+        known = decode_latest_edit(value or b"{}")
+        return None if known.outdates(order) else encode(LatestEdit(order, job.id, after=known.after))
 
     await update(port, key, with_job, stored, FAILED_MS)
     return True

@@ -1,12 +1,46 @@
-"""The keys in which released SDKs have noted which other job stands for a call."""
+"""The keys in which released SDKs have noted which other job stands for a call, or which call waits."""
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
+from typing import Final
 
+from msgspec import Struct, json
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import Call
 from millpond._core.tasks.owner.commands import Enqueue
 from millpond._core.tasks.port import Port
+
+
+class LatestEdit(Struct, frozen=True):
+    """The latest edit of a job. A released caller reads it to learn which job its call has got."""
+
+    order: tuple[int, int] = (0, 0)
+    job: str = ""
+    """It is empty while the edit waits."""
+    errand: tuple[str, str] | None = None
+    after: str = ""
+    """The job for whose end it waits, or has waited."""
+
+    def outdates(self, order: tuple[int, int]) -> bool:
+        return (self.order, bool(self.job)) > (order, False)
+
+
+decode_latest_edit: Final = json.Decoder(LatestEdit).decode
+
+
+def latest_edit_key(call: Call) -> str:
+    """Return the key of the `LatestEdit` for a debounced call."""
+    return f"edit:{call.key or call.id}"
+
+
+async def after_released_edit(port: Port, call: Call) -> Call:
+    """Give a new debounced call a time after that of a released caller's edit, whatever its clock said."""
+    (stored,) = await port.get([latest_edit_key(call)])
+    latest_ms, _ = decode_latest_edit(stored.value or b"{}").order
+    return replace(call, enqueued_ms=max(call.enqueued_ms, latest_ms + 1))
 
 
 def found_key(job: str, enqueued_ms: int) -> str:
