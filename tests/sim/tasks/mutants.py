@@ -39,7 +39,7 @@ def _code_replaced(function, code):
 
 MUTANTS = {
     "a dead caller is never given up": Mutant(
-        judge.ENDS, batches.member_missing, "_expire(change, status, _UNSENT)", "pass"
+        judge.ENDS, batches.member_missing, "_expire(change, status, UNSENT)", "pass"
     ),
     "an ending overwrites a final state": Mutant(
         judge.ONE_END, running.finish, "if status.is_final:\n        return described(status)", "pass"

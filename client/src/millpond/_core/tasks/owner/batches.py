@@ -50,7 +50,8 @@ SILENT_MS: Final = 60_000
 CHECKED_GROUPS_MAX: Final = 16
 """Of a job that waits in many steps side by side, only the first groups are checked."""
 
-_UNSENT: Final = "not all jobs of its batch were enqueued"
+UNSENT: Final = "not all jobs of its batch were enqueued"
+"""Why a continuation has expired whose caller has died."""
 
 
 def hold(change: Change, command: Hold) -> Answer:
@@ -191,7 +192,7 @@ def member_missing(change: Change, status: Status, watch: Watch, *, was_sent: bo
         reason = f"job {watch.job} of its batch has ended without a result, and can no longer be retried"
         _expire(change, status, reason)
     elif watcher.member.index >= group.sent and change.now_ms >= group.give_up_ms:
-        _expire(change, status, _UNSENT)
+        _expire(change, status, UNSENT)
 
 
 def _expire(change: Change, status: Status, reason: str) -> None:

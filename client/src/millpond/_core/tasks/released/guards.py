@@ -17,8 +17,8 @@ from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import Record, change_record, jobs_in, read_record
 from millpond._core.tasks.call import NULL, Call, Member, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.owner.batches import SILENT_MS
-from millpond._core.tasks.owner.commands import Wake
+from millpond._core.tasks.owner.batches import SILENT_MS, UNSENT
+from millpond._core.tasks.owner.commands import Hold, Wake
 from millpond._core.tasks.released.members import count_members, first_uncounted
 from millpond._core.tasks.status import BATCH_INCOMPLETE, FAILED_MS, JOB, Failure, Status, put_of, status_in
 from millpond.wire.errors import Forbidden, UnknownJob
@@ -67,7 +67,9 @@ class Guards:
 
     async def _guard(self, guard: Call) -> float | None:
         then, version = await self._read(guard.id)  # before the record, which a new caller changes first
-        if then is not None and not _is_guarded(then):
+        if then is not None and _waits_for_caller(then):
+            await self._tell_owner(guard, then)
+        elif then is not None and not _is_guarded(then):
             if then.call.token:
                 with suppress(Forbidden):  # the spare then comes once, in vain
                     await self._port.unschedule(guard.lane, f"spare-{guard.id}")
@@ -79,6 +81,20 @@ class Guards:
                 return 0.0
             await self._send_again(guard)
         return None
+
+    async def _tell_owner(self, guard: Call, then: Status) -> None:
+        """Say how far a released caller has got with a batch that today's SDK has begun."""
+        if (record := await read_record(self._port, guard.id)) is None or record.is_cancelled:
+            return
+        is_sending = not record.is_sent and self._port.now_ms() - record.sent_ms < SILENT_MS
+        if is_sending or record.is_sent:
+            request = self._jobs.request()
+            hold = Hold(
+                guard.id, then.call, request, record.enqueued_ms, record.collects, record.sent, is_first=True
+            )
+            await ask(self._port, hold)
+        if is_sending:
+            await self._send_again(guard)
 
     async def _check(self, record: Record, then: Status, version: int) -> bool:
         """Look at one chunk of members. Returns whether to go on at once."""
@@ -94,7 +110,7 @@ class Guards:
             status = await self._status_of(job, record.lane)
             if status is None and index >= record.sent:
                 if await self._give_up(record):
-                    await self._expire(then, version, "not all jobs of its batch were enqueued")
+                    await self._expire(then, version, UNSENT)
                 break
             if not _counts(status, collects=record.collects):
                 if status is None or status.is_forgotten(self._port.now_ms()):
@@ -161,6 +177,14 @@ class Guards:
             await ask(self._port, Wake(then.call.id, ends_batch=True, checks=True))
         elif status_in((await self._port.put([put_of(expired, version, now_ms)]))[0]) == expired:
             self._tell(expired)
+
+
+def _waits_for_caller(then: Status) -> bool:
+    """Whether an owner counts a continuation's members, or has given it up because its caller was silent."""
+    if then.owned is None or not (then.owned.awaits_batch and then.owned.has_groups):
+        return False
+    is_given_up = then.phase == "expired" and bool(then.errors) and then.errors[-1].message == UNSENT
+    return is_given_up or then.phase == "held"
 
 
 def _is_guarded(then: Status) -> bool:
