@@ -59,7 +59,7 @@ async def with_steps(port: Port, view: View) -> JobInfo:
 async def whole_journal(port: Port, status: Status, *, imports: bool = False) -> Journal:
     """Return a job's journal, with what a released SDK has stored. With `imports`, the owner gets it."""
     call, owned = status.call, status.owned
-    is_released = owned is None or owned.has_released_steps
+    is_released = owned is None or owned.has_released_steps or status.has_released_message
     if is_released and imports:
         await import_journal(port, call, is_last=True)
     journal = await read_journal(port, call) if owned is not None or imports else Journal(call)

@@ -134,6 +134,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.owned is not None and bool(self.owned.token) and self.owned.token == self.call.token
 
     @property
+    def has_released_message(self) -> bool:
+        """Whether the job's latest message is one that released workers run without asking the owner."""
+        return self.has_message and not self.has_owned_message
+
+    @property
     def is_tentative(self) -> bool:
         """Whether the record of a new job may still go: its unique key is taken, or its queue refuses it."""
         if self.owned is None or self.phase != "held":

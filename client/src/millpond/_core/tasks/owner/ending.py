@@ -109,7 +109,11 @@ def cancel(change: Change, command: Cancel) -> Answer:
         status = save(change, with_owned(status, edit_ms=None))
     if not status.is_final:
         change.require("consume" if status.has_message else "send", status.call)
-        if not (command.has_imported or command.is_child) and lacks_import(change, status):
+        # A released worker may have started children that the owner does not know of.
+        may_lack_children = status.has_steps and status.has_released_message
+        if not (command.has_imported or command.is_child) and (
+            lacks_import(change, status) or may_lack_children
+        ):
             return Unconverted()
         status = _cancelling(change, status, withdraws=command.withdraws)
 

@@ -406,7 +406,7 @@ def retry(change: Change, command: Retry) -> Answer:
         steps.drop(drop.names)
         steps.append([drop.entry])
         steps.save()
-    if status.owned is None and status.attempts:  # a released worker that dies leaves no sign of its steps
+    elif status.attempts and status.has_released_message:  # a released worker may have stored steps unseen
         status = with_owned(status, has_released_steps=True)
     apply_again(change, status, "retry", request)
     return Later()
