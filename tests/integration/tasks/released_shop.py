@@ -26,6 +26,7 @@ def declare(app, charge):
         elif name == "running":
             print('"running"', flush=True)
             sys.stdin.readline()
+            current().wait("go", timeout=0)
         elif name == "signalled":
             current().wait("go")
         return name

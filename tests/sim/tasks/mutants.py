@@ -79,7 +79,7 @@ STEP_MUTANTS = {
     ),
     "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> FRESH_MS <<", "> 10**12 <<"),
     "a second signal counts": Mutant(
-        steps.SIGNALS, running.signal, "Signalled(known.digest == digest_of(value))", "Signalled(True)"
+        steps.SIGNALS, running.signal, "known.digest == digest_of(value)", "True"
     ),
     "an owner refuses every released write": Mutant(
         judge.STORED, overwriting._is_about_released_message, "return written.has_message", "return False"

@@ -17,20 +17,17 @@ from msgspec import Struct
 
 from millpond._core.tasks.call import TaskInfo
 from millpond._core.tasks.port import Repeated
+from millpond._core.tasks.released.workers import GONE_MS, STORES_STARTS
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, next_run, times_of
 
 BEAT_MS: Final = 20_000
 """How often a worker says that its release still runs."""
-GONE_MS: Final = 120_000
-"""After this time without a word, a worker counts as dead."""
 SETTLE_MS: Final = 600_000
 """How long after a change the runs of a schedule are checked."""
 SPEAKERS: Final = 3
 """How many workers speak for a release. Its others only read, until a place is free."""
 RELEASES_MAX: Final = 200
 """Beyond this number, the oldest releases without a worker are forgotten."""
-STORES_STARTS: Final = "s-"
-"""Begins the name of a release whose workers store the start of each job without retries."""
 UNHEARD_MS: Final = 2 * GONE_MS
 """How long after its release was last heard a worker may still have begun a job, by anybody's clock."""
 

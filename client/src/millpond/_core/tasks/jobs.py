@@ -36,8 +36,9 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import Request, Watcher
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
-from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.released.journals import copy_signal, import_journal
 from millpond._core.tasks.released.notes import after_released_edit, found_by_released
+from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
 from millpond.wire.errors import (
     Forbidden,
@@ -345,4 +346,8 @@ class Jobs:
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
+        if answer.counts and answer.released_call is not None:
+            workers = await running_workers(self.port)
+            if workers.has_released or not workers.has_todays:
+                await copy_signal(self.port, answer.released_call, name, value)
         return answer.counts

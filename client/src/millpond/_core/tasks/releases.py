@@ -8,9 +8,10 @@ from typing import Final
 from msgspec import Struct, json, structs
 
 from millpond._core.tasks.call import TaskInfo, encode
-from millpond._core.tasks.deploys import BEAT_MS, GONE_MS, STORES_STARTS, UNHEARD_MS, Deploys, first_name
+from millpond._core.tasks.deploys import BEAT_MS, UNHEARD_MS, Deploys, first_name
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts, update
+from millpond._core.tasks.released.workers import DEPLOYS_KEY, GONE_MS, LEVEL_10_KEY, STORES_STARTS
 from millpond._core.tasks.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat
 from millpond.wire.errors import Forbidden, UnknownTask
@@ -22,8 +23,6 @@ AGAIN_MS: Final = 300_000
 NAMED_MAX: Final = 10
 """How many tasks a warning names."""
 
-_DEPLOYS: Final = "deploys"
-_EARLIER: Final = "releases"
 _TASKS: Final = "tasks"
 
 
@@ -79,7 +78,7 @@ class Declarer:
     async def declare(self) -> None:
         """Say that this worker lives, and bring the schedules that it answers for up to date."""
         port, is_start = self._port, not self._has_declared
-        stored, by_earlier = await port.get([_DEPLOYS, _EARLIER])
+        stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
         earlier = _decode_earlier(by_earlier.value or b"{}")
         name = self._release or self._name_release(
             [*_decode_deploys(stored.value or b"{}").wanted, *earlier.current]
@@ -95,7 +94,7 @@ class Declarer:
             self._follow_earlier(known, earlier, now_ms)
             return encode(known)
 
-        known = _decode_deploys(await update(port, _DEPLOYS, decide, stored) or b"{}")
+        known = _decode_deploys(await update(port, DEPLOYS_KEY, decide, stored) or b"{}")
         release = known.releases[name]
         is_checking = any(plan.unchecked_ms for plan in known.decided_by(name).values())
         is_due = port.now_ms() - release.applied_ms >= (BEAT_MS if is_checking else AGAIN_MS)
@@ -125,7 +124,7 @@ class Declarer:
             known.leave(self._release, self._worker, self._port.now_ms())
             return encode(known)
 
-        await update(self._port, _DEPLOYS, without_this)
+        await update(self._port, DEPLOYS_KEY, without_this)
 
     def _follow_earlier(self, known: Deploys, earlier: _Earlier, now_ms: int) -> None:
         """Undo what workers of an earlier millpond have removed, and remove what they have left behind."""
@@ -151,7 +150,7 @@ class Declarer:
             earlier.schedules |= dict.fromkeys(known.wanted, began_ms)
             return None if value is None else encode(earlier)
 
-        await update(port, _EARLIER, with_wanted)
+        await update(port, LEVEL_10_KEY, with_wanted)
         await port.together([repeat(port, task) for task in periodic])
         await port.together([self._remove(known, *name.split("/", 1)) for name in known.removed])
         jobs, now_ms = Jobs(port, is_worker=True), port.now_ms()
@@ -168,7 +167,7 @@ class Declarer:
                 latest.doubt(began_ms, port.now_ms())
             return encode(latest)
 
-        await update(port, _DEPLOYS, note)
+        await update(port, DEPLOYS_KEY, note)
 
     async def _remove(self, known: Deploys, queue: str, key: str) -> None:
         has_moved = any(key == key_of_ticks(it) for task in self._served for it in (task.name, *task.aliases))
@@ -206,7 +205,7 @@ class Declarer:
             await self._store_own_tasks()
         for _ in range(ROUNDS_MAX):
             (listed,) = await port.get([_TASKS])
-            (deploys,) = await port.get([_DEPLOYS])
+            (deploys,) = await port.get([DEPLOYS_KEY])
             known = _decode_deploys(deploys.value or b"{}")
             lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
             value = self._encode_list(_united_tasks(known, listed, lists, keeps_all=keeps_all))
@@ -247,7 +246,7 @@ def _ticks_in(known: Deploys) -> list[object]:
 
 async def last_unstored_start_ms(port: Port) -> int:
     """Return until when workers of an earlier millpond may have begun jobs, without storing their starts."""
-    stored, by_earlier = await port.get([_DEPLOYS, _EARLIER])
+    stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
     earlier = _decode_earlier(by_earlier.value or b"{}")
     times = [at_ms + UNHEARD_MS for at_ms in earlier.seen_ms.values()]
     return max([_decode_deploys(stored.value or b"{}").last_unstored_start_ms, *times])

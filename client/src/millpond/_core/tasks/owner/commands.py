@@ -365,6 +365,8 @@ class Signalled(_Answer, frozen=True):
     """The signal is stored. It does not count if an earlier one had another value."""
 
     counts: bool
+    released_call: Call | None = None
+    """The job's call without its arguments, if a released worker may get its message and miss the signal."""
 
 
 class Page(_Answer, frozen=True):

@@ -8,7 +8,13 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call
 from millpond._core.tasks.endings import after_attempt
-from millpond._core.tasks.journal import JOURNAL_BYTES_MAX, STEPS_MAX, Entry, digest_of, journal_too_large
+from millpond._core.tasks.journal import (
+    JOURNAL_BYTES_MAX,
+    STEPS_MAX,
+    Entry,
+    digest_of,
+    journal_too_large,
+)
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
     Admitted,
@@ -276,8 +282,10 @@ def signal(change: Change, command: Signal) -> Answer:
 
     steps = Steps.of(change, status)
     known = steps.signal(name)
+    may_be_missed = status.has_released_message and not (status.is_final or status.is_suspended)
+    released_call = without_values(status).call if may_be_missed else None
     if known is not None and known.state == "sent":
-        return Signalled(known.digest == digest_of(value))
+        return Signalled(known.digest == digest_of(value), released_call)
     is_late = known is not None and known.until_ms is not None and known.until_ms <= change.now_ms
     if status.is_final or is_late or (known is not None and known.state == "timed_out"):
         why = f"job {command.job} is {View(status).state}" if status.is_final else "its wait has timed out"
@@ -292,7 +300,7 @@ def signal(change: Change, command: Signal) -> Answer:
     entry = Entry(name, "sent", change.now_ms, "signal", value=value)
     if (status := woken(change, _appended(change, status, [entry], command.trace))) != stored:
         save(change, status)
-    return Signalled(counts=True)
+    return Signalled(True, released_call)
 
 
 # --- finishing ------------------------------------------------------------------------------------------

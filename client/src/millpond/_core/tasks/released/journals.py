@@ -5,10 +5,10 @@ That journal is a row of keys, each with some entries. It stays as it is until i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from msgspec import Struct, json
+from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask, read_journal
@@ -74,13 +74,27 @@ async def entries_of_released(port: Port, call: Call) -> list[Entry]:
 
 async def fence_released_pass(port: Port, call: Call) -> None:
     """Take the next slot, as a released successor would. A released pass that still runs then stops."""
-    until_ms = port.now_ms() + FAILED_MS
-    value = encode(
-        {"entries": [], "until_ms": until_ms, "writer": port.new_id(), "message": call.message_key}
-    )
+    await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
+
+
+async def copy_signal(port: Port, call: Call, name: str, value: bytes) -> None:
+    """Store a signal that the owner has taken where a released worker looks for it."""
+
+    def slot_for(journal: Journal) -> dict[str, object] | None:
+        entry = Entry(name, "sent", port.now_ms(), "signal", value=Raw(value), index=journal.generation)
+        return {"entries": [entry]} if journal.takes(entry) else None
+
+    await _append(port, call, slot_for)
+
+
+async def _append(port: Port, call: Call, slot_for: Callable[[Journal], dict[str, object] | None]) -> None:
+    """Write the next slot, unless there is none to write. A released pass renews it."""
     for _ in range(ROUNDS_MAX):
-        key = _slot_key(run_of(call), (await _read(port, call)).slots)
-        (stored,) = await port.put([Put(key, value, 0, FAILED_MS)])
+        journal = await _read(port, call)
+        if (slot := slot_for(journal)) is None:
+            return
+        value = encode(slot | {"until_ms": port.now_ms() + FAILED_MS})
+        (stored,) = await port.put([Put(_slot_key(journal.run, journal.slots), value, 0, FAILED_MS)])
         if stored.value == value:
             return
     raise too_many_conflicts()
