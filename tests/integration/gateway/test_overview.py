@@ -43,7 +43,7 @@ async def test_jobs_that_no_running_worker_takes_need_attention(gateway, cluster
         await callers.task(name="new")(lambda: None).aenqueue()
         async with workers.running():
             found = await asyncio.to_thread(block_until, lambda: findings().get("jobs_refused"))
-    assert found["text"] == f"The workers of app {name} do not take at least 1 job of the task new."
+    assert found["text"] == f"The workers of app {name} do not take jobs of the task new."
     assert "does not know the task new" in found["cause"]
 
 

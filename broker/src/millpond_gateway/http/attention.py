@@ -86,9 +86,8 @@ def findings(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
 
 def finding_of_refused(refused: RefusedJobs) -> Finding:
     """Word that the workers of an app leave the jobs of a task for another release."""
-    app, queue, task, count, why = refused
-    text = f"The workers of app {app} do not take at least {_counted(count, 'job')} of the task {task}."
-    topic = f"tasks.{app}.queue-{queue}"
+    app, topic, task, count, why = refused
+    text = f"The workers of app {app} do not take jobs of the task {task}."
     return Finding("jobs_refused", "warning", text, why, count, topic=topic, group=topic, app=app)
 
 

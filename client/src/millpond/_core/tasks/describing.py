@@ -14,9 +14,10 @@ from millpond._core.tasks.journal import Journal
 from millpond._core.tasks.owner.commands import Members, ReadMembers
 from millpond._core.tasks.owner.steps import CHUNK
 from millpond._core.tasks.port import Port
-from millpond._core.tasks.reasons import own_reason, queue_reason
+from millpond._core.tasks.reasons import Reason, own_reason, queue_reason
 from millpond._core.tasks.released import members as released_members
 from millpond._core.tasks.released.journals import entries_of_released, import_journal
+from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, Progress, Status, View, info_of, time_of
 from millpond._core.tasks.step_infos import steps_of
 from millpond.wire.errors import MillpondError
@@ -39,13 +40,25 @@ async def with_reason(port: Port, view: View) -> JobInfo:
     info, call = await with_steps(port, view), view.status.call
     if info.is_final or info.state == "running":
         return info
-    if (reason := own_reason(view, info, port.now_ms())) is None:
+    reason = await _released_workers_reason(port, view) or own_reason(view, info, port.now_ms())
+    if reason is None:
         try:
             outlook = await port.outlook(call.lane, call.message_key)
         except MillpondError as error:  # the rest of the answer still holds
             return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
         reason = queue_reason(view, outlook, port.now_ms())
     return dataclasses.replace(info, waits_for=reason.waits_for, why=reason.why)
+
+
+async def _released_workers_reason(port: Port, view: View) -> Reason | None:
+    """A released worker puts an owned job off, and cannot store why (rule J9)."""
+    status, found = view
+    if status.owned is None or found is None or found.place != "waiting" or found.failures:
+        return None
+    workers = await running_workers(port)
+    if workers.has_todays or not workers.has_released:
+        return None
+    return Reason("release", "Its workers have an older millpond, which cannot run it. Upgrade them.")
 
 
 async def with_steps(port: Port, view: View) -> JobInfo:
