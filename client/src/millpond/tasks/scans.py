@@ -44,13 +44,13 @@ _QUEUE_STATES: Final = ("ready", "leased", "waiting", "dead")
 _PLACES: Final[dict[State | None, tuple[str, ...]]] = {
     None: ("leased", "waiting", "ready", "scheduled", "dead", _STATUSES),
     "scheduled": ("waiting", "scheduled", _STATUSES),
-    "queued": ("waiting", "ready"),
+    "queued": ("waiting", "ready", _STATUSES),
     "running": ("leased",),
     "retrying": ("waiting", "ready"),
     "done": (_STATUSES,),
     "failed": ("dead",),
     "cancelled": (_STATUSES,),
-    "expired": (_STATUSES,),
+    "expired": ("waiting", "ready", _STATUSES),
 }
 """Where the jobs in a state are. Prefetched jobs count as running, since listings do not tell them apart."""
 

@@ -25,11 +25,7 @@ from millpond.wire.errors import InvalidConfig
 LIST_MAX: Final = 10_000
 """The most jobs of one list. `before` gives the next ones."""
 LETTERS_READ_MAX: Final = 1000
-"""Up to this many dead letters, a list of failed jobs reads them all. Beyond that, it asks the catalogs."""
-USUAL_MIN: Final = 1000
-"""After this many messages in a row whose jobs are in their place's usual state, a count takes the rest of
-that place from its queue. The messages of jobs that are retried stand first in a queue.
-"""
+"""Up to this many dead letters, a list of failed jobs reads them all and asks no catalog."""
 FIND_TOGETHER: Final = 50
 """How many dead letters a list looks for at once."""
 
@@ -43,6 +39,7 @@ _PLACES: Final[dict[State | None, tuple[Place, ...]]] = {
 }
 """Where the messages of jobs in a state can be, besides the dead letters."""
 _USUAL: Final[dict[Place, State]] = {"ready": "queued", "dead": "failed"}
+"""The state of most jobs in a place, for an estimate."""
 WITHOUT_MESSAGE: Final[tuple[State, ...]] = ("scheduled", "queued", "done", "cancelled", "expired")
 """The states that a catalog knows for certain."""
 
@@ -74,10 +71,10 @@ async def list_jobs(
     places = _PLACES.get(state, ())
     in_catalog = [each for each in wanted.states if each in WITHOUT_MESSAGE]
     if "failed" in wanted.states:
-        if sum([(await port.count(lane))["dead"] for lane in lanes]) <= LETTERS_READ_MAX:
-            places = (*places, "dead")
-        else:
+        if await _do_catalogs_know_failed(port, lanes, queue):
             in_catalog.append("failed")
+        else:
+            places = (*places, "dead")
 
     newest = _Newest(limit, position)
     for lane in lanes:
@@ -87,6 +84,17 @@ async def list_jobs(
     if in_catalog:
         await _add_from_catalogs(port, newest, replace(wanted, states=tuple(in_catalog)))
     return await described(port, newest.views)
+
+
+async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str | None) -> bool:
+    """Whether there are many dead letters, and as many failed jobs in the catalogs or a few more. A catalog
+    lacks a job that its queue has given up by itself, and keeps one whose letter was purged.
+    """
+    letters = sum([(await port.count(lane))["dead"] for lane in lanes])
+    if letters <= LETTERS_READ_MAX:
+        return False
+    known = (await _count_in_catalogs(port, Selection(("failed",), queue=queue)))["failed"]
+    return letters <= known <= 2 * letters
 
 
 class _Newest:
@@ -205,10 +213,16 @@ async def count_jobs(
                 )
                 counts.update(its_counts)
                 is_whole &= is_exact
+    counts.update(await _count_in_catalogs(port, wanted))
+    return {state: counts[state] for state in STATES}, is_whole
+
+
+async def _count_in_catalogs(port: Port, wanted: Selection) -> Counter[State]:
+    counts = Counter[State]()
     for answer in await ask_all(port, [CountJobs(owner, wanted) for owner in await port.owners()]):
         assert isinstance(answer, Counted), "any other answer is a refusal"
         counts.update(answer.counts)
-    return {state: counts[state] for state in STATES}, is_whole
+    return counts
 
 
 async def _count_place(
@@ -218,34 +232,20 @@ async def _count_place(
     counts are exact.
     """
     counts = Counter[State]()
-    read = usual = 0
+    read = 0
     cursor = None
     while True:
         found, _, cursor = await port.page(lane, place, cursor)
         read += len(found)
         messages = [(call, at) for call, at in with_calls(found) if wanted.has_task(call.task, call.queue)]
-        for view in await views_of(port, messages):
-            if view is not None:
-                counts[view.state] += 1
-            usual = usual + 1 if _is_usual(view, place) else 0
+        counts.update(view.state for view in await views_of(port, messages) if view is not None)
         if cursor is None:
             return counts, True
-
-        unread = max(0, size - read)
-        if usual >= USUAL_MIN and not wanted.tasks:
-            counts[_USUAL[place]] += unread
-            return counts, True
         if limit is not None and read >= limit:
-            if counts and not wanted.tasks:
-                counts[_USUAL.get(place) or counts.most_common(1)[0][0]] += unread
-            return counts, False
-
-
-def _is_usual(view: View | None, place: Place) -> bool:
-    """Whether a job is in the usual state of its place, and stays in it. One with a `ttl` can expire."""
-    if view is None or view.state != _USUAL.get(place):
-        return False
-    return place == "dead" or view.status.call.expires_ms is None
+            break
+    if counts and not wanted.tasks:
+        counts[_USUAL.get(place) or counts.most_common(1)[0][0]] += max(0, size - read)
+    return counts, False
 
 
 # --- messages -------------------------------------------------------------------------------------------

@@ -373,7 +373,9 @@ class ClusterPort(RealPort):
                 lambda view: view.feature_level >= JOBS_LEVEL, connection.deadline(None), ""
             )
         except OperationTimeout:
-            what = "this job is more than a plain one, and needs newer brokers: upgrade all of them first"
+            what = (
+                "all but enqueueing and finishing a plain job needs newer brokers: upgrade all of them first"
+            )
             raise UnsupportedFormat(what=what) from None
 
     async def _create_for_owner(self, full_name: str) -> None:

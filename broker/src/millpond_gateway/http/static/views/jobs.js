@@ -10,7 +10,7 @@ const ACTIONS = {
   scheduled: ["cancel"], queued: ["cancel"], running: ["cancel"], retrying: ["cancel"],
   done: [], failed: ["retry", "purge"], cancelled: ["retry"], expired: ["retry"],
 };
-const MESSAGES_MAX = 10_000; // counting reads messages, so it estimates the rest after this many, and then repeats less often
+const MESSAGES_MAX = 3000; // counting reads messages, so it estimates the rest after this many, and then repeats less often
 const FROM_CATALOGS = ["done", "cancelled"];
 
 const FIELDS = [
