@@ -142,6 +142,7 @@ PAGES: Final = (
             Part("_core.tasks.status.JobInfo"),
             Part("_core.tasks.status.JobError"),
             Part("_core.tasks.status.JobEvent"),
+            Part("_core.tasks.status.StepInfo"),
             Part("_core.tasks.filters.JobFilter"),
             Part("_core.tasks.filters.failure_kind", "millpond.tasks"),
             Part("_core.tasks.status.Progress"),
