@@ -32,7 +32,7 @@ ONE_ATTEMPT = "a job without retries has one attempt"
 NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
 LISTS = "lists and counts have each job in the state that a look at it gives"
-STORED = "a released worker can store the outcome of a job that it holds"
+STORED = "a released worker can store the outcome of each job that it has run"
 
 
 class Broken(Exception):
@@ -50,7 +50,7 @@ def storing_outcome(lease):
     try:
         yield
     except Forbidden:
-        require(not lease.is_valid or lease.outcome is not None, STORED, lease.message.sent.key)
+        require(lease.outcome is not None, STORED, lease.message.sent.key)
         raise
 
 

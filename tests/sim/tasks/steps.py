@@ -272,7 +272,9 @@ class Run:
                 counts = False
             if jobs.port.is_released and (ids[0], name, value) in self.verdicts:
                 return  # it has stalled, and cannot see the repeat that a new caller has stored meanwhile
-            self.verdicts[ids[0], name, value] = counts
+            # After a lost lease, a released caller is not told that its signal has come second or late.
+            is_in_doubt = counts and jobs.port.is_released and ids[0] in self.lost
+            self.verdicts[ids[0], name, value] = None if is_in_doubt else counts
             self.world.counts[f"signals that {'count' if counts else 'do not'}"] += 1
 
         await self.insist(enqueue)
@@ -307,7 +309,7 @@ class Run:
             if status is None or status.phase != "done":
                 raise Broken(ENDS, job, status)
             for value in (b"1", b"2"):
-                if self.verdicts[job, "approved", value] != (bytes(status.result) == value):
+                if self.verdicts[job, "approved", value] not in (None, bytes(status.result) == value):
                     raise Broken(SIGNALS, job)
         parents, children = (
             sum(

@@ -89,8 +89,9 @@ class JobCalls:
         return await list_jobs(self._jobs, _names_of(task), state, queue, limit=limit, before=before)
 
     async def counts(self, *, queue: str | None = None, task: str | None = None) -> dict[State, int]:
-        """Count the jobs in each state, as `jobs` would list them. The counts are not of one instant. This reads
-        all messages in the queues; `counts_within` bounds that.
+        """Count the jobs in each state, as `jobs` would list them. The counts are not of one instant.
+
+        This reads all messages in the queues; `counts_within` bounds that.
         """
         counts, _ = await count_jobs(self._jobs, _names_of(task), queue, None)
         return counts

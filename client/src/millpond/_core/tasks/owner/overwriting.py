@@ -36,8 +36,10 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
 
     status = _merged(stored, written)
     # A released caller confirms its signal by writing the status unchanged. It would report that its signal
-    # counts, although the owner may have an earlier one of the same name, or its timeout.
-    if status == stored and Steps.of(change, stored).head.has_signal_states:
+    # counts, although the owner may have an earlier one of the same name, or its timeout. But a released
+    # worker that has lost its lease to another writes the same, and must not be held up.
+    is_confirmation = status == stored and not _may_have_overtaken_worker(stored)
+    if is_confirmation and Steps.of(change, stored).head.has_signal_states:
         raise owned_job_error()
     if status.cancel_ms != stored.cancel_ms:  # the writer may die before it has withdrawn the message
         status = replace(status, withdraw_ms=change.now_ms + BULK_MS)
@@ -69,6 +71,14 @@ def _begins_attempt(stored: Status, written: Status) -> bool:
     has_new_holder = written.holder not in (None, stored.holder)
     is_reopened = stored.phase == "failing" and written.phase == "open"
     return has_new_holder or is_reopened or (written.has_begun and not stored.has_begun)
+
+
+def _may_have_overtaken_worker(status: Status) -> bool:
+    """Whether the delivery that has the job is not the first of its message."""
+    if status.holder is None:
+        return False
+    is_redriven, attempt, _ = status.holder
+    return is_redriven or attempt > 1
 
 
 def _merged(stored: Status, written: Status) -> Status:
