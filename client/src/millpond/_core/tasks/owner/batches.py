@@ -81,7 +81,7 @@ def hold(change: Change, command: Hold) -> Answer:
     steps.set_group("", command.job, group)
     steps.save()
     status = with_owned(status, has_groups=True)
-    status = _continued(change, status) if group.counted == group.size else status
+    status = continued(change, status) if group.counted == group.size else status
     if status != stored:
         save(change, status)
     return Done()
@@ -95,10 +95,10 @@ def waiting_again(change: Change, status: Status) -> Status:
         steps.set_group("", status.call.id, group)
         steps.save()
     status = with_owned(status, has_groups=True)
-    return _continued(change, status) if group.counted == group.size else status
+    return continued(change, status) if group.counted == group.size else status
 
 
-def _continued(change: Change, status: Status) -> Status:
+def continued(change: Change, status: Status) -> Status:
     """Start a continuation. Its delay and its time to live begin now."""
     call, held_ms = status.call, change.now_ms - status.call.enqueued_ms
     due_ms, expires_ms = (each and each + held_ms for each in (call.due_ms, call.expires_ms))
@@ -130,7 +130,7 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
     elif not watcher.step and not status.is_final and owned_of(status).awaits_batch:
         group = steps.group("")
         if group is not None and group.counted == group.size:
-            save(change, _continued(change, status))
+            save(change, continued(change, status))
     return Done()
 
 
@@ -152,7 +152,7 @@ def wake(change: Change, command: Wake) -> Answer:
     is_checked_already = command.checks and owned.has_groups
     if command.ends_batch and owned.awaits_batch and not is_checked_already:
         change.require("start", status.call)  # a released caller has not made the topic of its priority
-        save(change, (waiting_again if command.checks else _continued)(change, status))
+        save(change, (waiting_again if command.checks else continued)(change, status))
     elif not command.ends_batch and status.is_suspended:
         change.require("send", status.call)
         save(change, woken(change, status))

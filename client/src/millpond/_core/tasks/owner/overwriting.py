@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from millpond._core.tasks.owner.batches import continued
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Answer, Done, Later, Overtaken, Overwrite
 from millpond._core.tasks.owner.ending import BULK_MS, end
@@ -31,6 +32,11 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
         if not owned_of(stored).is_doubted:
             save(change, with_owned(stored, is_doubted=True))
         return Later()
+    if _starts_continuation(stored, written):
+        # The writer has counted the batch's last member. It goes on once its claim succeeds, and its message
+        # does not count, since the record gets a new version.
+        save(change, continued(change, stored) if stored.awaits_batch else stored)
+        return Done()
     if not _is_about_released_message(stored, written) or _begins_attempt(stored, written):
         raise owned_job_error()
 
@@ -58,6 +64,13 @@ def _has_missed_message(stored: Status, written: Status) -> bool:
     if stored.is_final or not stored.has_owned_message or written.phase != "expired":
         return False
     return not has_expired(stored.call, written.finished_ms or 0)
+
+
+def _starts_continuation(stored: Status, written: Status) -> bool:
+    """Whether a released SDK claims the first message of a batch's continuation, which has no message now."""
+    claim = written.call.claim
+    is_first_claim = claim is not None and not claim.is_retry and written.phase == "open"
+    return is_first_claim and stored.phase == "held" and stored.call.batch_size is not None
 
 
 def _is_about_released_message(stored: Status, written: Status) -> bool:
