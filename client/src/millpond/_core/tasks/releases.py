@@ -102,7 +102,7 @@ class Declarer:
         has_earlier = earlier.has_workers(port.now_ms())
         if self._worker in release.speakers:
             if is_outdated or has_earlier != self._has_listed_earlier:
-                await self._publish_tasks(keeps_all=has_earlier)
+                await self._publish_tasks()
                 self._has_listed_earlier = has_earlier
             if is_outdated:
                 await self._apply(known)
@@ -194,7 +194,7 @@ class Declarer:
             self._warn(f"the list of tasks is too large for all schemas; only workers check types of {which}")
         return encode([structs.replace(task, schemas=()) if task.name in names else task for task in tasks])
 
-    async def _publish_tasks(self, *, keeps_all: bool) -> None:
+    async def _publish_tasks(self) -> None:
         """List the tasks of all living releases.
 
         The list is read before the releases. So if a release starts after that, and lists its own tasks, this
@@ -205,7 +205,8 @@ class Declarer:
             await self._store_own_tasks()
         for _ in range(ROUNDS_MAX):
             (listed,) = await port.get([_TASKS])
-            (deploys,) = await port.get([DEPLOYS_KEY])
+            deploys, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
+            keeps_all = _decode_earlier(by_earlier.value or b"{}").has_workers(port.now_ms())
             known = _decode_deploys(deploys.value or b"{}")
             lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
             value = self._encode_list(_united_tasks(known, listed, lists, keeps_all=keeps_all))
