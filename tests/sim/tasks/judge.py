@@ -91,6 +91,8 @@ class Judge:
             return
         new = decode_status(value)
         job, old = new.call.id, self.statuses.get(new.call.id)
+        if old is not None and old.is_tentative:  # the order of jobs is that in which they were accepted
+            del self.statuses[job]
         self.statuses[job] = new
         is_same_end = old is not None and (old.phase, old.finished_ms) == (new.phase, new.finished_ms)
         if old is not None and old.is_final and not (is_same_end and new.owned is not None):

@@ -259,7 +259,7 @@ class Run:
 
     async def order(self, key):
         """One caller after another tries each call, until one has its answer."""
-        ids = []
+        ids, refused = [], set()
 
         async def enqueue(jobs):
             call = self.call(jobs.port, self.random.choice(["plain", "unique"]), key)
@@ -270,10 +270,16 @@ class Run:
                 counts = await jobs.signal(ids[0], name=name, value=value)
             except InvalidRequest:
                 counts = False
+            except Forbidden:
+                refused.add((name, value))
+                raise
             if jobs.port.is_released and (ids[0], name, value) in self.verdicts:
                 return  # it has stalled, and cannot see the repeat that a new caller has stored meanwhile
-            # After a lost lease, a released caller is not told that its signal has come second or late.
-            is_in_doubt = counts and jobs.port.is_released and ids[0] in self.lost
+            # A released caller may not be told that its signal has come second or late: after a lost lease, and
+            # if it repeats a refused signal when the job has ended.
+            is_in_doubt = (
+                counts and jobs.port.is_released and (ids[0] in self.lost or (name, value) in refused)
+            )
             self.verdicts[ids[0], name, value] = None if is_in_doubt else counts
             self.world.counts[f"signals that {'count' if counts else 'do not'}"] += 1
 
