@@ -315,6 +315,9 @@ def _offer(change: Change, command: Offer) -> Answer:
     call, request = command.call, command.request
     if call is not None and (note := take_note(change, _note_key(call, request), keeps=True)):
         return note
+    watched_key = request_note_key(f"watched:{request.id}")
+    if request.watcher is not None and (note := take_note(change, watched_key, keeps=True)):
+        return note
     status = load(change, command.job)
     if status is None or status.call.key != command.unique:
         return Vacated()
@@ -326,7 +329,9 @@ def _offer(change: Change, command: Offer) -> Answer:
         return Unchecked(message_name(status), status.stamp, may_be_scheduled(status))
 
     if call is None:
-        _watch(change, status, request)
+        if request.watcher is not None:  # which counts this job's end, also if the answer is lost before that
+            _watch(change, status, request)
+            change.write(watched_key, encode(Accepted(command.job)), RESENT_MS)
         return Accepted(command.job)
     found = _debounce(change, status, call, request)
     return Vacated() if found is None else _note(change, call, request, found)
