@@ -37,7 +37,7 @@ from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import Request, Watcher
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
 from millpond._core.tasks.released.journals import copy_signal, import_journal
-from millpond._core.tasks.released.notes import after_released_edit, found_by_released
+from millpond._core.tasks.released.notes import after_released_edit, found_by_released, note_waiting_edit
 from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
 from millpond.wire.errors import (
@@ -149,6 +149,8 @@ class Jobs:
             answer = Accepted(known[at]) if at in known else next(answers)
             assert isinstance(answer, Accepted), "any other answer is a refusal"
             found.append(Enqueued(answer.job, answer.is_new))
+            if answer.edit_ms and not commands[at].request.is_stored:
+                await note_waiting_edit(self.port, commands[at].call, answer)
         return found
 
     async def _is_plain_job(self, command: Enqueue) -> bool:

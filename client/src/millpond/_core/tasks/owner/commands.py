@@ -353,6 +353,8 @@ class Accepted(_Answer, frozen=True):
 
     job: str
     is_new: bool = False
+    edit_ms: int = 0
+    """For a debounced call that waits for this job's end: its time."""
 
 
 class Described(_Answer, frozen=True):

@@ -271,6 +271,7 @@ def _debounce(change: Change, status: Status, call: Call, request: Request) -> A
         )
         change.write(edit_key(known.id), encode(Edit(call, waiting)))
         save(change, with_owned(status, edit_ms=call.enqueued_ms))
+        return replace(found, edit_ms=call.enqueued_ms)
     else:
         return None
     return found

@@ -9,9 +9,10 @@ from typing import Final
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import Call
-from millpond._core.tasks.owner.commands import Enqueue
-from millpond._core.tasks.port import Port
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.owner.commands import Accepted, Enqueue
+from millpond._core.tasks.port import Port, update
+from millpond._core.tasks.status import DONE_MS_MIN
 
 
 class LatestEdit(Struct, frozen=True):
@@ -41,6 +42,17 @@ async def after_released_edit(port: Port, call: Call) -> Call:
     (stored,) = await port.get([latest_edit_key(call)])
     latest_ms, _ = decode_latest_edit(stored.value or b"{}").order
     return replace(call, enqueued_ms=max(call.enqueued_ms, latest_ms + 1))
+
+
+async def note_waiting_edit(port: Port, call: Call, accepted: Accepted) -> None:
+    """Let a released caller give its next edit a time after that of a call that waits at the job's owner."""
+    order = accepted.edit_ms, 0
+
+    def with_order(value: bytes | None) -> bytes | None:
+        is_later = decode_latest_edit(value or b"{}").order > order
+        return None if is_later else encode(LatestEdit(order, accepted.job))
+
+    await update(port, latest_edit_key(call), with_order, ttl_ms=DONE_MS_MIN)
 
 
 def found_key(job: str, enqueued_ms: int) -> str:
