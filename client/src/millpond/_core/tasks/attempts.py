@@ -306,7 +306,10 @@ class Attempts:
                 await count_released_members(self._port, [view.status] if view.status.is_final else [])
             return
         await count_released_members(self._port, [status])
-        if status.phase == "expired" and status.errors and status.errors[-1].type == BATCH_INCOMPLETE:
+        is_given_up = (
+            status.phase == "expired" and status.errors and status.errors[-1].type == BATCH_INCOMPLETE
+        )
+        if is_given_up and not await self._guards.revives(status):
             self._tell(status)
         lease.expire() if status.phase == "expired" else lease.ack()
 

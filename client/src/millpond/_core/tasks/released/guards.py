@@ -84,17 +84,33 @@ class Guards:
 
     async def _tell_owner(self, guard: Call, then: Status) -> None:
         """Say how far a released caller has got with a batch that today's SDK has begun."""
-        if (record := await read_record(self._port, guard.id)) is None or record.is_cancelled:
-            return
-        is_sending = not record.is_sent and self._port.now_ms() - record.sent_ms < SILENT_MS
-        if is_sending or record.is_sent:
-            request = self._jobs.request()
-            hold = Hold(
-                guard.id, then.call, request, record.enqueued_ms, record.collects, record.sent, is_first=True
-            )
-            await ask(self._port, hold)
-        if is_sending:
+        record = await read_record(self._port, guard.id)
+        if record is not None and await self._hold_if_sent_on(then.call, record) and not record.is_sent:
             await self._send_again(guard)
+
+    async def _hold_if_sent_on(self, then: Call, record: Record) -> bool:
+        """Let a continuation wait if its batch is sent, or still has a caller. Returns whether that is so."""
+        has_caller = self._port.now_ms() - record.sent_ms < SILENT_MS
+        if record.is_cancelled or not (record.is_sent or has_caller):
+            return False
+        request = self._jobs.request()
+        await ask(
+            self._port,
+            Hold(then.id, then, request, record.enqueued_ms, record.collects, record.sent, is_first=True),
+        )
+        return True
+
+    async def revives(self, then: Status) -> bool:
+        """Call this for a continuation that its owner has given up. The owner does not hear of a released
+        caller that sends the rest of the batch. The continuation waits again, or that caller gets an error.
+        """
+        if not (_waits_for_caller(then) and (record := await read_record(self._port, then.call.id))):
+            return False
+        if not record.name:  # only the caller that has begun it can send it
+            return False
+        if not record.is_sent and await self._give_up(record):
+            return False
+        return await self._hold_if_sent_on(then.call, await read_record(self._port, record.id) or record)
 
     async def _check(self, record: Record, then: Status, version: int) -> bool:
         """Look at one chunk of members. Returns whether to go on at once."""
