@@ -259,7 +259,7 @@ class Run:
 
     async def order(self, key):
         """One caller after another tries each call, until one has its answer."""
-        ids, refused = [], set()
+        ids = []
 
         async def enqueue(jobs):
             call = self.call(jobs.port, self.random.choice(["plain", "unique"]), key)
@@ -270,16 +270,12 @@ class Run:
                 counts = await jobs.signal(ids[0], name=name, value=value)
             except InvalidRequest:
                 counts = False
-            except Forbidden:
-                refused.add((name, value))
-                raise
             if jobs.port.is_released and (ids[0], name, value) in self.verdicts:
                 return  # it has stalled, and cannot see the repeat that a new caller has stored meanwhile
-            # A released caller may not be told that its signal has come second or late: after a lost lease, and
-            # if it repeats a refused signal when the job has ended.
-            is_in_doubt = (
-                counts and jobs.port.is_released and (ids[0] in self.lost or (name, value) in refused)
-            )
+            # A released caller is not always told that its signal has come second or late: not after a lost
+            # lease, and not if the job has ended before the caller's last step.
+            has_ended = ids[0] in self.statuses and self.statuses[ids[0]].is_final
+            is_in_doubt = counts and jobs.port.is_released and (ids[0] in self.lost or has_ended)
             self.verdicts[ids[0], name, value] = None if is_in_doubt else counts
             self.world.counts[f"signals that {'count' if counts else 'do not'}"] += 1
 
