@@ -113,7 +113,8 @@ class Pass:
     @property
     def _may_have_released_steps(self) -> bool:
         is_flagged = self._page is not None and self._page.has_released_steps
-        return is_flagged or (self._has_rival and not self._call.is_owned)
+        # A released caller retries a failed job from a step by a redrive, of which no owner hears.
+        return is_flagged or self._delivery.is_redriven or (self._has_rival and not self._call.is_owned)
 
     async def _store(self, jobs: Jobs, entries: Sequence[Entry] = (), *, takes_over: bool = False) -> None:
         """Store entries, and catch up with the journal."""

@@ -216,6 +216,8 @@ class Import(_Command, frozen=True):
     entries: tuple[Entry, ...]
     is_last: bool = False
     call: Call | None = None
+    dropped: tuple[str, ...] = ()
+    """With the entry of a retry from a step: the steps that it drops."""
 
 
 class Wake(_Command, frozen=True):

@@ -205,6 +205,12 @@ def import_steps(change: Change, command: Import) -> Answer:
         return Unknown()
     if status.owned is None:
         _require_use(change, status.call)
+    if command.dropped and command.entries:
+        steps = Steps.of(change, status)
+        if steps.head.generation > command.entries[0].index:  # the command is a repeat
+            return Done()
+        steps.drop(command.dropped)
+        steps.save()
     if command.entries:
         status = _appended(change, status, command.entries, None)
     if status.owned is not None or status.has_steps:

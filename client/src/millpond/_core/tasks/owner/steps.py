@@ -64,6 +64,8 @@ class Head(Struct, omit_defaults=True):
     """Whether the job has got a signal, or has begun to wait for one."""
     wakes: int = 0
     advanced_at: int = 0
+    generation: int = 0
+    """How often the job was retried from a step."""
     is_overfull: bool = False
     """Whether the result of a child was left out for lack of room."""
     groups: dict[str, str] = {}
@@ -190,6 +192,8 @@ class Steps:
         """Note an entry in the states of signals and groups. Returns False if it has lost a race."""
         if entry.kind == "signal" and entry.state in ("waiting", "sent", "timed_out"):
             return self._take_for_signal(entry)
+        if entry.state == "drop":
+            self.head.generation = max(self.head.generation, entry.index + 1)
         if entry.state == "child":
             group = self.head.groups.get(entry.name)
             return group is not None and self.count(entry.name, entry.index, "")

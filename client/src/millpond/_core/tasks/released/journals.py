@@ -55,10 +55,14 @@ def _counts(journal: Journal, entry: Entry) -> bool:
     return entry.state != "ended" and (entry.state != "sent" or entry.index == journal.generation)
 
 
+def _drop_of(journal: Journal) -> Entry:
+    return Entry(journal.dropped, "drop", 0, index=journal.generation - 1)
+
+
 def _entries_of(journal: Journal) -> Iterator[Entry]:
     """Yield entries that give an empty journal the same state."""
     if journal.generation:
-        yield Entry(journal.dropped, "drop", 0, index=journal.generation - 1)
+        yield _drop_of(journal)
     yield from journal.signals.values()
     for name, entry in journal.steps.items():
         if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
@@ -104,14 +108,24 @@ async def import_journal(port: Port, call: Call, known: Journal | None = None, *
     """Give the owner the entries that it lacks, and return whether there were any. `known`: what it has.
     `is_last`: no released worker can store further ones.
     """
-    if entries := await entries_of_released(port, call):
+    released = await _read(port, call)
+    plain = None if call.token else call
+    entries: list[Entry] = []
+    has_dropped = False
+    if released.slots:
         known = known or await read_journal(port, call)
-        entries = [entry for entry in entries if known.takes(entry)]
-    left, plain = entries, None if call.token else call
+        if has_dropped := released.generation > known.generation:  # a released caller has retried from a step
+            names = tuple(known.names_from(released.dropped))
+            await ask(port, Import(call.id, (_drop_of(released),), call=plain, dropped=names))
+            known = await read_journal(port, call)
+        if released.generation >= known.generation:  # otherwise today's SDK has, and dropped some of these
+            entries = [entry for entry in _entries_of(released) if known.takes(entry)]
+
+    left = entries
     while left:
         slot = first_slot_of(left)
         await ask(port, Import(call.id, tuple(slot), call=plain))
         left = left[len(slot) :]
     if is_last:
         await ask(port, Import(call.id, (), is_last=True))
-    return bool(entries)
+    return has_dropped or bool(entries)
