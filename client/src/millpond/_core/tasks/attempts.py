@@ -43,7 +43,7 @@ from millpond._core.tasks.port import Lease
 from millpond._core.tasks.released import claims, errands
 from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.released.members import count_released_members
-from millpond._core.tasks.releases import last_unstored_start_ms
+from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.schedules import run_schedule
 from millpond._core.tasks.status import BATCH_INCOMPLETE, Progress, Status, has_expired, put_of
 from millpond._core.tasks.ticks import enqueue_run
@@ -159,7 +159,9 @@ class Attempts:
             if status is None or (status.is_plain and status.phase == "open" and status.cancel_ms is None):
                 return Admission(delivery, status)
 
-        since_ms = await last_unstored_start_ms(port) if lacks_retries and lease.attempt > 1 else None
+        since_ms = None
+        if lacks_retries and lease.attempt > 1:  # released workers store no starts
+            since_ms = (await running_workers(port)).released_until_ms
         named = replace(delivery, call=replace(call, arguments=NULL)) if call.token else delivery
         asked_ms = port.now_ms()
         (answer,) = await ask_each(port, [Begin(call.id, named, lease.may_have_run, lacks_retries, since_ms)])

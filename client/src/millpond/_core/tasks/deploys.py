@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from millpond._core.tasks.call import TaskInfo
 from millpond._core.tasks.port import Repeated
-from millpond._core.tasks.released.workers import GONE_MS, STORES_STARTS
+from millpond._core.tasks.released.workers import GONE_MS, STORES_STARTS, UNHEARD_MS
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, next_run, times_of
 
 BEAT_MS: Final = 20_000
@@ -28,8 +28,6 @@ SPEAKERS: Final = 3
 """How many workers speak for a release. Its others only read, until a place is free."""
 RELEASES_MAX: Final = 200
 """Beyond this number, the oldest releases without a worker are forgotten."""
-UNHEARD_MS: Final = 2 * GONE_MS
-"""How long after its release was last heard a worker may still have begun a job, by anybody's clock."""
 
 
 class Release(Struct, omit_defaults=True):

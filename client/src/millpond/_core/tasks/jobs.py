@@ -348,8 +348,21 @@ class Jobs:
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
-        if answer.counts and answer.released_call is not None:
-            workers = await running_workers(self.port)
-            if workers.has_released or not workers.has_todays:
-                await copy_signal(self.port, answer.released_call, name, value)
+        if await self._share_with_released(answer, name, value):
+            answer = await self._ask_about(command, lane)
+            assert isinstance(answer, Signalled), "any other answer is a refusal"
         return answer.counts
+
+    async def _share_with_released(self, answer: Signalled, name: str, value: bytes) -> bool:
+        """Copy a signal to where released workers look, and import what released SDKs have stored (rule J9).
+        Returns whether the owner has learnt anything, such as that a released pass has had a timeout.
+        """
+        if (call := answer.released_call) is None:
+            return False
+        workers = await running_workers(self.port)
+        may_have_released = workers.released_until_ms >= call.enqueued_ms or not workers.has_todays
+        if may_have_released and answer.counts:
+            await copy_signal(self.port, call, name, value)
+        if answer.is_new and not may_have_released:
+            return False
+        return await import_journal(self.port, call, is_last=False)

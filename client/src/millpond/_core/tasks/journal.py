@@ -55,6 +55,8 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     batch: str = ""
     index: int = 0
     task: str = ""
+    is_released: bool = False
+    """For a timeout: a released pass has gone on from it, so it counts even if the owner has a signal."""
 
     @property
     def is_outcome(self) -> bool:
@@ -125,7 +127,7 @@ class Journal:
                 return entry.index not in self.children.get(entry.name, ())
             case "waiting":
                 return known is None or known.state == "tried"
-            case "timed_out" if entry.name in self.signals:
+            case "timed_out" if entry.name in self.signals and not entry.is_released:
                 return False
         return known is None or not (known.is_outcome or known == entry)
 
@@ -143,6 +145,9 @@ class Journal:
                 self.signals[entry.name] = entry
             case "child":
                 self.children.setdefault(entry.name, {})[entry.index] = entry
+            case "timed_out":
+                self.signals.pop(entry.name, None)
+                self.steps[entry.name] = entry
             case _:
                 self.steps[entry.name] = entry
 

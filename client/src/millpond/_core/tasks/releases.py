@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct, json, structs
 
 from millpond._core.tasks.call import TaskInfo, encode
-from millpond._core.tasks.deploys import BEAT_MS, UNHEARD_MS, Deploys, first_name
+from millpond._core.tasks.deploys import BEAT_MS, Deploys, first_name
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts, update
 from millpond._core.tasks.released.workers import DEPLOYS_KEY, GONE_MS, LEVEL_10_KEY, STORES_STARTS
@@ -243,14 +243,6 @@ def _united_tasks(
 
 def _ticks_in(known: Deploys) -> list[object]:
     return [plan.ticks for plan in known.plans.values() if plan.is_on]
-
-
-async def last_unstored_start_ms(port: Port) -> int:
-    """Return until when workers of an earlier millpond may have begun jobs, without storing their starts."""
-    stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
-    earlier = _decode_earlier(by_earlier.value or b"{}")
-    times = [at_ms + UNHEARD_MS for at_ms in earlier.seen_ms.values()]
-    return max([_decode_deploys(stored.value or b"{}").last_unstored_start_ms, *times])
 
 
 async def declare_alone(port: Port, tasks: Sequence[Declaration]) -> None:

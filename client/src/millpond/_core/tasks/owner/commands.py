@@ -370,7 +370,8 @@ class Signalled(_Answer, frozen=True):
 
     counts: bool
     released_call: Call | None = None
-    """The job's call without its arguments, if a released worker may get its message and miss the signal."""
+    """The job's call without its arguments, if its message is one that released SDKs run and redrive."""
+    is_new: bool = False
 
 
 class Page(_Answer, frozen=True):

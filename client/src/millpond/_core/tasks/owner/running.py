@@ -288,7 +288,9 @@ def signal(change: Change, command: Signal) -> Answer:
 
     steps = Steps.of(change, status)
     known = steps.signal(name)
-    may_be_missed = status.has_released_message and not (status.is_final or status.is_suspended)
+    may_be_missed = (
+        status.has_released_message and status.phase in ("open", "failed") and not status.is_suspended
+    )
     released_call = without_values(status).call if may_be_missed else None
     if known is not None and known.state == "sent":
         return Signalled(known.digest == digest_of(value), released_call)
@@ -306,7 +308,7 @@ def signal(change: Change, command: Signal) -> Answer:
     entry = Entry(name, "sent", change.now_ms, "signal", value=value)
     if (status := woken(change, _appended(change, status, [entry], command.trace))) != stored:
         save(change, status)
-    return Signalled(True, released_call)
+    return Signalled(True, released_call, is_new=True)
 
 
 # --- finishing ------------------------------------------------------------------------------------------

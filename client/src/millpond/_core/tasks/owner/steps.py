@@ -242,8 +242,8 @@ class Steps:
             if known is not None:
                 return True
             signals[entry.name] = SignalState("waiting", entry.until_ms)
-        elif known is not None and known.state != "waiting":  # the first of a signal and its timeout counts
-            return False
+        elif known is not None and known.state != "waiting" and not entry.is_released:
+            return False  # the first of a signal and its timeout counts
         elif entry.state == "sent":
             if known is not None and known.has_refused:
                 return False

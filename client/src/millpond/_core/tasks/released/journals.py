@@ -68,7 +68,7 @@ def _entries_of(journal: Journal) -> Iterator[Entry]:
         if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
             yield replace(entry, state="waiting", error=None)
             yield from journal.children.get(name, {}).values()
-        yield entry
+        yield replace(entry, is_released=True) if entry.state == "timed_out" else entry
 
 
 async def entries_of_released(port: Port, call: Call) -> list[Entry]:
@@ -97,8 +97,11 @@ async def _append(port: Port, call: Call, slot_for: Callable[[Journal], dict[str
         journal = await _read(port, call)
         if (slot := slot_for(journal)) is None:
             return
-        value = encode(slot | {"until_ms": port.now_ms() + FAILED_MS})
-        (stored,) = await port.put([Put(_slot_key(journal.run, journal.slots), value, 0, FAILED_MS)])
+        until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
+        value = encode(slot | {"until_ms": until_ms})
+        (stored,) = await port.put(
+            [Put(_slot_key(journal.run, journal.slots), value, 0, until_ms - port.now_ms())]
+        )
         if stored.value == value:
             return
     raise too_many_conflicts()

@@ -16,6 +16,8 @@ STORES_STARTS: Final = "s-"
 """Begins the name of a release whose workers ask the owners of jobs, and store the starts that need it."""
 GONE_MS: Final = 120_000
 """After this time without a word, a worker counts as dead."""
+UNHEARD_MS: Final = 2 * GONE_MS
+"""How long after its release was last heard a worker may still have begun a job, by anybody's clock."""
 
 
 class _Release(Struct):
@@ -24,6 +26,7 @@ class _Release(Struct):
 
 class _Deploys(Struct):
     releases: dict[str, _Release] = {}
+    unstored_starts_ms: int = 0
 
 
 class _Level10(Struct):
@@ -35,6 +38,8 @@ class Running(NamedTuple):
 
     has_todays: bool
     has_released: bool
+    released_until_ms: int
+    """No released worker has begun a job after this time."""
 
 
 _decode_deploys: Final = json.Decoder(_Deploys).decode
@@ -43,15 +48,17 @@ _decode_level_10: Final = json.Decoder(_Level10).decode
 
 async def running_workers(port: Port) -> Running:
     """Return which kinds of workers have been heard from lately."""
-    deploys, level_10 = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
+    stored, stored_level_10 = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
+    deploys = _decode_deploys(stored.value or b"{}")
+    todays_ms = [0]
+    released_ms = [0, *_decode_level_10(stored_level_10.value or b"{}").seen_ms.values()]
+    for name, release in deploys.releases.items():
+        times = todays_ms if name.startswith(STORES_STARTS) else released_ms
+        times.extend(release.speakers.values())
+
     since_ms = port.now_ms() - GONE_MS
-    living = [
-        name
-        for name, release in _decode_deploys(deploys.value or b"{}").releases.items()
-        if any(at_ms > since_ms for at_ms in release.speakers.values())
-    ]
-    todays = [name for name in living if name.startswith(STORES_STARTS)]
-    has_level_10 = any(
-        at_ms > since_ms for at_ms in _decode_level_10(level_10.value or b"{}").seen_ms.values()
+    return Running(
+        has_todays=max(todays_ms) > since_ms,
+        has_released=max(released_ms) > since_ms,
+        released_until_ms=max(deploys.unstored_starts_ms, max(released_ms) + UNHEARD_MS),
     )
-    return Running(has_todays=bool(todays), has_released=has_level_10 or len(todays) < len(living))
