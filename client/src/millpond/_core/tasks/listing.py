@@ -87,14 +87,14 @@ async def list_jobs(
 
 
 async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str | None) -> bool:
-    """Whether there are many dead letters, and as many failed jobs in the catalogs or a few more. A catalog
-    lacks a job that its queue has given up by itself, and keeps one whose letter was purged.
+    """Whether there are many dead letters, and as many failed jobs in the catalogs. A catalog lacks
+    a job that its queue has given up by itself, and keeps one whose letter was purged.
     """
     letters = sum([(await port.count(lane))["dead"] for lane in lanes])
     if letters <= LETTERS_READ_MAX:
         return False
     known = (await _count_in_catalogs(port, Selection(("failed",), queue=queue)))["failed"]
-    return letters <= known <= 2 * letters
+    return known == letters
 
 
 class _Newest:
