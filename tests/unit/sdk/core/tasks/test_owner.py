@@ -5,16 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask
+from millpond._core.tasks.asking import ask, read_journal
 from millpond._core.tasks.batches import enqueue_batch, plan
 from millpond._core.tasks.call import Options, TaskInfo, call_of, encode
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.owner import steps
 from millpond._core.tasks.owner.commands import Begin, Delivery, Sighting
 from millpond._core.tasks.owner.effects import Find, message_name
 from millpond._core.tasks.owner.machine import Performed, Searched
 from millpond._core.tasks.owner.unique import UniqueKey
 from millpond._core.tasks.port import Put
+from millpond._core.tasks.released import journals
 from millpond._core.tasks.status import JOB, Status, put_of
 from millpond.errors import InvalidRequest, TooManyKeys
 from millpond.tasks.backends.memory import Clock, MemoryPort
@@ -95,3 +97,37 @@ async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(
     call = replace(new_call(jobs, "job"), token="token")
     with pytest.raises(InvalidRequest, match="is forgotten"):
         await ask(jobs.port, Begin("job", Delivery("worker", call, 1, is_redriven=True)))
+
+
+async def store_released(jobs, call, *entries):
+    """Append a slot to a job's journal, as a released SDK does."""
+    await journals._append(jobs.port, call, lambda _: {"entries": entries})
+
+
+async def test_a_signal_is_too_late_after_a_timeout_that_a_released_pass_has_stored(jobs):
+    """Rule J9."""
+    await jobs.send([call := new_call(jobs, "job")])
+    await store_released(jobs, call, Entry("veto", "timed_out", 1, "signal"))
+    with pytest.raises(InvalidRequest, match="too late"):
+        await jobs.signal("job", name="veto", value=b"1")
+    assert not (await read_journal(jobs.port, call)).signals
+
+
+async def test_a_signal_counts_again_after_a_released_caller_has_retried_from_it(jobs):
+    """Rule J9."""
+    await jobs.send([call := new_call(jobs, "job")])
+    assert await jobs.signal("job", name="go", value=b"1")
+    assert not await jobs.signal("job", name="go", value=b"2")
+    await store_released(jobs, call, Entry("go", "drop", 1))
+    assert await jobs.signal("job", name="go", value=b"2")
+    assert bytes((await read_journal(jobs.port, call)).signals["go"].value) == b"2"
+
+
+async def test_a_retry_keeps_the_steps_that_a_released_worker_has_stored_for_a_signalled_job(jobs):
+    """Rule J9."""
+    await jobs.send([call := new_call(jobs, "job")])
+    await jobs.signal("job", name="go", value=b"1")
+    jobs.port.take().release(0)
+    await store_released(jobs, call, Entry("charge", "done", 1))
+    assert await jobs.cancel("job") == "cancelled"
+    assert (await jobs.retry("job")).status.owned.has_released_steps
