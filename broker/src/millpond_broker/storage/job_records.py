@@ -9,12 +9,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from millpond._core.tasks.owner.change import Cold, Kept, Stretch, Write
-from millpond._core.tasks.status import JOB
 from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.jobs import MARK
+from millpond.wire.jobs import JOB, MARK
 from millpond.wire.record import Headers
 from millpond.wire.slices import Slices
 from millpond_broker.core.keys.index import KeyIndex, digest_of

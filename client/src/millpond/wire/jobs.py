@@ -10,6 +10,9 @@ from millpond.wire.errors import Forbidden
 JOBS_LEVEL: Final = 15
 """The feature level from which the leaders of an app's state topic own its jobs."""
 
+JOB: Final = "job:"
+"""The prefix of the keys of statuses."""
+
 MARK: Final = "millpond-job"
 """The header of a record that the owner has written. No client can write it."""
 

@@ -17,6 +17,7 @@ from millpond._core.tasks.call import NULL, Call, encode
 from millpond._core.tasks.ownership import Owned
 from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.errors import JobFailed
+from millpond.wire.jobs import JOB as JOB  # noqa: PLC0414 - whoever reads a status needs its key
 from millpond.wire.jobs import NEVER_MS, NO_MESSAGE
 
 State: TypeAlias = Literal[
@@ -32,8 +33,6 @@ WaitsFor: TypeAlias = Literal[
 STATES: Final[tuple[State, ...]] = get_args(State)
 FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
 
-JOB: Final = "job:"
-"""The prefix of the keys of statuses."""
 STATUS_BYTES_MAX: Final = 1_000_000
 ERRORS_MAX: Final = 10
 """A status has the errors of this many attempts, the latest ones."""
