@@ -177,3 +177,21 @@ def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
                     host.start()
 
     play(story, 1, 1)
+
+
+def test_a_job_that_was_seen_as_failed_is_in_the_list():
+    """Rule J10."""
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await send(tasks, ["job"])
+            (taken,) = await client.receipts.receive(TOPIC, TOPIC, wait=5)
+            rejecting = asyncio.ensure_future(
+                client.receipts.settle([Outcome(receipt=taken.receipt, outcome="reject")])
+            )
+            while (await tasks._jobs.look("job", "default")).state != "failed":
+                pass
+            assert [job.id for job in await tasks.jobs(state="failed")] == ["job"]
+            await rejecting
+
+    play(story, 1, 3)

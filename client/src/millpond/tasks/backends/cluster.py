@@ -49,7 +49,7 @@ from millpond.tasks.backends.base import (
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
 from millpond.tasks.session import partition_in_turn, worker_name
-from millpond.wire.companions import PRIORITIES, Priority, companion
+from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, Priority, companion
 from millpond.wire.errors import (
     Forbidden,
     InvalidRequest,
@@ -74,6 +74,8 @@ PARKED_LEVEL: Final = 11
 """The feature level from which brokers say that a message waits at its limit."""
 BEHIND_SECONDS: Final = 0.01
 """The pause before a command is repeated whose owner has not heard of a new topic."""
+LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
+"""The seconds between the looks at a rejected message whose dead letter is still being written."""
 OUTLOOK_SECONDS: Final = 5.0
 """How long the reason for a wait may hold up the rest of a job's description."""
 
@@ -232,6 +234,11 @@ class ClusterPort(RealPort):
             if message is None:
                 if (scheduled := await admin.find_scheduled(topic, key)) is not None:
                     return Found("scheduled", scheduled.value or b"", reason=scheduled.reason)
+                message = await admin.find_message(topic, topic, key=key.encode())
+            for seconds in LETTER_PAUSES:  # a list has a failed job only once its dead letter is written
+                if message is None or message.state != "dead" or message.record.topic.endswith(DEAD_LETTERS):
+                    break
+                await asyncio.sleep(seconds)
                 message = await admin.find_message(topic, topic, key=key.encode())
             return None if message is None else found_of(message)
         return None
