@@ -17,7 +17,7 @@ from millpond._core.tasks.status import JOB, decode_status
 from millpond._core.tasks.ticks import RECENT_MS
 from millpond.errors import Forbidden, InvalidArguments, UnknownJob, UnknownTask
 from tests.sim.tasks.programs import EVERY, LIMIT, NOTES
-from tests.sim.tasks.world import Process
+from tests.sim.tasks.world import Process, Sleep
 
 ENDS = "every job ends"
 ONE_END = "a job has one final state"
@@ -251,7 +251,7 @@ class Judge:
             else:
                 is_due = collects or (ids is not None and all("done" in self._ends[it] for it in ids))
                 require(not is_due or then in self.unguarded, THEN, then, "is not enqueued")
-        states = {}
+        views = {}
         for job in dict.fromkeys([*self.told, *self.statuses]):
             try:
                 view = await Jobs(Process(self._world, "judge")).look(job)
@@ -259,11 +259,11 @@ class Judge:
                 message = self._world.port.messages.get((status.call.lane, status.call.message_key))
                 has_letter = message is not None and message.place == "dead"
                 if status.call.keep_ms and (view.state != "failed" or has_letter):
-                    states[job] = view.state
+                    views[job] = view
                 require(status.is_final or status.awaits_batch, ENDS, job, status.phase)
             except UnknownJob:
                 require(job in self.statuses or self.is_purged, ENDS, job, "is unknown")
-        await self._check_lists(states)
+        await self._check_lists(views)
         for task, edits in self._edits.items() if not self.is_purged else ():
             if acknowledged := [began_ms for began_ms, ended_ms in edits if ended_ms]:
                 calls = [it.call for it in self.statuses.values() if it.call.task == task]
@@ -271,7 +271,10 @@ class Judge:
                 _, ended_ms = edits[version := json.decode(calls[-1].arguments)["version"]]
                 require(ended_ms is None or ended_ms >= max(acknowledged), EDITS, task, version, edits)
 
-    async def _check_lists(self, states):
+    async def _check_lists(self, views):
+        await Sleep(3000)  # a look may have ended a job that is kept for a second
+        now_ms = self._world.clock.now_ms
+        states = {job: view.state for job, view in views.items() if not view.status.is_forgotten(now_ms)}
         jobs, listed = Jobs(Process(self._world, "judge")), []
         while page := await list_jobs(
             jobs, (), None, None, limit=30, before=listed[-1].id if listed else None
