@@ -12,6 +12,7 @@ from millpond._core.tasks.owner.change import Write
 from millpond._core.tasks.owner.commands import Answer, Command, decode_answer
 from millpond._runtime.job_owner import JobOwner
 from millpond.wire.errors import MillpondError, TooManyKeys
+from millpond.wire.jobs import CATALOG_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.jobs.lanes import Lanes, name_of_id
@@ -31,6 +32,7 @@ class PartitionJobs:
         lanes: Lanes,
         clock: Clock,
         *,
+        feature_level: Callable[[], int],
         new_id: Callable[[], bytes],
         ask: Callable[[Request], Awaitable[bytes]],
     ) -> None:
@@ -52,6 +54,7 @@ class PartitionJobs:
             keys.index,
             keys.read_log,
             home=name_of_id(keys.partition.topic_id),
+            packs_journals=lambda: feature_level() >= CATALOG_LEVEL,
             log_start=lambda: keys.partition.leading()[0].log_start,
             is_warm=keys.partition.is_warm,
             is_local=self.is_local,

@@ -113,7 +113,13 @@ class JobOwners:
             raise InvalidRequest(reason=f"topic {keys.partition.name.topic!r} has the state of no app")
         lanes = Lanes(name[1], lambda: self._metadata.image, self._clock, self._ask)
         jobs = self._led[keys] = PartitionJobs(
-            keys, rules, lanes, self._clock, new_id=self._new_id, ask=self._ask
+            keys,
+            rules,
+            lanes,
+            self._clock,
+            feature_level=lambda: self._metadata.image.feature_level,
+            new_id=self._new_id,
+            ask=self._ask,
         )
         keys.overwriter = partial(overwrite, jobs)
         if not is_idle(self._clock):

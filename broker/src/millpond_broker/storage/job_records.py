@@ -39,6 +39,7 @@ class JobRecords:
         read: Read,
         *,
         home: str = "",
+        packs_journals: Callable[[], bool] = lambda: True,
         log_start: Callable[[], int],
         is_warm: IsWarm,
         is_local: Callable[[str], bool],
@@ -48,6 +49,7 @@ class JobRecords:
         self.keys: Final = keys
         self.index: Final = keys.jobs
         self.home: Final = home
+        self.packs_journals: Final = packs_journals
         self.is_local: Final = is_local
         self._read = read
         self._log_start = log_start

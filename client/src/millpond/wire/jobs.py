@@ -10,6 +10,9 @@ from millpond.wire.errors import Forbidden
 JOBS_LEVEL: Final = 15
 """The feature level from which the leaders of an app's state topic own its jobs."""
 
+CATALOG_LEVEL: Final = 16
+"""The feature level from which owners list and count jobs, and read a journal whose head has its parts."""
+
 JOB: Final = "job:"
 """The prefix of the keys of statuses."""
 

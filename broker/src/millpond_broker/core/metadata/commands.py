@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 15
+FEATURE_LEVEL: Final = 16
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -48,6 +48,8 @@ next one. What each level adds:
 - 13: transactional ids and skipped schema ids are stored with their coordinator's leader epoch.
 - 14: a partition records a power loss that left it without a replica in sync; delegated transactions store
   the leader epochs of their partitions.
+- 15: the leaders of an app's state topic own its jobs.
+- 16: those owners list and count jobs, and pack small journals.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""

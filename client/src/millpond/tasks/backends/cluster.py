@@ -59,7 +59,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.jobs import JOBS_LEVEL
+from millpond.wire.jobs import CATALOG_LEVEL, JOBS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
@@ -355,7 +355,7 @@ class ClusterPort(RealPort):
         """An owner creates no topic. So if it lacks that of a lane, this creates it, and asks again."""
         connection = self._client.connection
         if connection.view.feature_level < JOBS_LEVEL:
-            await self._wait_for_owners()
+            await self._wait_for_level(JOBS_LEVEL)
         for lane in list(self._half_made):
             await self._create_queue(lane)
         deadline, answers = connection.deadline(None), [b""] * len(commands)
@@ -372,13 +372,11 @@ class ClusterPort(RealPort):
                 await self._create_for_owner(topic)
             left = list(missing)
 
-    async def _wait_for_owners(self) -> None:
+    async def _wait_for_level(self, level: int) -> None:
         """The feature level rises some seconds after the last broker was upgraded."""
         connection = self._client.connection
         try:
-            await connection.until(
-                lambda view: view.feature_level >= JOBS_LEVEL, connection.deadline(None), ""
-            )
+            await connection.until(lambda view: view.feature_level >= level, connection.deadline(None), "")
         except OperationTimeout:
             what = (
                 "all but enqueueing and finishing a plain job needs newer brokers: upgrade all of them first"
@@ -417,6 +415,8 @@ class ClusterPort(RealPort):
             view = await connection.topic(self._state, connection.deadline(None))
         except UnknownTopic:
             return []
+        if connection.view.feature_level < CATALOG_LEVEL:
+            await self._wait_for_level(CATALOG_LEVEL)
         place, partitions = KEY_HASHES[view.key_hash], len(view.partitions)
         ids: dict[int, str] = {}
         for number in count():

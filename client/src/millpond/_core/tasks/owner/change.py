@@ -64,6 +64,9 @@ class Partition(Protocol):
     def home(self) -> str:
         """A name of the state topic that a restore changes."""
 
+    def packs_journals(self) -> bool:
+        """Whether every broker that may lead the partition can read the forms of a small journal."""
+
     def read(self, key: str) -> Kept | None:
         """Raises Cold."""
 

@@ -120,7 +120,10 @@ class Steps:
         if self._stored is None and in_record != NULL:
             self._stored = bytes(in_record)
         self.exists = self._stored is not None
-        self.head = Head(job, parts={}) if self._stored is None else _decode_head(self._stored)
+        if self._stored is not None:
+            self.head = _decode_head(self._stored)
+        else:
+            self.head = Head(job, parts={} if change.partition.packs_journals() else None)
 
     @classmethod
     def of(cls, change: Change, status: Status) -> Steps:
