@@ -34,6 +34,7 @@ LEVELS: Final = {
     13: "c0bb2319",
     14: "286e6d03",
     15: "d9c9be43",
+    16: "db05031a",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 RELEASES: Final = RELEASED[RELEASED.index("dcfd3290") :]
