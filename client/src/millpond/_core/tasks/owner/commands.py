@@ -216,6 +216,8 @@ class Import(_Command, frozen=True):
     entries: tuple[Entry, ...]
     is_last: bool = False
     call: Call | None = None
+    generation: int = 0
+    """That of the released journal. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
     """With the entry of a retry from a step: the steps that it drops."""
 

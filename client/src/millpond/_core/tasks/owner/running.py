@@ -205,10 +205,10 @@ def import_steps(change: Change, command: Import) -> Answer:
         return Unknown()
     if status.owned is None:
         _require_use(change, status.call)
-    if command.dropped and command.entries:
-        steps = Steps.of(change, status)
-        if steps.head.generation > command.entries[0].index:  # the command is a repeat
-            return Done()
+    steps = Steps.of(change, status)
+    if command.entries and steps.head.generation > command.generation:
+        return Done()
+    if command.dropped:
         steps.drop(command.dropped)
         steps.save()
     if command.entries:

@@ -118,8 +118,8 @@ async def import_journal(port: Port, call: Call, known: Journal | None = None, *
     if released.slots:
         known = known or await read_journal(port, call)
         if has_dropped := released.generation > known.generation:  # a released caller has retried from a step
-            names = tuple(known.names_from(released.dropped))
-            await ask(port, Import(call.id, (_drop_of(released),), call=plain, dropped=names))
+            drop, names = _drop_of(released), tuple(known.names_from(released.dropped))
+            await ask(port, Import(call.id, (drop,), call=plain, generation=drop.index, dropped=names))
             known = await read_journal(port, call)
         if released.generation >= known.generation:  # otherwise today's SDK has, and dropped some of these
             entries = [entry for entry in _entries_of(released) if known.takes(entry)]
@@ -127,7 +127,7 @@ async def import_journal(port: Port, call: Call, known: Journal | None = None, *
     left = entries
     while left:
         slot = first_slot_of(left)
-        await ask(port, Import(call.id, tuple(slot), call=plain))
+        await ask(port, Import(call.id, tuple(slot), call=plain, generation=released.generation))
         left = left[len(slot) :]
     if is_last:
         await ask(port, Import(call.id, (), is_last=True))
