@@ -44,6 +44,10 @@ def save(change: Change, status: Status) -> Status:
     """Write a status with its mark. It does not expire while something is still to be done for it."""
     if _has_outdated_journal(change, status):
         status = with_owned(status, journal=NULL)
+    if status.owned is not None and status.phase in ("held", "open"):
+        # A released SDK takes a conflicting write for done if the fields that it knows are as it wants them.
+        # So each version differs in one of those, which means nothing while the job is unfinished (rule J9).
+        status = replace(status, finished_ms=max(change.now_ms, (status.finished_ms or 0) + 1))
     effects, due_ms = effects_of(change, status)
     due_ms = 0 if effects else due_ms
     owned, mark = status.owned, None
