@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from millpond.tasks import App
-from millpond.tasks.backends.cluster import PAGE_OFFSETS, STATE_PARTITIONS
+from millpond.tasks.backends.cluster import PAGE_MESSAGES
 from tests.integration.gateway.dead_letters import with_dead_letters
 from tests.support.gateway import rows, steps
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -159,22 +159,20 @@ def test_scheduled_messages_of_all_topics_are_listed_by_their_next_time(gateway,
     assert gateway.call("GET", f"/v1/topics/{second}/scheduled/{name}").status == 404
 
 
-async def test_a_count_of_jobs_stops_at_its_limit(gateway, cluster, name):
-    def operate():
-        nothing.enqueue_many([()] * total)
-        block_until(lambda: gateway.ok("GET", f"/v1/apps/{name}/counts")["counts"]["done"] == total)
-        some, whole = (gateway.ok("GET", f"/v1/apps/{name}/counts{it}") for it in ("?limit=1", ""))
-        assert (whole["counts"]["done"], whole["complete"], some["complete"]) == (total, True, False)
-        assert 0 < some["counts"]["done"] < total
-
-    total = STATE_PARTITIONS * PAGE_OFFSETS[0] + 1
+def test_a_count_of_jobs_stops_at_its_limit(gateway, cluster, name):
+    queue, total = f"tasks.{name}.queue-default", PAGE_MESSAGES + 1
+    gateway.ok("POST", "/v1/topics", {"name": queue, "partitions": 1})
+    gateway.ok("POST", "/v1/queues", {"topic": queue, "group": queue})
     with closing(App(name, bootstrap=cluster.bootstrap, timeout=60)) as app:
+        app.task(name="shop.nothing")(lambda: None).enqueue_many([()] * total)
 
-        @app.task(name="shop.nothing")
-        def nothing() -> None: ...
+    def count(query):
+        found = gateway.ok("GET", f"/v1/apps/{name}/counts?{query}")
+        return found["counts"]["queued"], found["complete"]
 
-        async with app.running():
-            await asyncio.to_thread(operate)
+    assert count("task=nothing") == (total, True)
+    assert count("task=nothing&limit=1") == (PAGE_MESSAGES, False)
+    assert count("limit=1") == (total, False), "the queue knows how many are left"
 
 
 async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged(gateway, cluster, name):
