@@ -276,6 +276,29 @@ def test_a_lender_that_is_one_pass_behind_fills_a_hole_and_the_old_value_goes_ag
     assert table(log) == {b"b": b"kept"}
 
 
+@pytest.mark.parametrize("forgets_aborts", [False, True])
+def test_a_lender_that_has_not_compacted_the_hole_fills_it(monkeypatch, *, forgets_aborts: bool) -> None:
+    if forgets_aborts:
+        monkeypatch.setattr("millpond_broker.core.transactions.log.GONE_RANGES_MAX", 0)
+    options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))
+    disks = disk(), disk()
+    logs = [open_log(files, options) for files in disks]
+    aborted = encode_batch([b"no"], 1000, keys=[b"c"], producer=Producer(7, 0, 0), is_transactional=True)
+    for log in logs:
+        log.append([encode_batch([b"old", b"kept"], 1000, keys=[b"a", b"b"])], EPOCH)
+        log.append([aborted], EPOCH)
+        log.append([marker(Transaction(7, 0), is_committed=False)], EPOCH)
+        log.append([encode_batch([None], 1000, keys=[b"a"])], EPOCH)
+        sync(log)
+    compact(disks[0], logs[0], settled_below=0, now_ms=2000)
+    disks[0].flip_bit(segment_path(0), 8 * (FRAME_BYTES + 30))
+    log = mended(disks[0], logs[0], disks[1])
+    assert table(log) == {b"b": b"kept"}
+    for now_ms in (9000, 9010):
+        compact(disks[0], log, settled_below=log.log_end, now_ms=now_ms)
+    assert table(log) == {b"b": b"kept"}
+
+
 def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:
     """The first mending sets compaction back, so the second one takes a range that was never compacted."""
     monkeypatch.setattr("millpond_broker.core.transactions.log.GONE_RANGES_MAX", 0)

@@ -115,7 +115,7 @@ class Borrower:
         if not lent:
             return None
         is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, lent[0])
-        if not (is_alike or self._can_compact_again(hole, marks)):
+        if not (is_alike or self._can_compact_again(marks)):
             return None
         batches: list[Batch] = []
         end, needed_from = offset, max(offset, self.log_start)
@@ -147,11 +147,11 @@ class Borrower:
         lacks_deletions = max(hole.first_offset, own.cleaned_to) < min(hole.next_offset, lender.settled_below)
         return not brings_back and not lacks_deletions
 
-    def _can_compact_again(self, hole: Hole, lender: CompactionMarks) -> bool:
-        """Whether a lender that is behind has compacted the hole, and this log still has every tombstone that
-        the lender has yet to apply. The next pass then removes the older values that come back.
+    def _can_compact_again(self, lender: CompactionMarks) -> bool:
+        """Whether the lender is behind, and this log still has every tombstone and marker that the lender has
+        yet to apply. The next pass then removes the older values and the aborted records that come back.
         """
-        return max(hole.next_offset, self.marks.settled_below) <= lender.cleaned_to < self.marks.cleaned_to
+        return self.marks.settled_below <= lender.cleaned_to < self.marks.cleaned_to
 
 
 def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
