@@ -416,6 +416,9 @@ def _result_of(given: _Input, change: Change) -> object:
         return given.work(change)
     except Cold as cold:
         return cold
+    except MillpondError as error:  # such as a damaged log: the caller may try again with the next leader
+        change.roll_back(savepoint)
+        return error
     except Exception as error:  # a fault with one job must not end the owner of all
         change.roll_back(savepoint)
         _log.exception("the owner of jobs cannot decide about %r", given.key)

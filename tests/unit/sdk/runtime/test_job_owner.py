@@ -14,7 +14,7 @@ from millpond._core.tasks.selection import Selection
 from millpond._core.tasks.status import JOB, status_in
 from millpond._runtime import job_owner
 from millpond._runtime.job_owner import JobOwner
-from millpond.errors import BrokerNotReady, InvalidRequest, QueueFull
+from millpond.errors import BrokerNotReady, InvalidRequest, QueueFull, StorageFailed
 from millpond.tasks.backends._memory_owner import MemoryKeys, MemoryOwner
 from millpond.tasks.backends.memory import Clock, MemoryPort
 from millpond.wire.errors import Outcome
@@ -173,3 +173,19 @@ async def test_a_catalog_is_made_for_the_first_count_and_then_follows_the_log(ho
     await host.owner.ask([CountJobs("any", Selection(("done",)))])
     await host.enqueue("second")
     await until(lambda: host.keys.index.catalog.end == host.keys.version)
+
+
+async def test_a_damaged_log_is_not_reported_as_a_fault_of_the_owner(host, monkeypatch, caplog):
+    reads = []
+
+    def read_damaged_log(change):
+        reads.append(change)
+        raise StorageFailed(path="log", reason="checksum", outcome=Outcome.NOT_WRITTEN)
+
+    monkeypatch.setattr(job_owner, "CATALOG_SECONDS", 0.01)
+    monkeypatch.setattr(job_owner, "current_catalog", read_damaged_log)
+    host.commit.set_result(None)
+    host.owner.start_timers()
+    await host.owner.ask([CountJobs("any", Selection(("done",)))])
+    await until(lambda: len(reads) > 1)
+    assert "cannot decide" not in caplog.text
