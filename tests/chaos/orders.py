@@ -159,7 +159,7 @@ class Run:
         return len({it[1] for it in notes() if it[2] == "confirm"}) == self._count
 
     def _await_work(self):
-        """A kill has to hit processes at work. A released caller that is refused makes none for them."""
+        """A kill has to hit processes at work. They may have none if a released caller was refused."""
         first, latest = len(notes()), time.monotonic() + (5 if self._options.released else 30)
         while len(notes()) < first + self._count and time.monotonic() < latest and not self._is_over():
             time.sleep(self._draw.uniform(0.2, 1))

@@ -66,7 +66,8 @@ def overwrite(
 
     def done(answer: Answer | MillpondError) -> None:
         if isinstance(answer, Done):
-            # The owner has stored another value. With the former version, the writer's next write reads that.
+            # The owner has stored a value that differs from the writer's. The writer gets the former version,
+            # so that its next conditional write conflicts and it reads the owner's value.
             deliver(KeyResult(call_id, KeyOutcome.WRITTEN, version))
         elif isinstance(answer, Refused):
             deliver(KeyResult(call_id, KeyOutcome.FAILED, error=owned_job_error()))
