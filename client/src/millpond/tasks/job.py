@@ -285,6 +285,6 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
 
 def warn_if_other(stored: Record | None, own: Record) -> None:
     """Log that a batch's id was taken. It is no error: a caller that runs again may compute other jobs."""
-    if stored is not None and stored.digest != own.digest:
+    if stored is not None and not stored.has_same_jobs(own):
         what = "batch %s exists with other jobs, so these of %s are not sent"
         logging.getLogger("millpond").warning(what, own.name, own.task)

@@ -37,6 +37,10 @@ AT_ONCE: Final = 100
 """How many members are cancelled, or looked for in their queue, side by side."""
 PASSED_PER_JOB: Final = 200
 """Reading this many messages of a queue costs about as much as cancelling one by its key."""
+GIVEN_UP: Final = "!"
+"""Begins the digest of a batch whose continuation its owner has given up. A released caller cannot revive
+that continuation. With this digest it refuses to resume the batch, and so does not report it as enqueued.
+"""
 _WAITING: Final = ("ready", "waiting")
 
 
@@ -71,6 +75,9 @@ class Record(Struct, frozen=True, omit_defaults=True):
     is_cancelled: bool = False
     guarded_ms: int = 0
     """When this record was last kept from expiring."""
+
+    def has_same_jobs(self, other: Record) -> bool:
+        return self.digest.removeprefix(GIVEN_UP) == other.digest.removeprefix(GIVEN_UP)
 
 
 class Planned(NamedTuple):
@@ -258,7 +265,10 @@ async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enque
 
     def advanced(sent: int, latest: Record) -> Record:
         sent = max(sent, latest.sent)
-        return replace(latest, sent=sent, sent_ms=jobs.port.now_ms(), is_sent=sent == record.size)
+        latest = replace(latest, sent=sent, sent_ms=jobs.port.now_ms())
+        if sent < record.size:
+            return latest
+        return replace(latest, is_sent=True, digest=planned.record.digest)
 
     if record.is_unique and record.sent:  # no owner knows which jobs a released SDK has found for it
         repeated = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[: record.sent]]
@@ -278,7 +288,7 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
     own, port = replace(part.record, is_relayed=True), jobs.port
     record = await change_record(port, own, replace)
     if record.is_cancelled or (
-        record.token != own.token and _is_closed(record) and record.digest != own.digest
+        record.token != own.token and _is_closed(record) and not record.has_same_jobs(own)
     ):
         return [Enqueued(it.id, is_new=False) for it in part.calls]
     if record.token != own.token:
@@ -304,7 +314,7 @@ def _is_closed(record: Record) -> bool:
 
 
 def _check_resumable(record: Record, own: Record) -> None:
-    if (record.digest, record.collects) != (own.digest, own.collects):
+    if not record.has_same_jobs(own) or record.collects != own.collects:
         raise InvalidRequest(reason=f"batch {record.name} was enqueued in part, with other jobs than these")
     if own.enqueued_ms - record.enqueued_ms >= FAILED_MS:
         raise InvalidRequest(reason=f"batch {record.name} was enqueued in part, too long ago to know which")

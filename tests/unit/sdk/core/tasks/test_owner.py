@@ -6,20 +6,24 @@ import pytest
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask, read_journal
-from millpond._core.tasks.batches import enqueue_batch, plan
-from millpond._core.tasks.call import Options, TaskInfo, call_of, encode
+from millpond._core.tasks.batches import change_record, enqueue_batch, plan, read_record
+from millpond._core.tasks.call import Member, Options, TaskInfo, call_of, encode
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.owner import steps
-from millpond._core.tasks.owner.commands import Begin, Delivery, Sighting
-from millpond._core.tasks.owner.effects import Find, message_name
+from millpond._core.tasks.owner.batches import SILENT_MS
+from millpond._core.tasks.owner.commands import Begin, Delivery, Hold, Sighting, Unknown, Watch
+from millpond._core.tasks.owner.effects import Find, Send, message_name
 from millpond._core.tasks.owner.machine import Performed, Searched
 from millpond._core.tasks.owner.unique import UniqueKey
+from millpond._core.tasks.ownership import Watcher
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.released import journals
+from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.status import JOB, Status, put_of
 from millpond.errors import InvalidRequest, TooManyKeys
 from millpond.tasks.backends.memory import Clock, MemoryPort
+from tests.sim.tasks.programs import LEVEL_11, rules_of
 
 
 @pytest.fixture
@@ -131,3 +135,26 @@ async def test_a_retry_keeps_the_steps_that_a_released_worker_has_stored_for_a_s
     await store_released(jobs, call, Entry("charge", "done", 1))
     assert await jobs.cancel("job") == "cancelled"
     assert (await jobs.retry("job")).status.owned.has_released_steps
+
+
+async def test_a_released_caller_is_refused_a_batch_whose_continuation_was_given_up(jobs):
+    """It could not revive the continuation, and would report the batch as enqueued (rule J9)."""
+    port, released = jobs.port, rules_of(LEVEL_11)
+
+    def planned(plan):
+        calls, then = [new_call(jobs, "member")], new_call(jobs, "then")
+        return plan(calls, then, name="nightly", collects=False, token=port.new_id(), now_ms=port.now_ms())
+
+    record, _, then = planned(plan)
+    await change_record(port, record, replace)
+    await ask(port, Hold(then.id, then, jobs.request(), record.enqueued_ms, False, is_first=True))
+    port.clock.now_ms += 2 * SILENT_MS
+    watch = Watch("member", Watcher(then.id, Member(then.id, 0, 1)), record.enqueued_ms)
+    port.owner.decide(Performed(JOB + then.id, Send((watch,)), Unknown()))
+    assert not await Guards(jobs, print).revives(await jobs.read(then.id))
+
+    with pytest.raises(InvalidRequest, match="enqueued in part"):
+        await released.batches.enqueue_batch(released.jobs.Jobs(port), planned(released.batches.plan))
+    await enqueue_batch(jobs, planned(plan))
+    assert (await jobs.read(then.id)).phase == "held"
+    assert (await read_record(port, then.id)).digest == record.digest

@@ -14,7 +14,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask
-from millpond._core.tasks.batches import Record, change_record, jobs_in, read_record
+from millpond._core.tasks.batches import GIVEN_UP, Record, change_record, jobs_in, read_record
 from millpond._core.tasks.call import NULL, Call, Member, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.owner.batches import SILENT_MS, UNSENT
@@ -108,7 +108,8 @@ class Guards:
             return False
         if not record.name:  # only the caller that has begun it can send it
             return False
-        if not record.is_sent and await self._give_up(record):
+        digest = GIVEN_UP + record.digest.removeprefix(GIVEN_UP)
+        if not record.is_sent and await self._give_up(record, digest):
             return False
         return await self._hold_if_sent_on(then.call, await read_record(self._port, record.id) or record)
 
@@ -125,7 +126,7 @@ class Guards:
         for index, job in zip(indexes, await jobs_in(self._port, record, indexes), strict=True):
             status = await self._status_of(job, record.lane)
             if status is None and index >= record.sent:
-                if await self._give_up(record):
+                if await self._give_up(record, record.digest):
                     await self._expire(then, version, UNSENT)
                 break
             if not _counts(status, collects=record.collects):
@@ -136,11 +137,11 @@ class Guards:
         await count_members(self._port, ended)
         return len(ended) == len(indexes)
 
-    async def _give_up(self, record: Record) -> bool:
+    async def _give_up(self, record: Record, digest: str) -> bool:
         """Stop a caller that has been silent for too long. Returns whether the batch has none now."""
         if self._port.now_ms() - record.sent_ms < (FAILED_MS if record.is_relayed else SILENT_MS):
             return False
-        given_up = replace(record, given_up=record.given_up + 1)
+        given_up = replace(record, given_up=record.given_up + 1, digest=digest)
         return (
             await change_record(self._port, record, lambda it: given_up if it == record else it) == given_up
         )
