@@ -84,6 +84,9 @@ STEP_MUTANTS = {
     "an owner refuses every released write": Mutant(
         judge.STORED, overwriting._is_about_released_message, "return written.has_message", "return False"
     ),
+    "a timeout ignores the signal of a released caller": Mutant(
+        steps.SIGNALS, Pass._time_out, "if earlier is not None and", "if False and"
+    ),
     "a deadline needs a worker": Mutant(
         steps.DEADLINE, running.signal, "status.is_final or is_late", "status.is_final"
     ),
@@ -95,8 +98,8 @@ TROUBLE_MUTANTS = {
     "a signal wakes no job": Mutant(
         troubles.WOKEN,
         running.signal,
-        "woken(change, _appended(",
-        "(lambda _, same: same)(change, _appended(",
+        "woken(change, _with_steps(",
+        "(lambda _, same: same)(change, _with_steps(",
     ),
     "a job without a message is only marked as cancelled": Mutant(
         troubles.CANCELS,

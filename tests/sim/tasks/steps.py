@@ -31,6 +31,7 @@ HEARD_MS = 1000
 ENDS = "all jobs end"
 ONCE = "no stored step runs again"
 SIGNALS = "a signal counts if, and only if, its sender is told so"
+FIRST_OR_SECOND = "the wait has got this signal or an earlier one"
 DEADLINE = "no signal counts after its deadline"
 OVERLAP = "passes overlap only after a lost lease"
 CHILDREN = "no child is doubled"
@@ -272,11 +273,11 @@ class Run:
                 counts = False
             if jobs.port.is_released and (ids[0], name, value) in self.verdicts:
                 return  # it has stalled, and cannot see the repeat that a new caller has stored meanwhile
-            # A released caller is not always told that its signal has come second or late: not after a lost
-            # lease, and not if the job has ended before the caller's last step.
+            # A released caller is not always told that its signal has come second: not after a lost lease,
+            # and not if the job has ended before the caller's last step.
             has_ended = ids[0] in self.statuses and self.statuses[ids[0]].is_final
             is_in_doubt = counts and jobs.port.is_released and (ids[0] in self.lost or has_ended)
-            self.verdicts[ids[0], name, value] = None if is_in_doubt else counts
+            self.verdicts[ids[0], name, value] = FIRST_OR_SECOND if is_in_doubt else counts
             self.world.counts[f"signals that {'count' if counts else 'do not'}"] += 1
 
         await self.insist(enqueue)
@@ -311,7 +312,9 @@ class Run:
             if status is None or status.phase != "done":
                 raise Broken(ENDS, job, status)
             for value in (b"1", b"2"):
-                if self.verdicts[job, "approved", value] not in (None, bytes(status.result) == value):
+                verdict, result = self.verdicts[job, "approved", value], bytes(status.result)
+                is_right = result != b"null" if verdict == FIRST_OR_SECOND else verdict == (result == value)
+                if not is_right:
                     raise Broken(SIGNALS, job)
         parents, children = (
             sum(

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from millpond._core.tasks import describing
 from millpond._core.tasks.asking import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond._core.tasks.call import ID_CHARACTERS_MAX, VALUE_BYTES_MAX, Call, encode, is_id
-from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.journal import Entry, late_signal
 from millpond._core.tasks.owner.commands import (
     Accepted,
     Answer,
@@ -36,7 +36,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import Request, Watcher
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
-from millpond._core.tasks.released.journals import copy_signal, import_journal
+from millpond._core.tasks.released.journals import close_signal, copy_signal, import_journal
 from millpond._core.tasks.released.notes import after_released_edit, found_by_released, note_waiting_edit
 from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
@@ -346,12 +346,25 @@ class Jobs:
         if len(value) > VALUE_BYTES_MAX:
             raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
-        answer = await self._ask_about(command, lane)
+        try:
+            answer = await self._ask_about(command, lane)
+        except InvalidRequest as error:
+            if error.reason != late_signal(name).reason or not await self._finds_released_signal(job, name):
+                raise
+            answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
         if await self._share_with_released(answer, name, value):
             answer = await self._ask_about(command, lane)
             assert isinstance(answer, Signalled), "any other answer is a refusal"
         return answer.counts
+
+    async def _finds_released_signal(self, job: str, name: str) -> bool:
+        """After a wait's deadline, import a released caller's signal, or see to it that none counts later."""
+        status = await self.read(job)
+        if status is None or await close_signal(self.port, status.call, name) is None:
+            return False
+        await import_journal(self.port, status.call, is_last=False)
+        return True
 
     async def _share_with_released(self, answer: Signalled, name: str, value: bytes) -> bool:
         """Copy a signal to where released workers look, and import what released SDKs have stored (rule J9).

@@ -73,6 +73,11 @@ def journal_too_large() -> InvalidRequest:
     )
 
 
+def late_signal(name: str, why: str = "its wait has timed out") -> InvalidRequest:
+    """Return the error of a signal that no step can take any more."""
+    return InvalidRequest(reason=f"the signal {name!r} comes too late: {why}")
+
+
 def digest_of(*parts: object) -> str:
     """Return 32 hexadecimal digits that follow from these values. They name stored things."""
     return hashlib.blake2b(encode(parts), digest_size=16).hexdigest()
@@ -105,6 +110,7 @@ class Journal:
         self.generation = 0
         self.dropped = ""
         """The step from which the job was last retried."""
+        self.dropped_ms = 0
         self.slots = 0
         """How many slots are applied."""
 
@@ -140,7 +146,9 @@ class Journal:
                 for name in self.names_from(entry.name):
                     for facts in (self.steps, self.signals, self.children):
                         facts.pop(name, None)
-                self.generation, self.dropped = entry.index + 1, entry.name
+                self.generation = entry.index + 1
+                self.dropped = entry.name
+                self.dropped_ms = entry.at_ms
             case "sent":
                 self.signals[entry.name] = entry
             case "child":

@@ -24,7 +24,7 @@ from millpond._core.tasks.journal import (
 )
 from millpond._core.tasks.owner.commands import Delivery, Enqueue, Page, Store
 from millpond._core.tasks.ownership import Watcher
-from millpond._core.tasks.released.journals import fence_released_pass, import_journal
+from millpond._core.tasks.released.journals import close_signal, fence_released_pass, import_journal
 from millpond._core.tasks.status import JOB, Status, status_in
 from millpond.wire.errors import InvalidArguments, InvalidRequest
 
@@ -145,9 +145,10 @@ class Pass:
         """Give the owner what released SDKs have stored of the job's steps, if they may have."""
         assert self._page is not None, "the owner has answered"
         if self._may_have_released_steps:
-            # Released callers can store further signals until the job has an owned message.
+            # A released worker can store further steps until the job has an owned message.
             is_last = self._page.has_released_steps and self._call.is_owned
-            if await import_journal(jobs.port, self._call, self.journal, is_last=is_last):
+            wakes = self._page.wakes
+            if await import_journal(jobs.port, self._call, self.journal, is_last=is_last, wakes=wakes):
                 await self._store(jobs)
 
     def _note_loaded(self) -> None:
@@ -246,18 +247,22 @@ class Pass:
         if name not in journal.signals or name in journal.steps:
             entry = self._begin_wait(entry)
         is_overdue = entry.until_ms is not None and now_ms >= entry.until_ms
-        if is_overdue and name not in journal.signals and not self._call.is_owned:
-            await self.flush(jobs)  # from then on, the owner lets no released caller confirm a signal
-            await self._import(jobs)
         if is_overdue and name not in journal.signals:
-            self.pending.append(replace(entry, state="timed_out", at_ms=now_ms))
-            await self.flush(jobs)
+            await self._time_out(jobs, replace(entry, state="timed_out", at_ms=now_ms))
         if name in journal.signals:
             return self._end_wait(entry, now_ms)
         if name in journal.steps and journal.steps[name].is_outcome:
             return journal.steps[name]
         self._wait(entry)
         return None
+
+    async def _time_out(self, jobs: Jobs, timeout: Entry) -> None:
+        """Store a timeout, or the signal that a released caller has stored before it (rule J9)."""
+        earlier = await close_signal(jobs.port, self._call, timeout.name)
+        if earlier is not None and earlier.at_ms >= self.journal.dropped_ms:
+            self.pending.append(earlier)
+        self.pending.append(timeout)
+        await self.flush(jobs)
 
     async def call(self, jobs: Jobs, name: str, calls: Sequence[Call]) -> Entry | None:
         """Enqueue children once. Their owners tell this job's owner of their ends (rule J6)."""

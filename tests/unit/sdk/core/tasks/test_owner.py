@@ -105,7 +105,7 @@ async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(
 
 async def store_released(jobs, call, *entries):
     """Append a slot to a job's journal, as a released SDK does."""
-    await journals._append(jobs.port, call, lambda _: {"entries": entries})
+    await journals._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a released pass"})
 
 
 async def test_a_signal_is_too_late_after_a_timeout_that_a_released_pass_has_stored(jobs):

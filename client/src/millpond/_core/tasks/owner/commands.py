@@ -220,6 +220,10 @@ class Import(_Command, frozen=True):
     """That of the released journal. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
     """With the entry of a retry from a step: the steps that it drops."""
+    wakes: int | None = None
+    """With `is_last`: the job's `Page.wakes` before the released journal was read. If the job has more now,
+    a released caller may have added a signal since, and the journal has to be read again.
+    """
 
 
 class Wake(_Command, frozen=True):

@@ -14,7 +14,7 @@ from millpond._core.tasks.owner.batches import continued
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Answer, Done, Later, Overtaken, Overwrite
 from millpond._core.tasks.owner.ending import BULK_MS, end
-from millpond._core.tasks.owner.records import load, owned_of, save, with_owned
+from millpond._core.tasks.owner.records import load, owned_of, save, with_owned, woken
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.status import Status, decode_status, has_expired
 from millpond.wire.jobs import owned_job_error
@@ -37,16 +37,13 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
         # does not count, since the record gets a new version.
         save(change, continued(change, stored) if stored.awaits_batch else stored)
         return Done()
+    if _is_confirmation(stored, written):
+        _take_released_signal(change, stored)
+        return Done()
     if not _is_about_released_message(stored, written) or _begins_attempt(stored, written):
         raise owned_job_error()
 
     status = _merged(stored, written)
-    # A released caller confirms its signal by writing the status unchanged. It would report that its signal
-    # counts, although the owner may have an earlier one of the same name, or its timeout. But a released
-    # worker that has lost its lease to another writes the same, and must not be held up.
-    is_confirmation = status == stored and not _may_have_overtaken_worker(stored)
-    if is_confirmation and Steps.of(change, stored).head.has_signal_states:
-        raise owned_job_error()
     if status.cancel_ms != stored.cancel_ms:  # the writer may die before it has withdrawn the message
         status = replace(status, withdraw_ms=change.now_ms + BULK_MS)
     if written.has_steps:
@@ -57,6 +54,27 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
     elif status != stored:
         save(change, status)
     return Done()
+
+
+def _is_confirmation(stored: Status, written: Status) -> bool:
+    """Whether a status is written unchanged, as a released caller does when it has stored a signal."""
+    is_same_attempt = (written.call.token, written.holder) == (stored.call.token, stored.holder)
+    is_unchanged = is_same_attempt and _merged(stored, written) == stored
+    return is_unchanged and written.has_steps and not stored.is_final
+
+
+def _take_released_signal(change: Change, status: Status) -> None:
+    """Give a job a pass that imports the released journal. Raises Forbidden."""
+    steps = Steps.of(change, status)
+    # The caller is about to report that its signal counts, but has not seen the owner's signals. A released
+    # worker that has lost its lease to another makes the same write, and must not be held up.
+    may_be_worker = status.has_released_message and _may_have_overtaken_worker(status)
+    is_retried_from_step = steps.head.generation > 0
+    if (steps.head.has_unshared_signal or is_retried_from_step) and not may_be_worker:
+        raise owned_job_error()
+    steps.head.wakes += 1
+    steps.save()
+    save(change, woken(change, with_owned(status, has_released_steps=True)))
 
 
 def _has_missed_message(stored: Status, written: Status) -> bool:

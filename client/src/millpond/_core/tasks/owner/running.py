@@ -14,6 +14,7 @@ from millpond._core.tasks.journal import (
     Entry,
     digest_of,
     journal_too_large,
+    late_signal,
 )
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
@@ -214,7 +215,8 @@ def import_steps(change: Change, command: Import) -> Answer:
     if command.entries:
         status = _appended(change, status, command.entries, None)
     if status.owned is not None or status.has_steps:
-        is_left = owned_of(status).has_released_steps and not command.is_last
+        has_missed_signal = command.wakes is not None and command.wakes != steps.head.wakes
+        is_left = owned_of(status).has_released_steps and (has_missed_signal or not command.is_last)
         status = with_owned(status, has_released_steps=is_left)
         (end if status.is_final else save)(change, status)
     return Done()
@@ -296,17 +298,18 @@ def signal(change: Change, command: Signal) -> Answer:
         return Signalled(known.digest == digest_of(value), released_call)
     is_late = known is not None and known.until_ms is not None and known.until_ms <= change.now_ms
     if status.is_final or is_late or (known is not None and known.state == "timed_out"):
-        why = f"job {command.job} is {View(status).state}" if status.is_final else "its wait has timed out"
-        if is_late and owned_of(status).has_released_steps and not status.is_final:
-            steps.note_refusal(name)
-            steps.save()
-        return Refused.of(InvalidRequest(reason=f"the signal {name!r} comes too late: {why}"))
+        if status.is_final:
+            return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
+        return Refused.of(late_signal(name))
     if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > JOURNAL_BYTES_MAX:
         raise InvalidRequest(reason=f"job {command.job} has as many signals, or bytes of steps, as it may")
     change.partition.check_room()
 
-    entry = Entry(name, "sent", change.now_ms, "signal", value=value)
-    if (status := woken(change, _appended(change, status, [entry], command.trace))) != stored:
+    steps.head.has_unshared_signal = True
+    steps.append([Entry(name, "sent", change.now_ms, "signal", value=value)])
+    steps.save()
+    status = woken(change, _with_steps(status, command.trace))
+    if status != stored:
         save(change, status)
     return Signalled(True, released_call, is_new=True)
 

@@ -60,8 +60,8 @@ class Head(Struct, omit_defaults=True):
     slots: int = 0
     size_bytes: int = 0
     signals: int = 0
-    has_signal_states: bool = False
-    """Whether the job has got a signal, or has begun to wait for one."""
+    has_unshared_signal: bool = False
+    """Whether the job has a signal that released callers may not find in their journal (rule J9)."""
     wakes: int = 0
     advanced_at: int = 0
     generation: int = 0
@@ -84,8 +84,6 @@ class SignalState(Struct, frozen=True, omit_defaults=True):
     state: Literal["waiting", "sent", "timed_out"]
     until_ms: int | None = None
     digest: str = ""
-    has_refused: bool = False
-    """Whether a caller was told that the deadline has passed. No imported signal counts after that."""
 
 
 class Group(Struct, omit_defaults=True):
@@ -248,21 +246,13 @@ class Steps:
         elif known is not None and known.state != "waiting" and not entry.is_released:
             return False  # the first of a signal and its timeout counts
         elif entry.state == "sent":
-            if known is not None and known.has_refused:
-                return False
             signals[entry.name] = SignalState("sent", digest=digest_of(entry.value))
             self.head.signals += 1
             self.head.wakes += 1
         else:
             signals[entry.name] = SignalState("timed_out")
-        self.head.has_signal_states = True
         self._write(self._signals_part(entry.name), signals)
         return True
-
-    def note_refusal(self, name: str) -> None:
-        """Note that a signal has come after the deadline of its wait."""
-        signals = self._signals(name)
-        self._write(self._signals_part(name), signals | {name: replace(signals[name], has_refused=True)})
 
     def drop(self, names: Sequence[str]) -> None:
         """Forget the signals and the groups of these steps."""

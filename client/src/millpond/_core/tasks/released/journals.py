@@ -1,6 +1,6 @@
 """Reads the journal that a released SDK has stored, and gives it to the job's owner.
 
-That journal is a row of keys, each with some entries. It stays as it is until it expires.
+That journal is a row of keys, each with some entries, which stay until they expire.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ READ_SLOTS: Final = (4, 1000)
 
 class _Slot(Struct, frozen=True):
     entries: tuple[Entry, ...]
+    writer: str = ""
+    """Names the pass of a released worker. It is empty for callers, and for today's workers."""
 
 
 _decode: Final = json.Decoder(_Slot).decode
@@ -41,14 +43,19 @@ async def _read(port: Port, call: Call) -> Journal:
             if stored.value is None:
                 return journal
             journal.slots += 1
-            for entry in _decode(stored.value).entries:
-                if _counts(journal, entry):
-                    journal.apply(entry)
+            slot = _decode(stored.value)
+            for entry in slot.entries:
+                if not _counts(journal, entry):
+                    continue
+                is_released_timeout = entry.state == "timed_out" and bool(slot.writer)
+                journal.apply(replace(entry, is_released=is_released_timeout))
         count = min(4 * count, READ_SLOTS[1])
 
 
 def _counts(journal: Journal, entry: Entry) -> bool:
     """No owner has kept out what came too late, so signals and drops name their generation."""
+    if entry.state == "timed_out":
+        return entry.name not in journal.signals
     if entry.state == "drop":
         is_known = entry.name in journal.steps or entry.name in journal.signals
         return is_known and entry.index == journal.generation
@@ -68,7 +75,8 @@ def _entries_of(journal: Journal) -> Iterator[Entry]:
         if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
             yield replace(entry, state="waiting", error=None)
             yield from journal.children.get(name, {}).values()
-        yield replace(entry, is_released=True) if entry.state == "timed_out" else entry
+        if entry.state != "timed_out" or entry.is_released:  # today's passes store their own timeouts
+            yield entry
 
 
 async def entries_of_released(port: Port, call: Call) -> list[Entry]:
@@ -91,25 +99,41 @@ async def copy_signal(port: Port, call: Call, name: str, value: bytes) -> None:
     await _append(port, call, slot_for)
 
 
-async def _append(port: Port, call: Call, slot_for: Callable[[Journal], dict[str, object] | None]) -> None:
-    """Write the next slot, unless there is none to write. A released pass renews it."""
+async def close_signal(port: Port, call: Call, name: str) -> Entry | None:
+    """Store a timeout where released callers look for it. Returns a signal that was there before it.
+
+    A released caller reports that its signal counts if this journal has taken it. So a wait times out only
+    after this call.
+    """
+
+    def slot_for(journal: Journal) -> dict[str, object] | None:
+        entry = Entry(name, "timed_out", port.now_ms(), "signal")
+        return {"entries": [entry]} if journal.takes(entry) else None
+
+    return (await _append(port, call, slot_for)).signals.get(name)
+
+
+async def _append(port: Port, call: Call, slot_for: Callable[[Journal], dict[str, object] | None]) -> Journal:
+    """Write the next slot, if there is one to write. Returns the journal as it was before that slot."""
     for _ in range(ROUNDS_MAX):
         journal = await _read(port, call)
         if (slot := slot_for(journal)) is None:
-            return
+            return journal
         until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
         value = encode(slot | {"until_ms": until_ms})
         (stored,) = await port.put(
             [Put(_slot_key(journal.run, journal.slots), value, 0, until_ms - port.now_ms())]
         )
         if stored.value == value:
-            return
+            return journal
     raise too_many_conflicts()
 
 
-async def import_journal(port: Port, call: Call, known: Journal | None = None, *, is_last: bool) -> bool:
+async def import_journal(
+    port: Port, call: Call, known: Journal | None = None, *, is_last: bool, wakes: int | None = None
+) -> bool:
     """Give the owner the entries that it lacks, and return whether there were any. `known`: what it has.
-    `is_last`: no released worker can store further ones.
+    `is_last`: no released worker can store further ones. `wakes`: see `Import`.
     """
     released = await _read(port, call)
     plain = None if call.token else call
@@ -130,5 +154,5 @@ async def import_journal(port: Port, call: Call, known: Journal | None = None, *
         await ask(port, Import(call.id, tuple(slot), call=plain, generation=released.generation))
         left = left[len(slot) :]
     if is_last:
-        await ask(port, Import(call.id, (), is_last=True))
+        await ask(port, Import(call.id, (), is_last=True, wakes=wakes))
     return has_dropped or bool(entries)
