@@ -117,6 +117,9 @@ class JobCatalog:
     def __init__(self) -> None:
         self.end = 0
         self._numbers: dict[Group, int] = {}
+        """The number of each group that has jobs. Blocks store these numbers."""
+        self._groups: dict[int, Group] = {}
+        self._free_numbers: list[int] = []
         self._counts = Counter[int]()
         self._blocks: list[_Block] = []
         self._starts: list[int] = []
@@ -127,9 +130,24 @@ class JobCatalog:
         if not self._blocks or len(self._blocks[-1]) >= BLOCK_JOBS:
             self._blocks.append(_Block())
             self._starts.append(version)
-        number = self._numbers.setdefault(group, len(self._numbers))
+        number = self._number_of(group)
         self._blocks[-1].append(version, number, position, forgotten_ms)
         self._counts[number] += 1
+
+    def _number_of(self, group: Group) -> int:
+        if group not in self._numbers:
+            number = self._free_numbers.pop() if self._free_numbers else len(self._numbers)
+            self._numbers[group] = number
+            self._groups[number] = group
+        return self._numbers[group]
+
+    def _count_removal(self, number: int) -> None:
+        """A group goes with its last job, so the catalog never has more groups than jobs."""
+        self._counts[number] -= 1
+        if not self._counts[number]:
+            del self._counts[number]
+            del self._numbers[self._groups.pop(number)]
+            self._free_numbers.append(number)
 
     def remove(self, version: int) -> None:
         """Remove the job of a record that is no longer current, if it is there."""
@@ -138,7 +156,7 @@ class JobCatalog:
         block = self._blocks[number]
         at = bisect_left(block.versions, version)
         if at < len(block) and block.versions[at] == version:
-            self._counts[block.pop(at)] -= 1
+            self._count_removal(block.pop(at))
             self._join_if_small(number)
 
     def _join_if_small(self, number: int) -> None:
@@ -161,7 +179,7 @@ class JobCatalog:
         kept = _Block()
         for row in self._blocks[number].rows():
             if row.forgotten_ms <= now_ms:
-                self._counts[row.group] -= 1
+                self._count_removal(row.group)
             else:
                 kept.append(*row)
         self._blocks[number] = kept
@@ -170,8 +188,7 @@ class JobCatalog:
     def counts(self) -> Iterator[tuple[Group, int]]:
         """Yield each group that has jobs, with their number."""
         for group, number in self._numbers.items():
-            if self._counts[number]:
-                yield group, self._counts[number]
+            yield group, self._counts[number]
 
     def newest(self, is_wanted: Callable[[Group], bool], up_to: int) -> Iterator[Listed]:
         """Yield the jobs of the wanted groups with a position up to this one, the newest first."""

@@ -52,3 +52,12 @@ def test_a_list_opens_only_the_blocks_of_its_jobs(monkeypatch):
     assert [each.version for each in catalog.newest(GROUPS[1].__eq__, 1000)] == [3, 2, 1]
     assert [each.version for each in islice(catalog.newest(GROUPS[0].__eq__, 500), 2)] == [500, 499]
     assert len(opened) <= 3 + 10
+
+
+def test_a_group_goes_with_its_last_job():
+    catalog = JobCatalog()
+    for version in range(1, 1000):
+        catalog.add(version, Group("done", f"task {version}", "default"), version, NEVER_MS)
+        catalog.remove(version - 1)
+    assert list(catalog.counts()) == [(Group("done", "task 999", "default"), 1)]
+    assert len(catalog._numbers) + len(catalog._free_numbers) == 2
