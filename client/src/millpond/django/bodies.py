@@ -30,7 +30,7 @@ from millpond.django.framework import (
 from millpond.django.project import app
 from millpond.django.results import Start, changed, result_of
 from millpond.tasks import Fail, Snooze, current
-from millpond.tasks._stepper import Suspended
+from millpond.tasks._steps.stepper import Suspended
 from millpond.tasks.session import worker_name
 from millpond.wire.errors import MillpondError
 

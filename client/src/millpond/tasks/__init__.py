@@ -20,7 +20,7 @@ from millpond._core.tasks.schedules import ScheduleInfo
 from millpond._core.tasks.status import STATES, JobError, JobEvent, JobInfo, Progress, State, StepInfo
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._schedules import Schedules
-from millpond.tasks._steps import SignalTimeout
+from millpond.tasks._steps.api import SignalTimeout
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue

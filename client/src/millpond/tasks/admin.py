@@ -27,7 +27,7 @@ from millpond._core.tasks.schedules import (
 from millpond._core.tasks.schemas import check_types
 from millpond._core.tasks.status import JobInfo, State
 from millpond._core.tasks.waiting import wait
-from millpond.tasks._step_values import converter_of
+from millpond.tasks._steps.values import converter_of
 from millpond.tasks.backends.names import app_in, check_app_name
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each

@@ -28,7 +28,7 @@ from millpond._runner.job import (
 )
 from millpond._runtime import process
 from millpond.tasks._raised import Snooze, described
-from millpond.tasks._stepper import Suspended
+from millpond.tasks._steps.stepper import Suspended
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, running

@@ -16,7 +16,7 @@ from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
 from millpond.tasks._raised import Snooze
-from millpond.tasks._steps import Steps
+from millpond.tasks._steps.api import Steps
 from millpond.tasks.job import Batch, Job
 from millpond.wire.errors import InvalidRequest
 

@@ -15,7 +15,7 @@ from millpond._core.tasks.call import Call
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
-from millpond.tasks._step_values import converter_of
+from millpond.tasks._steps.values import converter_of
 from millpond.tasks.session import Work
 from millpond.wire.errors import OperationTimeout
 

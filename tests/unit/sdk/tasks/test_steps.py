@@ -13,7 +13,8 @@ from millpond._core.tasks.asking import read_journal
 from millpond._core.tasks.owner import running
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
-from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, _stepper, current
+from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, current
+from millpond.tasks._steps import stepper
 
 
 class Declined(Exception):
@@ -329,7 +330,7 @@ def test_a_failure_that_ends_the_body_is_retried_whatever_its_siblings_do(app, s
 
 
 def test_a_branch_that_never_ends_does_not_keep_a_job_from_sleeping(app, monkeypatch, caplog):
-    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
 
     @app.task
     async def beating() -> None:
@@ -343,7 +344,7 @@ def test_a_branch_that_never_ends_does_not_keep_a_job_from_sleeping(app, monkeyp
 
 
 def test_branches_that_only_wait_for_each_other_are_not_waited_for(app, monkeypatch, caplog):
-    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 5)
+    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 5)
 
     async def nap(name, turn):
         async with turn:
@@ -585,7 +586,7 @@ def test_the_handle_from_enqueue_signals_without_looking_into_queues(app, millpo
 
 @pytest.mark.parametrize("way", ["event", "wait_for", "gather", "wait"])
 def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch, way):
-    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
 
     async def ask() -> None:
         reply = asyncio.get_running_loop().create_future()
@@ -611,7 +612,7 @@ def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch
 def test_branches_at_a_semaphore_of_their_job_wait_for_the_signal_of_its_holder(
     app, millpond_tasks, monkeypatch
 ):
-    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
 
     @app.task(retries=0)
     async def in_turn() -> list[int]:
@@ -630,7 +631,7 @@ def test_branches_at_a_semaphore_of_their_job_wait_for_the_signal_of_its_holder(
 
 
 def test_a_branch_at_a_pool_that_others_hold_asks_for_the_signal_in_a_later_pass(app, monkeypatch):
-    monkeypatch.setattr(_stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
     free = iter([0, 0, 1, 1])
 
     async def ask() -> None:

@@ -127,7 +127,7 @@ class Stepper:
         """Make these failures final, except those that have ended the body or that it has not got yet."""
         if not names:
             return
-        from millpond.tasks._branches import unseen_errors  # noqa: PLC0415 - it loads asyncio
+        from millpond.tasks._steps.branches import unseen_errors  # noqa: PLC0415 - it loads asyncio
 
         errors, uncaught = self._ending[:], set[int]()
         with suppress(RuntimeError):  # as above
@@ -235,7 +235,7 @@ class Stepper:
         """End the pass when no other branch gets on. It may be the one that asks for this one's signal."""
         import asyncio  # noqa: PLC0415 - as above
 
-        from millpond.tasks._branches import busy_branches  # noqa: PLC0415 - it loads asyncio
+        from millpond.tasks._steps.branches import busy_branches  # noqa: PLC0415 - it loads asyncio
 
         now, patience_s = asyncio.get_running_loop().time, self._patience_s
         self._suspending = self._suspending or asyncio.Lock()

@@ -21,8 +21,8 @@ from millpond._core.tasks.passes import Admission
 from millpond._core.timestamps import milliseconds
 from millpond._core.typed_json import Json
 from millpond.tasks._raised import Snooze, running_step
-from millpond.tasks._step_values import converter_of, result_converter, revived, stored_error
-from millpond.tasks._stepper import Stepper, Stop
+from millpond.tasks._steps.stepper import Stepper, Stop
+from millpond.tasks._steps.values import converter_of, result_converter, revived, stored_error
 from millpond.tasks.session import new_id
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, JobFailed, RecordTooLarge
