@@ -57,8 +57,8 @@ def _gives_back_at_once(self: Any, worker: str, _now: float) -> None:
     self.leave(worker, 0)
 
 
-def _counts_what_is_given_back(self: Any, records: Any, tried: Any, due_ms: int = 0) -> None:
-    _give_back(self, records, tried._replace(failures=tried.failures + 1), due_ms)
+def _counts_what_is_given_back(self: Any, records: Any, tried: Any) -> None:
+    _give_back(self, records, tried._replace(failures=tried.failures + 1))
 
 
 _give_back: Final[Callable[..., None]] = Outcomes.give_back
