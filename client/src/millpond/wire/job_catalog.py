@@ -34,6 +34,7 @@ class Group(NamedTuple):
     state: str
     task: str
     queue: str
+    is_waiting: bool = False
 
 
 class Listed(NamedTuple):

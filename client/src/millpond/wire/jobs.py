@@ -1,4 +1,4 @@
-"""What clients and leaders agree on about the records of jobs that have an owner (rules J1 to J9)."""
+"""What clients and leaders agree on about the records of jobs that have an owner (rules J1 to J14)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ JOBS_LEVEL: Final = 15
 
 CATALOG_LEVEL: Final = 16
 """The feature level from which owners list and count jobs, and read a journal whose head has its parts."""
+
+STEPS_LEVEL: Final = 17
+"""The feature level that today's commands need. An earlier owner would drop parts of the steps it stores."""
 
 JOB: Final = "job:"
 """The prefix of the keys of statuses."""

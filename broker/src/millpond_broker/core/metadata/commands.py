@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 16
+FEATURE_LEVEL: Final = 17
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -50,6 +50,7 @@ next one. What each level adds:
   the leader epochs of their partitions.
 - 15: the leaders of an app's state topic own its jobs.
 - 16: those owners list and count jobs, and pack small journals.
+- 17: they store the types and the order of steps, and have channels, new runs and graceful cancellations.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""

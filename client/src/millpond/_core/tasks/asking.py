@@ -40,10 +40,11 @@ async def read_status(port: Port, job: str) -> Status | None:
     return status_in((await port.get([JOB + job]))[0])
 
 
-async def read_journal(port: Port, call: Call) -> Journal:
-    """Return what the owner has stored of a job's steps."""
+async def read_journal(port: Port, call: Call, value_bytes_max: int | None = None) -> Journal:
+    """Return what the owner has stored of a job's steps. `value_bytes_max`: as for `ReadSteps`."""
     journal = Journal(call)
-    while isinstance(page := await ask(port, ReadSteps(call.id, journal.slots)), Page):
+    while isinstance(page := await ask(port, ReadSteps(call.id, journal.slots, value_bytes_max)), Page):
+        journal.unread_messages = page.unread
         journal.apply_slots(page.slots)
         if journal.slots >= page.length:
             break

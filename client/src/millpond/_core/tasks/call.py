@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from millpond._core.durations import Duration, delay_ms, ttl_ms
 from millpond._core.timestamps import milliseconds
 from millpond.wire.companions import Priority, companion
-from millpond.wire.errors import InvalidArguments, InvalidConfig
+from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRequest
 from millpond.wire.fair import FAIR
 from millpond.wire.jobs import OWNED_VERSION
 from millpond.wire.schedules import AHEAD_MS_MAX
@@ -67,7 +67,7 @@ class Member(Struct, frozen=True, omit_defaults=True):
     """Whether the member's owner reports its end. For a released SDK's batch, its worker counts it."""
 
 
-class Pause(Struct, frozen=True):
+class Pause(Struct, frozen=True, omit_defaults=True):
     """The step in which a suspended job waits."""
 
     kind: str
@@ -77,9 +77,17 @@ class Pause(Struct, frozen=True):
     wake_ms: int
     """When the next pass begins at the latest. 0: only when something wakes the job."""
     seen: int
-    """How many signals and completed groups the pass knew of when it decided to wait."""
+    """The job's `Page.wakes` when the pass decided to wait."""
     writer: str
     """Only released SDKs use it, and they need it to be there."""
+    channels: tuple[str, ...] = ()
+    """A message on one of these channels wakes the job."""
+    has_threads: bool = False
+    """Whether a thread of the body came to a step after the pass had decided to wait."""
+    failures: int = 0
+    """How many failed attempts still count towards the task's retries. A wait starts that count again, unless
+    it is one between two tries of a function.
+    """
 
 
 class Call(Struct, frozen=True, omit_defaults=True):
@@ -125,6 +133,12 @@ class Call(Struct, frozen=True, omit_defaults=True):
     planned_ms: int | None = None
     """If so, the `due_ms` of the first one."""
     pause: Pause | None = None
+    has_threads: bool = False
+    """Whether a pause of the job has had `has_threads`. Its passes then give their threads more time."""
+    failures: int = 0
+    """Those of the job's latest pause. Its queue counts only the attempts of this message."""
+    retries: tuple[float, ...] | None = None
+    """For a child: the seconds before each retry, if its parent has chosen them in place of the task's."""
 
     @property
     def message_key(self) -> str:
@@ -248,6 +262,14 @@ def check_call(call: Call) -> None:
 def is_id(text: object) -> bool:
     """Whether a job can have this id."""
     return isinstance(text, str) and 0 < len(text) <= ID_CHARACTERS_MAX and text.isprintable()
+
+
+def check_name(what: str, text: object) -> None:
+    """Raise InvalidRequest unless a text is as short and as plain as an id."""
+    if not is_id(text):
+        raise InvalidRequest(
+            reason=f"{what} is 1 to {ID_CHARACTERS_MAX} printable characters, not {text!r:.300}"
+        )
 
 
 def checked_ms(duration: Duration, name: str) -> int:

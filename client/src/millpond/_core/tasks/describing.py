@@ -22,6 +22,9 @@ from millpond._core.tasks.status import JobInfo, Progress, Status, View, info_of
 from millpond._core.tasks.step_infos import steps_of
 from millpond.wire.errors import MillpondError
 
+SHOWN_BYTES_MAX: Final = 1000
+"""The largest result of a step that the description of a job with over 1 MiB of steps has."""
+
 _decode_progress: Final = json.Decoder(Progress).decode
 
 
@@ -35,9 +38,9 @@ def start_key(job: str, attempt: int) -> str:
     return f"start:{attempt}:{job}"
 
 
-async def with_reason(port: Port, view: View) -> JobInfo:
+async def with_reason(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
     """Describe one job with its steps, and say why it waits if it does."""
-    info, call = await with_steps(port, view), view.status.call
+    info, call = await with_steps(port, view, all_results=all_results), view.status.call
     if info.is_final or info.state == "running":
         return info
     reason = await _released_workers_reason(port, view) or own_reason(view, info, port.now_ms())
@@ -61,21 +64,26 @@ async def _released_workers_reason(port: Port, view: View) -> Reason | None:
     return Reason("release", "Its workers have an older millpond, which cannot run it. Upgrade them.")
 
 
-async def with_steps(port: Port, view: View) -> JobInfo:
+async def with_steps(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
     """Describe one job with its steps."""
     (info,) = await described(port, [view])
     if view.status.has_steps or (info.attempts and info.state != "done"):
-        return dataclasses.replace(info, steps=steps_of(await whole_journal(port, view.status)))
+        journal = await whole_journal(port, view.status, all_results=all_results)
+        return dataclasses.replace(info, steps=steps_of(journal), unread_messages=journal.unread_messages)
     return info
 
 
-async def whole_journal(port: Port, status: Status, *, imports: bool = False) -> Journal:
+async def whole_journal(
+    port: Port, status: Status, *, imports: bool = False, all_results: bool = False
+) -> Journal:
     """Return a job's journal, with what a released SDK has stored. With `imports`, the owner gets it."""
     call, owned = status.call, status.owned
     is_released = owned is None or owned.has_released_steps or status.has_released_message
     if is_released and imports:
         await import_journal(port, call, is_last=True)
-    journal = await read_journal(port, call) if owned is not None or imports else Journal(call)
+    journal = Journal(call)
+    if owned is not None or imports:
+        journal = await read_journal(port, call, None if all_results else SHOWN_BYTES_MAX)
     for entry in await entries_of_released(port, call) if is_released and not imports else ():
         journal.apply(entry)
     return journal

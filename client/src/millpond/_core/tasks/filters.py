@@ -29,7 +29,8 @@ def failure_kind(info: JobInfo) -> FailureKind | None:
 @dataclass(frozen=True, kw_only=True)
 class JobFilter:
     """Which jobs. `task` is a full name, or the part after its last dot. `text` is searched in id, task,
-    arguments and errors. `field` is an argument, as `NAME=VALUE` or `NAME.PART=VALUE`.
+    arguments and errors. `field` is an argument, as `NAME=VALUE` or `NAME.PART=VALUE`. `waiting` is the
+    value that `JobInfo.is_waiting` must have.
     """
 
     state: State | None = None
@@ -38,10 +39,13 @@ class JobFilter:
     failure: str | None = None
     text: str = ""
     field: str = ""
+    waiting: bool | None = None
 
     def matches(self, info: JobInfo) -> bool:
         """Whether a job meets all conditions."""
         if self.state not in (None, info.state) or self.queue not in (None, info.queue):
+            return False
+        if self.waiting not in (None, info.is_waiting):
             return False
         if self.task not in (None, info.task, info.task.rpartition(".")[2]):
             return False

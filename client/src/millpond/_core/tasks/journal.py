@@ -1,7 +1,7 @@
 """The journal of a job with steps: their outcomes, and the signals that the job has got.
 
 The job's owner stores it as a row of slots, each with some entries. Applying the entries in that order gives
-every reader the same state: the first outcome of a name counts.
+every reader the same state (rule J11).
 """
 
 from __future__ import annotations
@@ -18,8 +18,13 @@ from millpond.wire.errors import InvalidRequest
 STEPS_MAX: Final = 10_000
 """The most steps of a job, and the most signals."""
 JOURNAL_BYTES_MAX: Final = 64 << 20
+FAILED_TRIES_MAX: Final = 10
+"""A journal remembers this many of a step's failed tries for people to see, the latest ones."""
 
-Kind: TypeAlias = Literal["step", "sleep", "signal", "jobs"]
+Kind: TypeAlias = Literal["step", "sleep", "signal", "message", "jobs"]
+EntryState: TypeAlias = Literal[
+    "done", "failed", "timed_out", "waiting", "held", "tried", "calls", "child", "drop", "sent", "ended"
+]
 
 
 class Raised(Struct, frozen=True, omit_defaults=True):
@@ -34,36 +39,73 @@ class Raised(Struct, frozen=True, omit_defaults=True):
     args: Raw = NULL
     attributes: Raw = NULL
     members: tuple[Raised, ...] = ()
+    parts: Raw = NULL
+    """Its arguments and attributes with their types. Released SDKs store `args` and `attributes` instead."""
+
+
+class Cancellation(Struct, frozen=True, omit_defaults=True):
+    """How a coroutine's call of a step was cancelled, as by `asyncio.timeout`."""
+
+    after_ms: int = 0
+    """How long after the first step of its pass."""
+    timers: tuple[str, ...] = ()
+    """Names the timeouts around the call that had expired, as far as they could be found."""
+    is_from_function: bool = False
+    """Whether the step's function has raised CancelledError although nobody had cancelled its task."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
     """One fact about the step `name`.
 
-    `done`, `failed` and `timed_out` are outcomes. `waiting` is the start of a wait, and `tried` a failure
-    that does not bind later passes. `child` is the end of the job `index`, and `drop` raises the generation
-    `index`. `sent` is a signal. Only released SDKs store `ended`.
+    - `done`, `failed`, `timed_out`: an outcome, which is final.
+    - `held`: a failure that later passes get too, until an attempt ends without having gone on from it.
+    - `tried`: a failure after such an end. The step runs again.
+    - `waiting`: the start of a wait, also of one between two tries of a function.
+    - `calls`: the digests of the step's children from `index` on. `child`: the end of the child `index`.
+    - `sent`: a signal. `drop`: the start of the generation after `index`.
+    - `ended`: only released SDKs store it.
     """
 
     name: str
-    state: Literal["done", "failed", "timed_out", "waiting", "tried", "child", "drop", "sent", "ended"]
+    state: EntryState
     at_ms: int
     kind: Kind = "step"
     started_ms: int = 0
     until_ms: int | None = None
     value: Raw = NULL
+    shape: Raw = NULL
+    """The types that the JSON of `value` does not tell, or why there is no value."""
     error: Raised | None = None
     batch: str = ""
     index: int = 0
     task: str = ""
     is_released: bool = False
     """For a timeout: a released pass has gone on from it, so it counts even if the owner has a signal."""
+    turn: int = 0
+    """The body gets outcomes in the order of their turns, which count from 1. Released SDKs store none."""
+    after: int = 0
+    """The latest turn whose outcome the body had got when it made this call."""
+    overlaps: bool = False
+    """Whether another call of the body was under way beside this one."""
+    cancellation: Cancellation | None = None
+    """Such a failure replaces an outcome that was stored, and that the body has never got."""
+    has_result: bool = False
+    """For a `held` timeout: the function has returned `value`, which counts unless the body goes on."""
+    tries: int = 0
+    """For a function: how many of its tries have failed. For children: the job's number of retries by hand
+    when they were last started.
+    """
+    again: tuple[int, ...] = ()
+    """For children after a retry by hand: the indexes of those that run again."""
+    channel: str = ""
+    """For a message: its channel. `index` is its number."""
 
     @property
     def is_outcome(self) -> bool:
         return self.state in ("done", "failed", "timed_out")
 
 
-_decode_slot: Final = json.Decoder(list[Entry]).decode
+decode_slot: Final = json.Decoder(list[Entry]).decode
 
 
 def journal_too_large() -> InvalidRequest:
@@ -105,12 +147,20 @@ class Journal:
         self.run = run_of(call)
         self.steps: dict[str, Entry] = {}
         """The latest fact of each step, in the order of their first ones."""
+        self.waits: dict[str, Entry] = {}
+        """The latest `waiting` entry of each step. It still counts after a failure that is not final."""
         self.signals: dict[str, Entry] = {}
         self.children: dict[str, dict[int, Entry]] = {}
+        self.calls: dict[str, dict[int, Raw]] = {}
+        """For each step with children: the values of its `calls` entries, by their index."""
+        self.failed_tries: dict[str, list[Entry]] = {}
         self.generation = 0
+        """How often the job was retried from a step, or has begun a new run."""
         self.dropped = ""
         """The step from which the job was last retried."""
         self.dropped_ms = 0
+        self.unread_messages = 0
+        """Only `read_journal` sets it."""
         self.slots = 0
         """How many slots are applied."""
 
@@ -118,7 +168,7 @@ class Journal:
         """Apply the next slots."""
         for slot in slots:
             self.slots += 1
-            for entry in _decode_slot(slot):
+            for entry in decode_slot(slot):
                 self.apply(entry)
 
     def takes(self, entry: Entry) -> bool:
@@ -131,33 +181,58 @@ class Journal:
                 return entry.name not in self.signals and (known is None or known.state != "timed_out")
             case "child":
                 return entry.index not in self.children.get(entry.name, ())
-            case "waiting":
-                return known is None or known.state == "tried"
-            case "timed_out" if entry.name in self.signals and not entry.is_released:
-                return False
-        return known is None or not (known.is_outcome or known == entry)
+            case "calls":
+                return entry.name not in self.waits
+            case "timed_out" if entry.kind == "signal" and entry.name in self.signals:
+                return entry.is_released and not (known is not None and known.is_outcome)
+        if known is not None and known.is_outcome:
+            return entry.cancellation is not None and known.state != "failed"
+        if entry.state == "waiting":
+            return entry.name not in self.waits or entry.tries > self.waits[entry.name].tries
+        return known != entry
 
     def apply(self, entry: Entry) -> None:
         """Apply an entry, if it counts."""
         if not self.takes(entry):
             return
+        name = entry.name
         match entry.state:
             case "drop":
-                for name in self.names_from(entry.name):
-                    for facts in (self.steps, self.signals, self.children):
-                        facts.pop(name, None)
-                self.generation = entry.index + 1
-                self.dropped = entry.name
-                self.dropped_ms = entry.at_ms
+                self._drop(entry)
             case "sent":
-                self.signals[entry.name] = entry
+                self.signals[name] = entry
+            case "calls":
+                self.calls.setdefault(name, {})[entry.index] = entry.value
             case "child":
-                self.children.setdefault(entry.name, {})[entry.index] = entry
-            case "timed_out":
-                self.signals.pop(entry.name, None)
-                self.steps[entry.name] = entry
+                self.children.setdefault(name, {})[entry.index] = entry
+            case "timed_out" if entry.kind == "signal":
+                self.signals.pop(name, None)
+                self.steps[name] = entry
+            case "waiting":
+                self._note_failed_try(entry)
+                for index in entry.again:
+                    self.children.get(name, {}).pop(index, None)
+                self.steps[name] = self.waits[name] = entry
+            case "tried" if entry.kind == "step":
+                self._note_failed_try(entry)
+                self.waits.pop(name, None)  # the next attempt of the job has all tries of the step again
+                self.steps[name] = entry
+            case "tried" if entry.kind != "jobs":
+                self.steps[name] = self.waits.get(name, entry)
             case _:
-                self.steps[entry.name] = entry
+                self.steps[name] = entry
+
+    def _drop(self, entry: Entry) -> None:
+        for name in self.names_from(entry.name):
+            for facts in (self.steps, self.waits, self.signals, self.children, self.calls, self.failed_tries):
+                facts.pop(name, None)
+        self.generation = entry.index + 1
+        self.dropped = entry.name
+        self.dropped_ms = entry.at_ms
+
+    def _note_failed_try(self, entry: Entry) -> None:
+        if entry.error is not None and entry not in (tries := self.failed_tries.get(entry.name, [])):
+            self.failed_tries[entry.name] = [*tries, entry][-FAILED_TRIES_MAX:]
 
     def names_from(self, first: str) -> list[str]:
         """Return the name of a step and of all later ones, or else that of a signal without a step."""

@@ -57,15 +57,17 @@ async def list_jobs(
     *,
     limit: int,
     before: str | None,
+    waiting: bool | None = None,
 ) -> list[JobInfo]:
     """Return the newest jobs that match. Raises InvalidConfig, and UnknownJob for `before`."""
     if state is not None and state not in STATES:
         raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
     if type(limit) is not int or not 1 <= limit <= LIST_MAX:
         raise InvalidConfig(key="limit", reason=f"must be from 1 to {LIST_MAX}, not {limit!r}")
+    state = state_with(waiting, state)
     port = jobs.port
     position = None if before is None else Position.of((await jobs.look(before)).status.call)
-    wanted = Selection(STATES if state is None else (state,), tasks, queue)
+    wanted = Selection(STATES if state is None else (state,), tasks, queue, waiting)
     lanes = await _lanes_of(port, queue)
 
     places = _PLACES.get(state, ())
@@ -84,6 +86,15 @@ async def list_jobs(
     if in_catalog:
         await _add_from_catalogs(port, newest, replace(wanted, states=tuple(in_catalog)))
     return await described(port, newest.views)
+
+
+def state_with(waiting: bool | None, state: State | None) -> State | None:
+    """Return the state in which the wanted jobs are. Raises InvalidConfig."""
+    if waiting is not None and not isinstance(waiting, bool):
+        raise InvalidConfig(key="waiting", reason=f"{waiting!r} is not True, False or None")
+    if waiting and state not in (None, "scheduled"):
+        raise InvalidConfig(key="waiting", reason=f"jobs that wait are scheduled, and not {state}")
+    return "scheduled" if waiting else state
 
 
 async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str | None) -> bool:
@@ -132,7 +143,7 @@ async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages
     size = min(newest.limit, TOGETHER)
     while left := [message for message in left if newest.has_room_for(Position.of(message[0]))]:
         views = await views_of(port, left[:size])
-        newest.add(view for view in views if view is not None and view.state in wanted.states)
+        newest.add(view for view in views if view is not None and wanted.has_view(view))
         left, size = left[size:], TOGETHER
 
 
@@ -181,7 +192,7 @@ async def views_in_catalogs(
             continue
         if catalog_state(status) == "failed":
             failed.append((at, status))
-        else:
+        elif wanted.has_view(View(status)):
             views[at] = View(status)
 
     for start in range(0, len(failed), FIND_TOGETHER):
@@ -215,6 +226,11 @@ async def count_jobs(
                 is_whole &= is_exact
     counts.update(await _count_in_catalogs(port, wanted))
     return {state: counts[state] for state in STATES}, is_whole
+
+
+async def count_waiting(port: Port, tasks: tuple[str, ...], queue: str | None) -> int:
+    """Count the jobs that wait in a step or for their batch, and have no message."""
+    return (await _count_in_catalogs(port, Selection(("scheduled",), tasks, queue, waiting=True))).total()
 
 
 async def _count_in_catalogs(port: Port, wanted: Selection) -> Counter[State]:

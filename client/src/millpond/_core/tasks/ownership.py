@@ -17,6 +17,8 @@ class Watcher(Struct, frozen=True, omit_defaults=True):
     member: Member
     step: str = ""
     """The name of the parent's step. It is empty for a continuation."""
+    round: int = 0
+    """The parent's number of retries when it started this step's children (rule J6)."""
 
 
 class Request(Struct, frozen=True, omit_defaults=True):
@@ -67,12 +69,13 @@ class MessageName(Struct, frozen=True, omit_defaults=True):
     place: str = ""
 
 
-class Children(Struct, frozen=True):
+class Children(Struct, frozen=True, omit_defaults=True):
     """The children from the index `start` on, of the batch of one step."""
 
     batch: str
     start: int
     size: int
+    round: int = 0
 
 
 class Owned(Struct, frozen=True, omit_defaults=True):
@@ -112,5 +115,15 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """Whether a released SDK may have stored steps that are not imported yet (rule J9)."""
     is_doubted: bool = False
     """Whether a released reader has missed the job's message, so that the owner looks for it at once."""
+    retries: int = 0
+    """How often the job was retried by hand, or redriven."""
+    round: int = 0
+    """For a child: the latest round of its parent that has started or cancelled it."""
+    is_graceful: bool = False
+    """Whether a worker has begun the job, and its task has `graceful_cancel` (rule J13)."""
+    undoing: Literal["", "asked", "resumed"] = ""
+    """Such a job is `asked` to undo its steps while a pass may run. It is `resumed` once it has got a message
+    for that purpose.
+    """
     journal: Raw = NULL
     """The small journal of a job that sleeps or has ended, unless that has a key (see `owner.steps`)."""

@@ -55,6 +55,11 @@ def _step_reason(pause: Pause, now_ms: int) -> Reason:
     left = None if pause.until_ms is None else _span(max(0, pause.until_ms - now_ms))
     if pause.kind == "sleep":
         return Reason("time", f"It sleeps for another {left}, in its step '{pause.name}'.")
+    if pause.kind == "step":
+        return Reason("retry", f"Its step '{pause.name}' has failed, and is tried again in {left}.")
+    if pause.kind == "message":
+        limit = f", for up to {left}" if left else ""
+        return Reason("message", f"It waits for a message on the channel '{pause.channels[0]}'{limit}.")
     if pause.kind == "jobs":
         return Reason("jobs", f"It waits for the jobs that its step '{pause.name}' has called.")
     return Reason("signal", f"It waits for the signal '{pause.name}'{f', for up to {left}' if left else ''}.")

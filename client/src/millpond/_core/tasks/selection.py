@@ -22,6 +22,14 @@ class Selection(Struct, frozen=True, omit_defaults=True):
     states: tuple[State, ...]
     tasks: tuple[str, ...] = ()
     queue: str | None = None
+    waiting: bool | None = None
+    """Whether only the jobs count that have `View.is_waiting`, or only the others."""
+
+    def has_state(self, state: str, *, is_waiting: bool) -> bool:
+        return state in self.states and self.waiting in (None, is_waiting)
+
+    def has_view(self, view: View) -> bool:
+        return self.has_state(view.state, is_waiting=view.is_waiting)
 
     def has_task(self, task: str, queue: str) -> bool:
         is_named = task in self.tasks or task.rpartition(".")[2] in self.tasks

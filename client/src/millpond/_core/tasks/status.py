@@ -28,7 +28,18 @@ Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancell
 failed, and its message is to become a dead letter.
 """
 WaitsFor: TypeAlias = Literal[
-    "time", "retry", "batch", "queue", "resume", "worker", "release", "limit", "turn", "signal", "jobs"
+    "time",
+    "retry",
+    "batch",
+    "queue",
+    "resume",
+    "worker",
+    "release",
+    "limit",
+    "turn",
+    "signal",
+    "jobs",
+    "message",
 ]
 STATES: Final[tuple[State, ...]] = get_args(State)
 FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
@@ -151,6 +162,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return is_open and self.call.pause is not None and self.holder is None
 
     @property
+    def is_being_withdrawn(self) -> bool:
+        """Whether the job is cancelled as soon as its message is taken out of its queue."""
+        return self.phase == "open" and self.cancel_ms is not None
+
+    @property
     def awaits_batch(self) -> bool:
         """Whether it is a continuation that waits for its batch."""
         return self.phase == "held" and (self.owned is None or self.owned.awaits_batch)
@@ -269,6 +285,11 @@ class View(NamedTuple):
             return "retrying"
         return "scheduled" if found.place == "waiting" and found.due_ms else "queued"
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the job is scheduled because it waits in a step, or for its batch."""
+        return self.state == "scheduled" and (self.status.call.pause is not None or self.status.awaits_batch)
+
 
 @dataclass(frozen=True, kw_only=True)
 class JobError:
@@ -293,10 +314,22 @@ class JobEvent:
 
 
 @dataclass(frozen=True, kw_only=True)
+class StepTry:
+    """A try of a step's function that has failed."""
+
+    started_at: datetime
+    finished_at: datetime
+    error: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class StepInfo:
-    """A step of a job. `kind` is step, sleep, signal or jobs. `state` is waiting, done, failed or timed_out,
-    or received for a signal that the job has not asked for yet. `until` is the end of a sleep, or a timeout.
-    `result` is a JSON value, and `batch` the id under which `app.batch` finds the step's jobs.
+    """A step of a job. `kind` is step, sleep, signal, message or jobs. `state` is waiting, done, failed,
+    cancelled or timed_out, or received for a signal that the job has not asked for yet. A function is waiting
+    between two tries. `until` is the end of such a wait or of a sleep, or a timeout.
+
+    `result` is a JSON value. If it was left out for its size, `result_bytes` has that. `batch` is the id
+    under which `app.batch` finds the step's jobs. `failed_tries` has the last ten before the latest try.
     """
 
     name: str
@@ -308,6 +341,9 @@ class StepInfo:
     result: Any
     error: str | None
     batch: str | None
+    channel: str | None = None
+    result_bytes: int | None = None
+    failed_tries: tuple[StepTry, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -317,8 +353,12 @@ class JobInfo(AsDict):
     `started_at` is when the last attempt began; in a running attempt's first second it can be None.
     `batch` is the id of the job that continues this job's batch.
 
+    `is_waiting` tells a scheduled job that waits in a step, or for its batch, from one that is only delayed.
+    `step` is the name of that step.
+
     `why` says in a sentence why the job waits, and `waits_for` in a word. Only `info` sets them, since
-    that takes calls of its own. So it does with `steps`; one whose function runs is not among them yet.
+    that takes calls of its own. So it does with `unread_messages` and with `steps`, which lack a function
+    that still runs.
     """
 
     id: str
@@ -340,6 +380,9 @@ class JobInfo(AsDict):
     waits_for: WaitsFor | None = field(default=None, compare=False)
     why: str = field(default="", compare=False)
     steps: tuple[StepInfo, ...] = field(default=(), compare=False)
+    is_waiting: bool = False
+    step: str | None = None
+    unread_messages: int = field(default=0, compare=False)
 
     @property
     def is_final(self) -> bool:
@@ -365,6 +408,9 @@ class JobInfo(AsDict):
             events.insert(1, JobEvent(self.due_at, "next attempt due" if is_retry else "due"))
         for step in self.steps:
             what = f"{'signal' if step.kind == 'signal' else 'step'} '{step.name}'"
+            events += [
+                JobEvent(it.finished_at, f"{what} failed, and is tried again") for it in step.failed_tries
+            ]
             if step.kind != "step" and step.finished_at != step.started_at:
                 events.append(JobEvent(step.started_at, f"began to wait for {what}"))
             if step.finished_at is not None:
@@ -407,6 +453,8 @@ def info_of(view: View) -> JobInfo:
         finished_at=time_of(status.finished_ms) if status.is_final and status.finished_ms else None,
         worker=worker,
         batch=None if call.member is None else call.member.batch,
+        is_waiting=view.is_waiting,
+        step=call.pause.name if call.pause is not None and view.is_waiting else None,
     )
 
 

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any, Final
+
 from msgspec import json
 
-from millpond._core.tasks.journal import Entry, Journal
-from millpond._core.tasks.status import StepInfo, time_of
+from millpond._core.tasks.journal import Entry, Journal, Raised
+from millpond._core.tasks.owner.commands import CUT
+from millpond._core.tasks.status import StepInfo, StepTry, time_of
+
+_STATES: Final = {"held": "failed", "tried": "failed", "sent": "received"}
 
 
 def steps_of(journal: Journal) -> tuple[StepInfo, ...]:
@@ -15,19 +20,49 @@ def steps_of(journal: Journal) -> tuple[StepInfo, ...]:
 
 
 def _info_of(journal: Journal, entry: Entry) -> StepInfo:
-    result, error = json.decode(entry.value), entry.error
-    if entry.kind == "signal" and entry.name in journal.signals:
-        result = json.decode(journal.signals[entry.name].value)
-    elif entry.kind == "jobs" and entry.state == "done":
-        result = [json.decode(it.value) for _, it in sorted(journal.children.get(entry.name, {}).items())]
+    result, result_bytes = _result_of(journal, entry)
+    is_waiting = entry.state == "waiting"
+    # The latest try is the step itself, unless the step waits for the next one.
+    tries = [it for it in journal.failed_tries.get(entry.name, ()) if is_waiting or it is not entry]
     return StepInfo(
         name=entry.name,
         kind=entry.kind,
-        state={"tried": "failed", "sent": "received"}.get(entry.state, entry.state),
+        state="cancelled" if entry.cancellation is not None else _STATES.get(entry.state, entry.state),
         started_at=time_of(entry.started_ms or entry.at_ms),
-        finished_at=None if entry.state == "waiting" else time_of(entry.at_ms),
+        finished_at=None if is_waiting else time_of(entry.at_ms),
         until=None if entry.until_ms is None else time_of(entry.until_ms),
         result=result,
-        error=None if error is None else f"{error.type}: {error.message}" if error.type else "it did not end",
-        batch=entry.batch or None,
+        error=None if entry.error is None else _text_of(entry.error),
+        batch=entry.batch or journal.waits.get(entry.name, entry).batch or None,
+        channel=entry.channel or None,
+        result_bytes=result_bytes,
+        failed_tries=tuple(_try_of(it) for it in tries),
     )
+
+
+def _result_of(journal: Journal, entry: Entry) -> tuple[Any, int | None]:
+    """Return a step's result, or else the size of one that was not read."""
+    parts = [entry]
+    if entry.kind == "signal" and entry.name in journal.signals:
+        parts = [journal.signals[entry.name]]
+    elif entry.kind == "jobs" and entry.state == "done":
+        parts = [child for _, child in sorted(journal.children.get(entry.name, {}).items())]
+    elif entry.state != "done":
+        return None, None
+
+    if any(part.shape == CUT for part in parts):
+        return None, sum(int(bytes(it.value)) if it.shape == CUT else len(it.value) for it in parts)
+    values = [json.decode(part.value) for part in parts]
+    return values if entry.kind == "jobs" else values[0], None
+
+
+def _try_of(entry: Entry) -> StepTry:
+    assert entry.error is not None, "it has failed"
+    started_ms = entry.started_ms or entry.at_ms
+    return StepTry(
+        started_at=time_of(started_ms), finished_at=time_of(entry.at_ms), error=_text_of(entry.error)
+    )
+
+
+def _text_of(error: Raised) -> str:
+    return f"{error.type}: {error.message}" if error.type else "it did not end"

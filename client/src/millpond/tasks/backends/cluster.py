@@ -59,7 +59,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.jobs import CATALOG_LEVEL, JOBS_LEVEL
+from millpond.wire.jobs import STEPS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
@@ -354,8 +354,8 @@ class ClusterPort(RealPort):
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
         """An owner creates no topic. So if it lacks that of a lane, this creates it, and asks again."""
         connection = self._client.connection
-        if connection.view.feature_level < JOBS_LEVEL:
-            await self._wait_for_level(JOBS_LEVEL)
+        if connection.view.feature_level < STEPS_LEVEL:
+            await self._wait_for_level(STEPS_LEVEL)
         for lane in list(self._half_made):
             await self._create_queue(lane)
         deadline, answers = connection.deadline(None), [b""] * len(commands)
@@ -415,8 +415,6 @@ class ClusterPort(RealPort):
             view = await connection.topic(self._state, connection.deadline(None))
         except UnknownTopic:
             return []
-        if connection.view.feature_level < CATALOG_LEVEL:
-            await self._wait_for_level(CATALOG_LEVEL)
         place, partitions = KEY_HASHES[view.key_hash], len(view.partitions)
         ids: dict[int, str] = {}
         for number in count():

@@ -115,6 +115,10 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
     if steps.head.groups.get(watcher.step) != watcher.member.batch:
         return Done()
 
+    group = steps.group(watcher.step)
+    if group is None or group.round != watcher.round:
+        return Done()
+
     wakes = steps.head.wakes
     if (entry := command.entry) is None:
         steps.count("", watcher.member.index, command.ended)
@@ -169,9 +173,8 @@ def checks_of(change: Change, status: Status) -> list[Effect]:
         group = steps.group(name)
         if group is not None and (index := steps.first_uncounted(name, group)) is not None:
             member = Member(batch, index, group.size, group.collects, is_watched=True)
-            watch = Watch(
-                id_of_member(batch, index), Watcher(status.call.id, member, name), group.enqueued_ms
-            )
+            watcher = Watcher(status.call.id, member, name, group.round)
+            watch = Watch(id_of_member(batch, index), watcher, group.enqueued_ms)
             checks.append(Send((watch,), was_sent=index < group.sent))
     return checks
 

@@ -14,7 +14,7 @@ from typing import Final, cast
 from millpond._core.tasks.owner.change import Change, Cold
 from millpond._core.tasks.owner.commands import Answer, Counted, CountJobs, Later, Listing, ListJobs
 from millpond._core.tasks.selection import Position, Selection, catalog_state
-from millpond._core.tasks.status import JOB, State, decode_status
+from millpond._core.tasks.status import JOB, State, View, decode_status
 from millpond.wire.job_catalog import POSITION_BYTES, Group, JobCatalog
 from millpond.wire.jobs import NEVER_MS
 
@@ -59,7 +59,9 @@ def list_jobs(change: Change, command: ListJobs) -> Answer:
 
 
 def _is_wanted(wanted: Selection, group: Group) -> bool:
-    return group.state in wanted.states and wanted.has_task(group.task, group.queue)
+    return wanted.has_state(group.state, is_waiting=group.is_waiting) and wanted.has_task(
+        group.task, group.queue
+    )
 
 
 def _position_at(change: Change, number: int, version: int) -> Position | None:
@@ -94,4 +96,5 @@ def _add(catalog: JobCatalog, version: int, value: bytes, now_ms: int) -> None:
     call = status.call
     forgotten_ms = min(status.forgotten_ms, NEVER_MS)
     if (state := catalog_state(status)) is not None and now_ms < forgotten_ms:
-        catalog.add(version, Group(state, call.task, call.queue), Position.of(call).number, forgotten_ms)
+        group = Group(state, call.task, call.queue, View(status).is_waiting)
+        catalog.add(version, group, Position.of(call).number, forgotten_ms)

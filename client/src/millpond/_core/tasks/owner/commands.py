@@ -21,6 +21,9 @@ from millpond._core.tasks.selection import Position, Selection
 from millpond._core.tasks.status import JOB, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
 
+CUT: Final = Raw(b'"cut"')
+"""The shape of an entry whose value `ReadSteps` has left out."""
+
 
 class Delivery(Struct, frozen=True, omit_defaults=True):
     """One lease of a job's message. Deliveries are ordered by `rank` (rule J4)."""
@@ -90,6 +93,17 @@ class Signal(_Command, frozen=True):
     has_imported: bool = False
 
 
+class Message(_Command, frozen=True):
+    """Add a message to a channel of the job (rule J12). `call` is as for a signal."""
+
+    channel: str
+    value: Raw
+    request: str
+    """It is the same when the command is sent again, and differs between calls."""
+    idempotency_key: str = ""
+    call: Call | None = None
+
+
 class Cancel(_Command, frozen=True):
     """Cancel a job. `call` is the message of a job that may have no record."""
 
@@ -99,6 +113,10 @@ class Cancel(_Command, frozen=True):
     is_child: bool = False
     """Whether the job's parent is cancelled. The job may then still be on its way."""
     has_imported: bool = False
+    round: int = 0
+    """For a child: the parent's round that is cancelled."""
+    force: bool = False
+    """Whether a job with `graceful_cancel` ends without a further pass."""
 
 
 class Withdrawn(_Command, frozen=True):
@@ -139,6 +157,16 @@ class ReadSteps(_Command, frozen=True):
     """Read the journal from a slot on."""
 
     start: int = 0
+    value_bytes_max: int | None = None
+    """A large journal leaves out larger values. Their entries have that size as `value`, and the shape `CUT`.
+    """
+
+
+class Peek(_Command, frozen=True):
+    """Read the first unread message of a channel whose number is above `after`."""
+
+    channel: str
+    after: int = 0
 
 
 class ReadMembers(_Command, frozen=True):
@@ -179,6 +207,8 @@ class Begin(_Command, frozen=True):
     """Whether to store the start of a plain job too."""
     starts_stored_since_ms: int | None = None
     """For a job without retries: since when every worker stores such starts (rule Q6)."""
+    is_graceful: bool = False
+    """Whether the job's task has `graceful_cancel`."""
 
 
 class Store(_Command, frozen=True):
@@ -190,6 +220,10 @@ class Store(_Command, frozen=True):
     attempt: int = 0
     takes_over: bool = False
     """Whether to begin by fencing earlier deliveries of a plain job, for which no `Begin` was sent."""
+    number: int = 0
+    """It grows with each `Store` of a delivery that has other entries, so that a repeat adds none."""
+    cancels: str = ""
+    """The step whose unfinished children are to be cancelled."""
 
 
 class Suspend(_Command, frozen=True):
@@ -198,6 +232,18 @@ class Suspend(_Command, frozen=True):
     delivery: Delivery
     pause: Pause
     outcome: Outcome
+
+
+class Continue(_Command, frozen=True):
+    """Begin a new run of a job with the task and the arguments of `successor` (rule J14)."""
+
+    delivery: Delivery
+    successor: Call
+    outcome: Outcome
+    signals: tuple[Entry, ...] = ()
+    """The signals that no step has taken. The new run keeps them."""
+    seen_signals: int = 0
+    """How many signals the pass knew of. If the job has more, it gets another pass instead."""
 
 
 class Finish(_Command, frozen=True):
@@ -303,9 +349,9 @@ class MemberEnded(_Command, frozen=True):
     entry: Entry | None = None
 
 
-Reading: TypeAlias = ReadSteps | ReadMembers | Recall | CountJobs | ListJobs
-OfCaller: TypeAlias = Enqueue | Hold | Signal | Cancel | Withdrawn | Retry | Report | Keep
-OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Finish | Import | Wake
+Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs
+OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
+OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Continue | Finish | Import | Wake
 Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 
 
@@ -387,11 +433,31 @@ class Page(_Answer, frozen=True):
     slots: tuple[Raw, ...] = ()
     length: int = 0
     wakes: int = 0
-    """How many signals and completed groups the job has got."""
+    """How many signals, messages, completed groups and graceful cancellations the job has got."""
     advanced_at: int = 0
     """The attempt that has stored the latest result."""
     is_overfull: bool = False
     has_released_steps: bool = False
+    signals: int = 0
+    unread: int = 0
+    """How many messages wait in the job's channels."""
+    retries: int = 0
+    """How often the job was retried by hand."""
+    is_undoing: bool = False
+    """Whether the job is cancelled, and runs only to undo its steps."""
+
+
+class Peeked(_Answer, frozen=True):
+    """The next message of a channel at the owner's time `now_ms`, as an entry with its number as `index`."""
+
+    now_ms: int
+    message: Entry | None = None
+
+
+class Delivered(_Answer, frozen=True):
+    """The message is stored. It is not new if an earlier call had its idempotency key."""
+
+    is_new: bool
 
 
 class Admitted(_Answer, frozen=True):
@@ -467,6 +533,8 @@ Answer: TypeAlias = (
     | Described
     | Signalled
     | Page
+    | Peeked
+    | Delivered
     | Admitted
     | Members
     | Counted

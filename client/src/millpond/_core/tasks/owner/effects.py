@@ -135,7 +135,8 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
     if owned.uncancelled:
         children = owned.uncancelled[0]
         indexes = range(children.start, min(children.size, children.start + CANCELLED_TOGETHER))
-        effects.append(Send(tuple(Cancel(id_of_member(children.batch, at), is_child=True) for at in indexes)))
+        ids = [id_of_member(children.batch, at) for at in indexes]
+        effects.append(Send(tuple(Cancel(job, is_child=True, round=children.round) for job in ids)))
     if status.is_final:
         if owned.grant and owned.application is None:
             debounced_ms = call.enqueued_ms if call.is_debounced else None

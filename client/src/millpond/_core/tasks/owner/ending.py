@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
     Answer,
@@ -25,13 +26,14 @@ from millpond._core.tasks.owner.records import (
     load,
     owned_of,
     posting,
+    resumed,
     save,
     with_owned,
     without_message,
     woken,
 )
 from millpond._core.tasks.owner.steps import Steps
-from millpond._core.tasks.ownership import Children
+from millpond._core.tasks.ownership import Children, Watcher
 from millpond._core.tasks.port import Found
 from millpond._core.tasks.status import FAILED_MS, Status, cancelled, concluded, kept_ms
 
@@ -40,8 +42,14 @@ BULK_MS: Final = 60_000
 
 
 def void_key(job: str) -> str:
-    """Return the key that says that a child was cancelled before it came."""
+    """Return the key that says that a child was cancelled before it came. Its value is the parent's round."""
     return f"void:{job}"
+
+
+def is_void(change: Change, job: str, watcher: Watcher) -> bool:
+    """Whether the parent has cancelled the round in which it enqueues this child."""
+    value = change.value(void_key(job))
+    return value is not None and watcher.round <= (int(value) if value.isdigit() else 0)
 
 
 def end(change: Change, status: Status) -> Status:
@@ -59,13 +67,17 @@ def end(change: Change, status: Status) -> Status:
         steps.save()
         status = steps.moved_into(status)
         if status.phase == "cancelled":
-            status = with_owned(status, uncancelled=tuple(_children_of(steps)))
+            status = with_uncancelled(status, steps.children())
     return save(change, status)
 
 
-def _children_of(steps: Steps) -> list[Children]:
-    groups = ((batch, steps.group(name)) for name, batch in steps.head.groups.items() if name)
-    return [Children(batch, 0, group.size) for batch, group in groups if group is not None]
+def with_uncancelled(status: Status, children: tuple[Children, ...]) -> Status:
+    """Make a job's owner cancel these children."""
+    known = owned_of(status).uncancelled
+    rounds = {(it.batch, it.round) for it in known}
+    return with_owned(
+        status, uncancelled=(*known, *(it for it in children if (it.batch, it.round) not in rounds))
+    )
 
 
 def end_unbegun(change: Change, status: Status) -> Status:
@@ -93,7 +105,7 @@ def cancel(change: Change, command: Cancel) -> Answer:
     """Cancel a job. One that a worker may have is cancelled when its queue has decided that (rule Q15)."""
     status = load(change, command.job)
     if status is None and command.is_child:
-        change.write(void_key(command.job), b"true", FAILED_MS)
+        change.write(void_key(command.job), encode(command.round), FAILED_MS)
         return Done()
     if status is None and command.call is not None:
         change.partition.check_room()
@@ -103,6 +115,10 @@ def cancel(change: Change, command: Cancel) -> Answer:
     if is_undecided(status):
         return Later()
 
+    if command.is_child and command.round < owned_of(status).round:  # its parent has started it again since
+        return Done()
+    if command.round > owned_of(status).round:  # so that this round does not start it any more
+        status = save(change, with_owned(status, round=command.round))
     if status.owned is not None and status.owned.edit_ms is not None:
         change.require("send", status.call)
         change.delete(edit_key(command.job))
@@ -115,11 +131,39 @@ def cancel(change: Change, command: Cancel) -> Answer:
             lacks_import(change, status) or may_lack_children
         ):
             return Unconverted()
+        if _undoes_steps(status) and not command.force:
+            return described(_undoing(change, status))
         status = _cancelling(change, status, withdraws=command.withdraws)
 
     is_at_work = bool(owned_of(status).stale) if status.is_final else not status.is_cancel_told
     waits = not (command.is_child or command.withdraws)
     return Later() if waits and is_at_work else described(status)
+
+
+def _undoes_steps(status: Status) -> bool:
+    """Whether a cancellation gives this unfinished job a further pass (rule J13)."""
+    return owned_of(status).is_graceful and status.phase != "failing" and status.cancel_ms is None
+
+
+def _undoing(change: Change, status: Status) -> Status:
+    if owned_of(status).undoing:
+        return status
+    steps = Steps.of(change, status)
+    steps.head.wakes += 1  # so that the waits of a running pass look again
+    steps.save()
+    status = with_uncancelled(with_owned(status, undoing="asked"), steps.children())
+    status = replace(status, has_steps=True)
+    if status.has_begun or owned_of(status).stage == "posting":
+        return save(change, status)
+    return save(change, with_last_pass(change, status, discards=True))
+
+
+def with_last_pass(change: Change, status: Status, *, discards: bool) -> Status:
+    """Give a job that is to undo its steps a new message, with which it has all its retries."""
+    status = with_owned(status, undoing="resumed")
+    status = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0, unfit_since_ms=None)
+    call = replace(resumed(status.call, change.now_ms), failures=0)
+    return posting(change, without_message(status, call, discards=discards))
 
 
 def _cancelling(change: Change, status: Status, *, withdraws: bool) -> Status:

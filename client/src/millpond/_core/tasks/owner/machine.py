@@ -35,10 +35,9 @@ from millpond._core.tasks.owner.records import (
     posting,
     save,
     with_owned,
-    with_watcher,
     woken,
 )
-from millpond._core.tasks.owner.steps import remove_if_forgotten
+from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.ownership import Request
 from millpond._core.tasks.port import Withdrawal
 from millpond._core.tasks.status import JOB, Status, remembered_ms
@@ -191,7 +190,7 @@ def checks_for(change: Change, key: str) -> list[Effect]:
 
 def _tick(change: Change, tick: Tick) -> None:
     if tick.key.startswith(HEAD):
-        remove_if_forgotten(change, tick.key.removeprefix(HEAD))
+        Steps(change, "", tick.key.removeprefix(HEAD)).handle_timer()
         return
     status = load(change, tick.key.removeprefix(JOB))
     if status is None or status.is_final or status.owned is None:
@@ -310,9 +309,8 @@ def _watch(change: Change, command: c.Watch) -> Answer:
     has_ended = counts_for(status, command.watcher)
     if not has_ended and status.is_forgotten(change.now_ms):
         return c.Unknown()
-    if (watched := with_watcher(status, command.watcher)) is not status:
-        save(change, watched)
-    return c.Watched("ended" if has_ended else "unfinished")
+    runs_again = starting.watch(change, status, command.watcher)
+    return c.Watched("ended" if has_ended and not runs_again else "unfinished")
 
 
 def _open_claim(change: Change, command: c.OpenClaim) -> None:
@@ -354,7 +352,10 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.ReadSteps: running.read_steps,
     c.Import: running.import_steps,
     c.Suspend: running.suspend,
+    c.Continue: running.continue_as,
     c.Signal: running.signal,
+    c.Message: running.message,
+    c.Peek: running.peek,
     c.Finish: running.finish,
     c.Cancel: ending.cancel,
     c.Withdrawn: ending.withdrawn,

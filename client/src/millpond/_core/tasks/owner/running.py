@@ -1,4 +1,4 @@
-"""The commands of workers, and signals: what happens between a job's first delivery and its end (rule J4)."""
+"""What happens between a job's first delivery and its end: commands of workers, signals and messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call
+from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, Pause, check_call, is_id
 from millpond._core.tasks.endings import after_attempt
 from millpond._core.tasks.journal import (
     JOURNAL_BYTES_MAX,
@@ -17,16 +17,22 @@ from millpond._core.tasks.journal import (
     late_signal,
 )
 from millpond._core.tasks.owner.change import Change
+from millpond._core.tasks.owner.channels import Channels
 from millpond._core.tasks.owner.commands import (
     Admitted,
     Answer,
     Begin,
+    Continue,
+    Delivered,
     Delivery,
     Done,
     Finish,
     Import,
     Later,
+    Message,
     Overtaken,
+    Peek,
+    Peeked,
     ReadSteps,
     Refused,
     Signal,
@@ -36,7 +42,13 @@ from millpond._core.tasks.owner.commands import (
     Unconverted,
     Unknown,
 )
-from millpond._core.tasks.owner.ending import end, is_undecided, lacks_import
+from millpond._core.tasks.owner.ending import (
+    end,
+    is_undecided,
+    lacks_import,
+    with_last_pass,
+    with_uncancelled,
+)
 from millpond._core.tasks.owner.records import (
     described,
     load,
@@ -128,8 +140,8 @@ def begin(change: Change, command: Begin) -> Answer:
     if has_expired(status.call, change.now_ms) and not delivery.is_redriven and not _is_own(status, delivery):
         return described(end(change, status.ended("expired", change.now_ms)))
 
-    if not status.is_plain:
-        status = with_owned(status)
+    if not status.is_plain or command.is_graceful:
+        status = with_owned(status, is_graceful=command.is_graceful)
     if (status.owned is not None or command.stores_start) and not _is_own(status, delivery):
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
     return Admitted(stored and without_values(stored), Steps.of(change, status).page(status, 0))
@@ -180,23 +192,32 @@ def store(change: Change, command: Store) -> Answer:
     if goes_on and status.cancel_ms is not None:  # a result that it has computed is still worth keeping
         return Overtaken()
 
-    steps, name = Steps.of(change, status), f"{delivery.id}:{command.seen}"
-    if entries and steps.head.last_store != name:
+    steps = Steps.of(change, status)
+    if entries and not _is_repeat(steps, command):
         change.partition.check_room()
         if steps.head.size_bytes + sum(len(entry.value) for entry in entries) > JOURNAL_BYTES_MAX:
             raise journal_too_large()
-        steps.head.last_store = name
+        steps.head.last_store = f"{delivery.id}:{command.number or command.seen}"
         steps.append(entries, command.attempt)
         steps.save()
         if (status := _with_steps(_held_by(status, delivery), delivery.trace)) != stored:
             save(change, status)
+    if command.cancels and (children := steps.children(command.cancels)):
+        status = save(change, with_uncancelled(status, children))
     return steps.page(status, command.seen)
+
+
+def _is_repeat(steps: Steps, command: Store) -> bool:
+    delivery, _, number = steps.head.last_store.rpartition(":")
+    return delivery == command.delivery.id and (command.number or command.seen) <= int(number)
 
 
 def read_steps(change: Change, command: ReadSteps) -> Answer:
     """Return a page of a job's journal."""
     status = load(change, command.job)
-    return Unknown() if status is None else Steps.of(change, status).page(status, command.start)
+    if status is None:
+        return Unknown()
+    return Steps.of(change, status).page(status, command.start, command.value_bytes_max)
 
 
 def import_steps(change: Change, command: Import) -> Answer:
@@ -263,13 +284,114 @@ def suspend(change: Change, command: Suspend) -> Answer:
     # The queue counts the attempts of the next message from 1.
     status = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0, unfit_since_ms=None)
     status = with_owned(status, has_groups=any(head.groups), home=change.partition.home)
-    if head.wakes > pause.seen or (wake_ms is not None and wake_ms <= change.now_ms):
+    has_threads = status.call.has_threads or pause.has_threads
+    status = replace(status, call=replace(status.call, has_threads=has_threads, failures=pause.failures))
+    if owned_of(status).undoing == "asked":
+        status = posting(change, with_owned(status, undoing="resumed"))
+    elif head.wakes > pause.seen or (wake_ms is not None and wake_ms <= change.now_ms):
         status = posting(change, status)
     else:
         status = replace(status, call=replace(status.call, pause=pause))
         status = steps.moved_into(status if wake_ms is None else planned(change, status, wake_ms))
     save(change, status)
     return Done()
+
+
+def continue_as(change: Change, command: Continue) -> Answer:
+    """Give a job a new run. It keeps its record, and so its id, its unique key and its watchers."""
+    delivery, successor = command.delivery, command.successor
+    check_call(successor)
+    _, status = _status_for(change, delivery)
+    if status is None:
+        return Done()
+    if status.phase != "open" or not _may_change(status, delivery):
+        return Overtaken()
+    has_missed_signal = Steps.of(change, status).head.signals > command.seen_signals
+    if has_missed_signal or status.cancel_ms is not None or owned_of(status).undoing:
+        at_once = Pause("sleep", "", change.now_ms, change.now_ms, 0, "")
+        return suspend(change, Suspend(command.job, delivery, at_once, command.outcome))
+
+    change.require("start", successor)
+    status = _with_steps(status, delivery.trace)
+    steps = Steps.of(change, status)
+    steps.append(entry for entry in command.outcome.entries if entry.kind == "message")
+    steps.begin_new_run(command.signals)
+    steps.save()
+    owned = replace(
+        owned_of(status),
+        home=change.partition.home,
+        has_groups=False,
+        has_released_steps=False,
+        is_graceful=False,
+    )
+    call = _next_run(status.call, successor, change.now_ms)
+    fresh = Status(call, is_adopted=status.is_adopted, has_steps=True, owned=owned)
+    save(change, planned(change, without_message(fresh, call, discards=False), call.due_ms))
+    return Done()
+
+
+def _next_run(call: Call, successor: Call, now_ms: int) -> Call:
+    """Return a job's call with the task, the arguments and the options of its successor."""
+    shift_ms = now_ms - successor.enqueued_ms  # a delay counts from now, by the owner's clock
+    due_ms = now_ms if successor.due_ms is None else successor.due_ms + shift_ms
+    return replace(
+        call,
+        task=successor.task,
+        lane=successor.lane,
+        arguments=successor.arguments,
+        is_strict=successor.is_strict,
+        notes=successor.notes,
+        priority=successor.priority,
+        fair=successor.fair,
+        keep_ms=successor.keep_ms,
+        expires_ms=None if successor.expires_ms is None else successor.expires_ms + shift_ms,
+        due_ms=due_ms,
+        planned_ms=due_ms,
+        is_resumed=True,
+        pause=None,
+        failures=0,
+    )
+
+
+def message(change: Change, command: Message) -> Answer:
+    """Add a message to a channel, and wake the job if it waits for that channel."""
+    if not is_id(command.channel):
+        raise ValueError("it names no channel")
+    if len(command.value) > VALUE_BYTES_MAX:
+        raise RecordTooLarge(size_bytes=len(command.value), limit_bytes=VALUE_BYTES_MAX)
+    stored = load(change, command.job)
+    status = stored or _plain(command.call)
+    if status is None or status.is_forgotten(change.now_ms):
+        return Unknown()
+    if is_undecided(status):
+        return Later()
+
+    steps = Steps.of(change, status)
+    channels = Channels(steps)
+    if (earlier := channels.earlier_answer(command)) is not None:
+        return earlier
+    if status.is_final:
+        raise InvalidRequest(reason=f"the message comes too late: job {command.job} is {View(status).state}")
+    change.require("send", status.call)
+    change.partition.check_room()
+    channels.add(command, change.now_ms)
+    steps.head.wakes += 1
+    steps.save()
+
+    status = _with_steps(status, None)
+    pause = status.call.pause
+    if pause is not None and command.channel in pause.channels:
+        status = woken(change, status)
+    if status != stored:
+        save(change, status)
+    return Delivered(is_new=True)
+
+
+def peek(change: Change, command: Peek) -> Answer:
+    """Return the next message of a channel."""
+    if (status := load(change, command.job)) is None:
+        return Peeked(change.now_ms)
+    return Peeked(change.now_ms, Channels(Steps.of(change, status)).peek(command.channel, command.after))
 
 
 def signal(change: Change, command: Signal) -> Answer:
@@ -333,6 +455,9 @@ def finish(change: Change, command: Finish) -> Answer:
     status = after_attempt(status, outcome, delivery.attempt)
     if status.is_final:
         return described(end(change, status))
+    if owned_of(status).undoing == "asked" and outcome.kind in ("error", "fail"):
+        save(change, with_last_pass(change, status, discards=False))
+        return Unknown()
     if (replaced := with_waiting_edit(change, status)) is not status:
         save(change, replaced)
         return Unknown()

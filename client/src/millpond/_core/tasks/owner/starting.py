@@ -32,7 +32,7 @@ from millpond._core.tasks.owner.commands import (
     decode_answer,
 )
 from millpond._core.tasks.owner.effects import Edit, edit_key, edit_of, message_name, owed_effects
-from millpond._core.tasks.owner.ending import end, is_undecided, void_key
+from millpond._core.tasks.owner.ending import end, is_undecided, is_void
 from millpond._core.tasks.owner.records import (
     described,
     load,
@@ -47,7 +47,7 @@ from millpond._core.tasks.owner.records import (
 )
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.owner.unique import free
-from millpond._core.tasks.ownership import Application, Owned, Request
+from millpond._core.tasks.ownership import Application, Owned, Request, Watcher
 from millpond._core.tasks.status import DONE_MS_MIN, JOB, Status, cancelled
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.jobs import NO_MESSAGE
@@ -191,7 +191,7 @@ def _found_by_id(change: Change, status: Status, call: Call, request: Request) -
         change.partition.check_room()
         return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
     if request.watcher is not None:
-        _watch(change, status, request)
+        watch(change, status, request.watcher)
     is_repeat = status.call.enqueued_ms == call.enqueued_ms
     if request.is_stored and request.is_named and not is_repeat:  # that job may be forgotten before a repeat
         change.partition.check_room()
@@ -199,9 +199,20 @@ def _found_by_id(change: Change, status: Status, call: Call, request: Request) -
     return Accepted(call.id)
 
 
-def _watch(change: Change, status: Status, request: Request) -> None:
-    if request.watcher is not None and (watched := with_watcher(status, request.watcher)) is not status:
+def watch(change: Change, status: Status, watcher: Watcher) -> bool:
+    """Make a job tell a watcher of its end. A parent's new round first starts a child again that has no
+    result (rule J6). Returns whether it has.
+    """
+    member = status.call.member
+    is_child = member is not None and member.batch == watcher.member.batch
+    is_new_round = is_child and watcher.round > owned_of(status).round
+    watched = with_watcher(with_owned(status, round=watcher.round) if is_new_round else status, watcher)
+    if is_new_round and status.is_final and status.phase != "done":
+        _start_again(change, watched, "retry", Request(change.new_id()))
+        return True
+    if watched is not status:
         save(change, watched)
+    return False
 
 
 def _create(change: Change, call: Call, request: Request) -> None:
@@ -212,9 +223,10 @@ def _create(change: Change, call: Call, request: Request) -> None:
         is_refusable=not request.passes_depth,
         trace=request.trace,
         watchers=watchers,
+        round=0 if request.watcher is None else request.watcher.round,
     )
     status = Status(replace(call, token=NO_MESSAGE, claim=None), "held", owned=owned)
-    if watchers and change.has(void_key(call.id)):
+    if request.watcher is not None and is_void(change, call.id, request.watcher):
         end(change, cancelled(status, change.now_ms, may_have_run=False))
     elif call.key:
         application = Application("enqueue", request, call.former_keys)
@@ -331,7 +343,7 @@ def _offer(change: Change, command: Offer) -> Answer:
 
     if call is None:
         if request.watcher is not None:  # which counts this job's end, also if the answer is lost before that
-            _watch(change, status, request)
+            watch(change, status, request.watcher)
             change.write(watched_key, encode(Accepted(command.job)), RESENT_MS)
         return Accepted(command.job)
     found = _debounce(change, status, call, request)
@@ -431,7 +443,9 @@ def apply_again(
 def _start_again(
     change: Change, ended: Status, purpose: Literal["retry", "redrive"], request: Request
 ) -> None:
-    call, attempts = replace(ended.call, expires_ms=None), ended.attempts
+    if ended.owned is not None:
+        ended = with_owned(ended, retries=ended.owned.retries + 1, undoing="")
+    call, attempts = replace(ended.call, expires_ms=None, failures=0), ended.attempts
     status = Status(
         call,
         "open",

@@ -25,10 +25,12 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, encode
 from millpond._core.tasks.ids import id_of_named_batch
-from millpond._core.tasks.journal import Entry, digest_of, run_of
+from millpond._core.tasks.journal import Entry, decode_slot, digest_of, run_of
 from millpond._core.tasks.owner.change import Change, Cold
-from millpond._core.tasks.owner.commands import Page
+from millpond._core.tasks.owner.channels import Channels
+from millpond._core.tasks.owner.commands import CUT, Page
 from millpond._core.tasks.owner.records import HEAD, load, owned_of, with_owned
+from millpond._core.tasks.ownership import Children
 from millpond._core.tasks.status import JOB, Status
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.jobs import NEVER_MS, Mark
@@ -44,6 +46,10 @@ SIGNAL_PARTS: Final = 64
 PAGE_SLOTS: Final = 500
 PAGE_BYTES: Final = 256 << 10
 """A page of slots ends when it has this many, or this size."""
+WHOLE_BYTES: Final = 1 << 20
+"""Up to this size, a journal gives all its values also to a reader who needs only the small ones."""
+READ_BYTES: Final = 2 << 20
+"""A page also ends when this much was read for it, although its large values are left out."""
 REMOVED_TOGETHER: Final = 500
 """How many slots of a forgotten job are deleted in one change."""
 LOOK_AGAIN_MS: Final = 3_600_000
@@ -58,6 +64,11 @@ class Head(Struct, omit_defaults=True):
 
     job: str
     slots: int = 0
+    """How many slots the current run has."""
+    first_slot: int = 0
+    """The stored number of that run's first slot."""
+    removed_slots: int = 0
+    """The slots from this number up to `first_slot` are of earlier runs, and are still to be deleted."""
     size_bytes: int = 0
     signals: int = 0
     has_unshared_signal: bool = False
@@ -65,13 +76,16 @@ class Head(Struct, omit_defaults=True):
     wakes: int = 0
     advanced_at: int = 0
     generation: int = 0
-    """How often the job was retried from a step."""
+    """How often the job was retried from a step, or has begun a new run."""
     is_overfull: bool = False
     """Whether the result of a child was left out for lack of room."""
     groups: dict[str, str] = {}
     """The id of each group by the name of its step. The batch of a continuation has the empty name."""
     last_store: str = ""
-    """Names the latest `Store`, so that a repeat of it adds no slot."""
+    """The delivery and the number of the latest `Store`, so that a repeat of it adds no slot."""
+    messages: int = 0
+    """The number of the latest message that the job has got."""
+    unread: int = 0
     remove_ms: int = NEVER_MS
     """When the job may be forgotten."""
     parts: dict[str, Raw] | None = None
@@ -99,6 +113,8 @@ class Group(Struct, omit_defaults=True):
     """How many members of a batch its caller has enqueued."""
     give_up_ms: int = 0
     """When that caller counts as dead."""
+    round: int = 0
+    """For children: only the ends that were asked for in this round count."""
 
 
 _decode_head: Final = json.Decoder(Head).decode
@@ -137,8 +153,9 @@ class Steps:
             for name, part in parts.items():
                 self._write_encoded(name, bytes(part))
             value = encode(head)
+        due_ms = 0 if head.removed_slots < head.first_slot else head.remove_ms
         if value != self._stored:
-            self._change.write(HEAD + self._run, value, None, Mark(True, due_ms=head.remove_ms))
+            self._change.write(HEAD + self._run, value, None, Mark(True, due_ms=due_ms))
             self._stored = value
 
     def moved_into(self, status: Status) -> Status:
@@ -154,13 +171,13 @@ class Steps:
         kind, _, rest = name.partition(":")
         return f"{kind}:{self._run}:{rest}"
 
-    def _read(self, name: str) -> bytes | None:
+    def read(self, name: str) -> bytes | None:
         if self.head.parts is None:
             return self._change.value(self._key_of(name))
         part = self.head.parts.get(name)
         return None if part is None else bytes(part)
 
-    def _write(self, name: str, value: object) -> None:
+    def write(self, name: str, value: object) -> None:
         self._write_encoded(name, encode(value))
 
     def _write_encoded(self, name: str, value: bytes) -> None:
@@ -171,7 +188,7 @@ class Steps:
                 self._key_of(name), value, None, None if name.startswith(_SLOT) else _PROTECTED
             )
 
-    def _delete(self, name: str) -> None:
+    def delete(self, name: str) -> None:
         if self.head.parts is not None:
             self.head.parts.pop(name, None)
         else:
@@ -179,11 +196,14 @@ class Steps:
 
     # --- slots ------------------------------------------------------------------------------------------
 
+    def _slot_part(self, number: int) -> str:
+        return f"{_SLOT}{self.head.first_slot + number}"
+
     def append(self, entries: Iterable[Entry], attempt: int = 0) -> None:
         """Store the entries that have not lost a race, as one slot."""
         if taken := [entry for entry in entries if self._take(entry)]:
             head, slot = self.head, encode(taken)
-            self._write_encoded(f"{_SLOT}{head.slots}", slot)
+            self._write_encoded(self._slot_part(head.slots), slot)
             head.slots += 1
             head.size_bytes += len(slot)
             if attempt and any(entry.state == "done" for entry in taken):
@@ -200,20 +220,29 @@ class Steps:
             return group is not None and self.count(entry.name, entry.index, "")
         begins_group = entry.kind == "jobs" and entry.state == "waiting" and entry.index > 0
         if begins_group and entry.name not in self.head.groups:
-            self.set_group(entry.name, id_of_named_batch(entry.batch), Group(entry.index))
+            self._begin_group(entry)
+        if entry.kind == "message" and entry.state == "done":
+            Channels(self).take(entry.index)
         return True
 
-    def page(self, status: Status, start: int) -> Page:
+    def page(self, status: Status, start: int, value_bytes_max: int | None = None) -> Page:
         """Return the slots from this number on, as far as they fit a page and are in memory."""
-        head, slots, size_bytes = self.head, list[Raw](), 0
+        head, owned = self.head, owned_of(status)
+        slots: list[Raw] = []
+        size_bytes = read_bytes = 0
+        if head.size_bytes <= WHOLE_BYTES:
+            value_bytes_max = None
         for number in range(start, min(head.slots, start + PAGE_SLOTS)):
             try:
-                slots.append(Raw(self._read(f"{_SLOT}{number}") or b"[]"))
+                slot = self.read(self._slot_part(number)) or b"[]"
             except Cold:
                 if not slots:
                     raise
                 break
-            if (size_bytes := size_bytes + len(slots[-1])) >= PAGE_BYTES:
+            slots.append(Raw(slot if value_bytes_max is None else _without_large(slot, value_bytes_max)))
+            size_bytes += len(slots[-1])
+            read_bytes += len(slot)
+            if size_bytes >= PAGE_BYTES or read_bytes >= READ_BYTES:
                 break
         return Page(
             self._change.now_ms,
@@ -222,7 +251,11 @@ class Steps:
             head.wakes,
             head.advanced_at,
             head.is_overfull,
-            owned_of(status).has_released_steps,
+            owned.has_released_steps,
+            head.signals,
+            head.unread,
+            owned.retries,
+            bool(owned.undoing),
         )
 
     # --- signals ----------------------------------------------------------------------------------------
@@ -231,7 +264,7 @@ class Steps:
         return f"signals:{zlib.crc32(name.encode()) % SIGNAL_PARTS}"
 
     def _signals(self, name: str) -> dict[str, SignalState]:
-        return _decode_signals(self._read(self._signals_part(name)) or b"{}")
+        return _decode_signals(self.read(self._signals_part(name)) or b"{}")
 
     def signal(self, name: str) -> SignalState | None:
         return self._signals(name).get(name)
@@ -251,7 +284,7 @@ class Steps:
             self.head.wakes += 1
         else:
             signals[entry.name] = SignalState("timed_out")
-        self._write(self._signals_part(entry.name), signals)
+        self.write(self._signals_part(entry.name), signals)
         return True
 
     def drop(self, names: Sequence[str]) -> None:
@@ -260,7 +293,7 @@ class Steps:
             signals = self._signals(name)
             if (known := signals.pop(name, None)) is not None:
                 self.head.signals -= known.state == "sent"
-                self._write(self._signals_part(name), signals)
+                self.write(self._signals_part(name), signals)
             if name and name in self.head.groups:
                 self._remove_group(name)
 
@@ -269,7 +302,7 @@ class Steps:
     def group(self, name: str) -> Group | None:
         if name not in self.head.groups:
             return None
-        return _decode_group(self._read(self._group_part(name)) or b"")
+        return _decode_group(self.read(self._group_part(name)) or b"")
 
     def set_group(self, name: str, batch: str, group: Group) -> None:
         if group.size > MEMBERS_MAX:
@@ -277,7 +310,26 @@ class Steps:
                 reason=f"a job can wait for up to {MEMBERS_MAX:,} others, not {group.size:,}"
             )
         self.head.groups[name] = batch
-        self._write(self._group_part(name), group)
+        self.write(self._group_part(name), group)
+
+    def _begin_group(self, entry: Entry) -> None:
+        """Begin to count the children of a step. After a retry, those with a result count at once."""
+        group = Group(entry.index, round=entry.tries)
+        self.set_group(entry.name, id_of_named_batch(entry.batch), group)
+        again = set(entry.again)
+        for start in range(0, group.size if again else 0, CHUNK):
+            ended = [at for at in range(start, min(group.size, start + CHUNK)) if at not in again]
+            self.write(self._chunk_part(entry.name, start // CHUNK), dict.fromkeys(ended, ""))
+            group.counted += len(ended)
+        if again:
+            group.first_chunk = min(again) // CHUNK
+            self.write(self._group_part(entry.name), group)
+
+    def children(self, only: str = "") -> tuple[Children, ...]:
+        """Return the children that the job waits for in one step, or in all."""
+        names = [name for name in self.head.groups if name and only in ("", name)]
+        groups = {self.head.groups[name]: self.group(name) for name in names}
+        return tuple(Children(batch, 0, it.size, it.round) for batch, it in groups.items() if it is not None)
 
     def _group_part(self, name: str) -> str:
         return f"group:{self.head.groups[name]}"
@@ -287,7 +339,7 @@ class Steps:
 
     def chunk(self, name: str, number: int) -> dict[int, str]:
         """Return the counted members of a chunk, each with the job that stands for it."""
-        return _decode_chunk(self._read(self._chunk_part(name, number)) or b"{}")
+        return _decode_chunk(self.read(self._chunk_part(name, number)) or b"{}")
 
     def count(self, name: str, index: int, job: str) -> bool:
         """Count a member as ended. Returns False if it was. A step's group goes when it is complete."""
@@ -296,11 +348,11 @@ class Steps:
         chunk = self.chunk(name, number)
         if index in chunk or not 0 <= index < group.size:
             return False
-        self._write(self._chunk_part(name, number), chunk | {index: job})
+        self.write(self._chunk_part(name, number), chunk | {index: job})
         group.counted += 1
         while len(self.chunk(name, group.first_chunk)) == CHUNK:
             group.first_chunk += 1
-        self._write(self._group_part(name), group)
+        self.write(self._group_part(name), group)
         if name and group.counted == group.size:
             self._remove_group(name)
             self.head.wakes += 1
@@ -314,38 +366,75 @@ class Steps:
         group = self.group(name)
         assert group is not None, "the head names it"
         for number in range(-(-group.size // CHUNK)):
-            self._delete(self._chunk_part(name, number))
-        self._delete(self._group_part(name))
+            self.delete(self._chunk_part(name, number))
+        self.delete(self._group_part(name))
         del self.head.groups[name]
 
     # --- the end ----------------------------------------------------------------------------------------
 
+    def begin_new_run(self, signals: Sequence[Entry]) -> None:
+        """Forget all steps, and keep only these signals, the channels, and a continuation's batch."""
+        head = self.head
+        for name in [name for name in head.groups if name]:
+            self._remove_group(name)
+        self._remove_signals()
+        head.first_slot += head.slots
+        head.slots = head.size_bytes = head.signals = head.advanced_at = 0
+        head.is_overfull = False
+        self._remove_earlier_slots()
+        self.append([Entry("", "drop", self._change.now_ms, index=head.generation), *signals])
+
+    def _remove_earlier_slots(self) -> None:
+        """Delete some slots of earlier runs. The head is due until none is left."""
+        head = self.head
+        end = min(head.first_slot, head.removed_slots + REMOVED_TOGETHER)
+        for number in range(head.removed_slots, end):
+            self.delete(f"{_SLOT}{number}")
+        head.removed_slots = end
+
+    def _remove_signals(self) -> None:
+        for number in range(SIGNAL_PARTS):
+            self.delete(f"signals:{number}")
+
     def remove_some(self) -> None:
         """Delete a part of the journal. The head goes last."""
         head = self.head
-        if head.slots:
-            for _ in range(min(head.slots, REMOVED_TOGETHER)):
-                head.slots -= 1
-                self._delete(f"{_SLOT}{head.slots}")
+        for _ in range(min(head.slots, REMOVED_TOGETHER)):
+            head.slots -= 1
+            self.delete(self._slot_part(head.slots))
         if head.groups:
             self._remove_group(next(iter(head.groups)))
         if head.slots or head.groups:
-            self.head = replace(head, remove_ms=0)
+            head.remove_ms = 0
             self.save()
             return
-        for number in range(SIGNAL_PARTS):
-            self._delete(f"signals:{number}")
+        self._remove_signals()
+        Channels(self).remove()
         self._change.delete(HEAD + self._run)
 
+    def handle_timer(self) -> None:
+        """Delete the slots of earlier runs, and the whole journal once the record of its job has gone."""
+        change, head = self._change, self.head
+        if head.removed_slots < head.first_slot:
+            self._remove_earlier_slots()
+            self.save()
+        if not self.exists or head.removed_slots < head.first_slot or head.remove_ms > change.now_ms:
+            return
+        status = load(change, head.job) if change.has(JOB + head.job) else None
+        if status is None or run_of(status.call) != self._run:
+            self.remove_some()
+        else:
+            head.remove_ms = change.now_ms + LOOK_AGAIN_MS if status.is_final else NEVER_MS
+            self.save()
 
-def remove_if_forgotten(change: Change, run: str) -> None:
-    """Handle the timer of a head: the journal goes when the record of its job has gone."""
-    steps = Steps(change, "", run)
-    if not steps.exists or steps.head.remove_ms > change.now_ms:
-        return
-    status = load(change, steps.head.job) if change.has(JOB + steps.head.job) else None
-    if status is None or run_of(status.call) != run:
-        steps.remove_some()
-    else:
-        steps.head.remove_ms = change.now_ms + LOOK_AGAIN_MS if status.is_final else NEVER_MS
-        steps.save()
+
+def _without_large(slot: bytes, value_bytes_max: int) -> bytes:
+    if len(slot) <= value_bytes_max:
+        return slot
+    entries = [
+        replace(entry, value=Raw(encode(len(entry.value))), shape=CUT)
+        if len(entry.value) > value_bytes_max
+        else entry
+        for entry in decode_slot(slot)
+    ]
+    return encode(entries)
