@@ -105,7 +105,7 @@ def test_branches_of_a_coroutine_go_on_while_one_waits(world):
     assert len(ran) == 6
 
 
-def test_cancelling_a_parent_cancels_its_children_and_a_retry_can_go_back(world):
+def test_cancelling_a_parent_cancels_its_children_and_a_retry_starts_them_again_or_goes_back(world):
     @world.app.task
     def child() -> int:
         return current().wait("number", int)
@@ -125,6 +125,10 @@ def test_cancelling_a_parent_cancels_its_children_and_a_retry_can_go_back(world)
     for each in first:
         world.until_state(each, "cancelled")
     job.retry()
+    for each in first:
+        world.until(lambda each=each: each.info().waits_for == "signal")
+    first[0].signal("number", 1)
+    first[1].cancel()
     with pytest.raises(JobFailed, match="is cancelled"):
         job.result(WAIT_SECONDS)
     world.until_state(job, "failed")

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from msgspec import Raw, json
+from msgspec.structs import replace
 
 from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Call, Options, call_of, decode_call
@@ -195,7 +196,7 @@ class Clerk(_User):
             ending = Ending("done", bytes(steps.journal.steps["charge"].value))
         else:
             ending = Ending("snooze", pause=steps.pause(jobs.port.now_ms()))
-        return ending._replace(has_steps=True, entries=tuple(steps.pending))
+        return ending._replace(has_steps=True, entries=tuple(steps.unstored))
 
     async def _pass(self, jobs: Jobs, steps: Pass, job: str) -> bool:
         """Returns whether the body has got to its end."""
@@ -212,11 +213,17 @@ class Clerk(_User):
         self.book.charged(job, charge := bytes(steps.journal.steps["charge"].value))
 
         child = self.new_call(jobs, "child", int(charge))
-        return bool(
-            (has_outcome("nap", "sleep") or await steps.sleep(jobs, "nap", jobs.port.now_ms() + 300))
-            and (has_outcome("ship", "jobs") or await steps.call(jobs, "ship", [child]))
-            and (has_outcome("approved", "signal") or await steps.wait(jobs, "approved", None))
+        waits = (
+            ("nap", "sleep", partial(steps.sleep, until_ms=jobs.port.now_ms() + 300)),
+            ("ship", "jobs", partial(steps.call, calls=[child])),
+            ("approved", "signal", partial(steps.wait, until_ms=None)),
         )
+        for name, kind, rule in waits:
+            if not has_outcome(name, kind):
+                if (outcome := await rule(jobs, name)) is None:
+                    return False
+                steps.add(replace(outcome, state="done"))
+        return True
 
 
 class Manager(Keeper):

@@ -7,7 +7,7 @@ import textwrap
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from millpond._core.tasks import schedules, schemas, ticks
+from millpond._core.tasks import children, schedules, schemas, ticks
 from millpond._core.tasks.owner import batches, ending, overwriting, records, running, starting, unique
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
@@ -85,13 +85,13 @@ STEP_MUTANTS = {
         judge.STORED, overwriting._is_about_released_message, "return written.has_message", "return False"
     ),
     "a timeout ignores the signal of a released caller": Mutant(
-        steps.SIGNALS, Pass._time_out, "if earlier is not None and", "if False and"
+        steps.SIGNALS, Pass.time_out, "if earlier is not None and", "if False and"
     ),
     "a deadline needs a worker": Mutant(
         steps.DEADLINE, running.signal, "status.is_final or is_late", "status.is_final"
     ),
     "each pass makes new children": Mutant(
-        steps.CHILDREN, Pass._enqueue_children, "id_of_named_batch(entry.batch)", "jobs.port.new_id()"
+        steps.CHILDREN, children.enqueue, "id_of_named_batch(entry.batch)", "jobs.port.new_id()"
     ),
 }
 TROUBLE_MUTANTS = {

@@ -201,7 +201,7 @@ class Run:
             self.world.counts["overtaken"] += 1
             return Ending("snooze")
         rules.end_failures()
-        return ending._replace(has_steps=True, entries=tuple(rules.pending))
+        return ending._replace(has_steps=True, entries=tuple(rules.unstored))
 
     def pause_of(self, rules, port):
         return rules.pause() if port.is_released else rules.pause(port.now_ms())
@@ -255,6 +255,11 @@ class Run:
             outcome = await patiently(rules.sleep if kind == "sleep" else rules.wait, name, until_ms)
         if outcome is None:
             raise Stopped
+        if not port.is_released:
+            if outcome.state == "timed_out":
+                outcome = await patiently(rules.time_out, outcome)
+            if outcome.state != "timed_out":
+                rules.add(outcome)
 
     # --- callers ----------------------------------------------------------------------------------------
 

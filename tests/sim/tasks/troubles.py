@@ -60,14 +60,14 @@ class Run(steps.Run):
         if (known := rules.begin(name, "step")) is None:
             await patiently(rules.fence)
             known = rules.journal.steps.get(name)
-        if known is not None and known.is_outcome:
+        if known is not None and (known.is_outcome or known.state == "held"):
             return known.error is None
         stored = self.journal(rules._call).steps.get(name)
         self.check_unstored(rules, lease, name, is_stored=stored is not None and stored.is_outcome)
         await port.pause(may_raise=False)
         await Sleep(self.random.choice([10, 10, 3000]))
         if may_fail and self.world.fault_rate and self.random.random() < 0.4:
-            rules.failures[name] = Entry(name, "failed", port.now_ms(), error=Raised("Error", ""))
+            rules.add(Entry(name, "held", port.now_ms(), error=Raised("Error", "")))
             return False
         rules.bind(list(rules.failures))
         rules.pending.append(Entry(name, "done", port.now_ms(), value=Raw(b"1")))

@@ -30,7 +30,7 @@ from millpond.django.framework import (
 from millpond.django.project import app
 from millpond.django.results import Start, changed, result_of
 from millpond.tasks import Fail, Snooze, current
-from millpond.tasks._steps.stepper import Suspended
+from millpond.tasks._raised import Suspended
 from millpond.tasks.session import worker_name
 from millpond.wire.errors import MillpondError
 
@@ -131,7 +131,7 @@ class _Attempt:
             steps.leave(error)
             if (stop := steps.stop) is not None and (stop.error is None or stop.kind == "unfit"):
                 return False
-            is_last = is_last or (steps.is_decided(error) if stop is None else stop.kind == "fail")
+            is_last = is_last or (steps.failures.is_final(error) if stop is None else stop.kind == "fail")
             error = error if stop is None else stop.error or error
         if not is_last or isinstance(error, Snooze) or (self._job.cancelled and not self._is_late):
             return False

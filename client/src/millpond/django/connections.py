@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections, reset_queries
@@ -18,6 +18,11 @@ def fresh_connections(app: App, job: Current) -> Manager:
         return nullcontext()
     task = app.find_task(job.task)
     return _in_coroutine() if task is not None and task.is_async else _in_thread()
+
+
+def fresh_connections_of_step() -> AbstractContextManager[None]:
+    """Surrounds a plain function that `astep` runs in a thread."""
+    return _in_thread() if session.in_tests is None else nullcontext()
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from django.apps import apps as django_apps
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from millpond.django.connections import fresh_connections
+from millpond.django.connections import fresh_connections, fresh_connections_of_step
 from millpond.django.outbox import DjangoOutbox
 from millpond.django.settings import app_arguments, outbox_aliases
 from millpond.tasks import App
@@ -28,6 +28,7 @@ def attach(app: App) -> App:
         _attached.add(app)
         app.outboxes += outboxes
         app.arounds.insert(0, partial(fresh_connections, app))
+        app._step_hooks.append(fresh_connections_of_step)  # noqa: SLF001 - for adapters
         app.initializers.append(discover)
     return app
 

@@ -17,10 +17,20 @@ from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.filters import JobFilter, failure_kind
 from millpond._core.tasks.jobs import Enqueued
 from millpond._core.tasks.schedules import ScheduleInfo
-from millpond._core.tasks.status import STATES, JobError, JobEvent, JobInfo, Progress, State, StepInfo
+from millpond._core.tasks.status import (
+    STATES,
+    JobError,
+    JobEvent,
+    JobInfo,
+    Progress,
+    State,
+    StepInfo,
+    StepTry,
+)
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._raised import JobCancelled, SignalTimeout
 from millpond.tasks._schedules import Schedules
-from millpond.tasks._steps.api import SignalTimeout
+from millpond.tasks._steps.api import StepCalls
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
@@ -42,6 +52,7 @@ __all__ = [
     "FailedAttempt",
     "InvalidArguments",
     "Job",
+    "JobCancelled",
     "JobError",
     "JobEvent",
     "JobFailed",
@@ -56,7 +67,9 @@ __all__ = [
     "SignalTimeout",
     "Snooze",
     "State",
+    "StepCalls",
     "StepInfo",
+    "StepTry",
     "Task",
     "TaskAdmin",
     "TaskInfo",

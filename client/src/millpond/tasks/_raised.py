@@ -1,7 +1,9 @@
-"""What a body raises, and in which step: `Snooze`, and the text that is stored about an exception."""
+"""The exceptions of bodies and steps, the step whose function runs, and the stored text of an exception."""
 
 from __future__ import annotations
 
+import math
+import time
 import traceback
 from contextvars import ContextVar
 from types import TracebackType
@@ -13,8 +15,49 @@ from millpond._core.worker.messages import delay_of, reason_of, safe_text
 MESSAGE_CHARACTERS_MAX: Final = 2000
 TRACEBACK_CHARACTERS_MAX: Final = 10_000
 
-running_step: Final[ContextVar[tuple[object, str] | None]] = ContextVar("millpond_step", default=None)
-"""In a step's function: its job, and its name."""
+
+class RunningStep:
+    """One try of a step's function."""
+
+    __slots__ = ("_limit_at", "is_late", "job", "name", "was_told")
+
+    def __init__(self, job: object, name: str) -> None:
+        self.job = job
+        self.name = name
+        self.is_late = False
+        """Whether a plain function has ended after its timeout."""
+        self.was_told = False
+        """Whether the function has seen `cancelled`, and so may have returned before its work was done."""
+        self._limit_at = math.inf
+
+    def start_clock(self, timeout_s: float | None) -> None:
+        self._limit_at = time.monotonic() + (timeout_s or math.inf)
+
+    def stop_clock(self) -> None:
+        self.is_late = time.monotonic() > self._limit_at
+        self._limit_at = math.inf
+
+    def tell_if_late(self) -> bool:
+        """Whether the function is past its timeout."""
+        self.was_told |= time.monotonic() > self._limit_at
+        return self.was_told
+
+
+running_step: Final[ContextVar[RunningStep | None]] = ContextVar("millpond_step", default=None)
+
+
+class Suspended(BaseException):
+    """Ends a pass of a job. It is no failure, and catching it changes nothing."""
+
+
+class SignalTimeout(TimeoutError):
+    """Raised by `wait` and `receive_message` if nothing has come in time. Later passes raise it too."""
+
+
+class JobCancelled(Exception):
+    """Raised by a wait or a step of a job with `graceful_cancel` that somebody has cancelled. The steps after
+    it run as usual, and the job then ends as cancelled.
+    """
 
 
 class Snooze(Exception):

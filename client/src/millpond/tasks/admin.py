@@ -14,7 +14,7 @@ from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_
 from millpond._core.tasks.describing import with_steps
 from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
 from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.listing import LIST_MAX, count_jobs, list_jobs
+from millpond._core.tasks.listing import LIST_MAX, count_jobs, count_waiting, list_jobs
 from millpond._core.tasks.releases import declared_task, declared_tasks
 from millpond._core.tasks.schedules import (
     ScheduleInfo,
@@ -66,9 +66,9 @@ class JobCalls:
         """Return the tasks that the workers have declared, each as its newest release has it."""
         return await declared_tasks(self._jobs.port)
 
-    async def info(self, id: str) -> JobInfo:  # noqa: A002 - as jobs call it
-        """Describe one job, and say why it waits. Raises UnknownJob."""
-        return await self._jobs.info(id)
+    async def info(self, id: str, *, all_results: bool = False) -> JobInfo:  # noqa: A002 - as jobs call it
+        """Describe one job, as `Job.info` does. Raises UnknownJob."""
+        return await self._jobs.info(id, all_results=all_results)
 
     async def wait(self, id: str, timeout: Duration | None = None) -> JobInfo:  # noqa: A002 - as above
         """Describe a job when it has ended, or as it is after `timeout`, without `why`. Raises UnknownJob."""
@@ -84,9 +84,12 @@ class JobCalls:
         queue: str | None = None,
         limit: int = 100,
         before: str | None = None,
+        waiting: bool | None = None,
     ) -> list[JobInfo]:
         """List jobs, as `App.jobs` does. `task` is a full name, or the part after its last dot."""
-        return await list_jobs(self._jobs, _names_of(task), state, queue, limit=limit, before=before)
+        return await list_jobs(
+            self._jobs, _names_of(task), state, queue, limit=limit, before=before, waiting=waiting
+        )
 
     async def counts(self, *, queue: str | None = None, task: str | None = None) -> dict[State, int]:
         """Count the jobs in each state, as `jobs` would list them. The counts are not of one instant.
@@ -96,6 +99,12 @@ class JobCalls:
         counts, _ = await count_jobs(self._jobs, _names_of(task), queue, None)
         return counts
 
+    async def count_waiting(self, *, queue: str | None = None, task: str | None = None) -> int:
+        """Count those of the scheduled jobs that wait in a step, or for their batch. It reads no queue, and
+        so leaves out jobs that a worker of an earlier millpond has suspended.
+        """
+        return await count_waiting(self._jobs.port, _names_of(task), queue)
+
     async def counts_within(
         self, limit: int, *, queue: str | None = None, task: str | None = None
     ) -> tuple[dict[State, int], bool]:
@@ -104,9 +113,9 @@ class JobCalls:
         """
         return await count_jobs(self._jobs, _names_of(task), queue, limit)
 
-    async def cancel(self, id: str) -> State:  # noqa: A002 - as above
+    async def cancel(self, id: str, *, force: bool = False) -> State:  # noqa: A002 - as above
         """Cancel a job, as `Job.cancel` does."""
-        return await self._jobs.cancel(id)
+        return await self._jobs.cancel(id, force=force)
 
     async def retry(self, id: str, *, from_step: str | None = None) -> State:  # noqa: A002 - as above
         """Run a job again, as `Job.retry` does."""
@@ -116,6 +125,20 @@ class JobCalls:
         """Send a signal, as `Job.signal` does."""
         return await self._jobs.signal(id, name=name, value=converter_of(type(value)).encode(value))
 
+    async def send_message(
+        self,
+        id: str,  # noqa: A002 - as above
+        channel: str,
+        value: Any = None,
+        *,
+        idempotency_key: str | None = None,
+    ) -> bool:
+        """Add a message to a channel, as `Job.send_message` does."""
+        encoded, request = converter_of(type(value)).encode(value), self._jobs.port.new_id()
+        return await self._jobs.send_message(
+            id, channel=channel, value=encoded, request=request, idempotency_key=idempotency_key
+        )
+
     async def change_matching(
         self, action: Literal["retry", "cancel"], wanted: JobFilter, *, dry_run: bool = False
     ) -> int:
@@ -124,13 +147,13 @@ class JobCalls:
         Without a state, `retry` takes the failed jobs, and `cancel` all that wait. Raises InvalidConfig.
         """
         states = states_for(action, wanted.state)
-        held_by_workers: set[str] = set()  # a silent worker keeps a cancelled job, which must count only once
+        # A cancelled job stays unfinished while a silent worker has it, or while it undoes its steps.
+        chosen: set[str] = set()
 
         def chooses(info: JobInfo) -> bool:
-            if info.id in held_by_workers or not is_chosen(info, wanted, action):
+            if info.id in chosen or not is_chosen(info, wanted, action):
                 return False
-            if info.state == "running":
-                held_by_workers.add(info.id)
+            chosen.add(info.id)
             return True
 
         async def change_all_in(*listed: State) -> int:
@@ -158,7 +181,7 @@ class JobCalls:
             with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
                 if action == "retry":
                     await self.retry(job)
-                return action == "retry" or await self.cancel(job) in ("cancelled", "running")
+                return action == "retry" or await self.cancel(job) not in ("done", "failed", "expired")
             return False
 
         ids, before = list[str](), None
@@ -260,13 +283,14 @@ class TaskAdmin(JobCalls):
         queue: str | None = None,
         after: Cursor | None = None,
         each: int = 100,
+        waiting: bool | None = None,
     ) -> Scan[ScannedJob | None]:
         """Read the next jobs, however many there are, with up to `each` from one partition.
 
         Jobs in queues come oldest first, all others newest first. A failed job is found while it has its
-        dead letter. None stands for a record that was read and is not such a job.
+        dead letter. None stands for a record that was read and is not such a job. `waiting` is as for `jobs`.
         """
-        return await self._scans.scan(state, queue, after, each)
+        return await self._scans.scan(state, queue, after, each, waiting)
 
     async def locate(self, id: str) -> ScannedJob:  # noqa: A002 - as above
         """Return one job as a scan would, with its record unless that is settled. Raises UnknownJob."""

@@ -6,7 +6,7 @@ import inspect
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
@@ -94,6 +94,8 @@ class App:
         """The tasks by name."""
         self.lifespans: list[Callable[..., Any]] = []
         self.arounds: list[Callable[..., Any]] = []
+        self._step_hooks: list[Callable[[], AbstractContextManager[object]]] = []
+        """Adapters add what has to surround a step's plain function in the thread that `astep` gives it."""
         self.failure_hooks: list[Callable[[FailedAttempt], Any]] = []
         self.services: list[Callable[[], Awaitable[object]]] = []
         self.outboxes: list[Outbox] = []  # each worker relays them
@@ -150,6 +152,8 @@ class App:
         time_limit: how long an attempt may take; by default an hour.
         retries: the waits before further attempts, or their number. By default they span half a day.
         fail_on: the exceptions that fail the job without retries.
+        graceful_cancel: a job that is cancelled after its start goes on, so that it can undo its steps. Its
+            wait or its next new step raises JobCancelled.
         keep: how long a job is known after its end; by default a day.
         unknown_fields: "ignore" drops the fields of arguments that their models do not have. With "refuse",
             the default, a worker leaves such a job for another release.
@@ -248,10 +252,13 @@ class App:
         queue: str | None = None,
         limit: int = 100,
         before: str | None = None,
+        waiting: bool | None = None,
     ) -> list[JobInfo]:
         """List jobs, the newest first. For the next page, pass the id of the last one as `before`.
 
-        Unless the `state` is done, cancelled, failed or running, this reads all jobs that wait in the queues.
+        `waiting=True` lists only the scheduled jobs that wait in a step or for their batch, and False only
+        the others. Unless the `state` is done, cancelled, failed or running, this reads all jobs that
+        wait in the queues.
         """
         known = self.find_task(task) if isinstance(task, str) else task
         if known is not None:
@@ -259,7 +266,7 @@ class App:
         else:
             names = (task,) if isinstance(task, str) else ()
         return self.session.call(
-            lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before),
+            lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before, waiting=waiting),
             repeats=True,
         )
 

@@ -6,11 +6,13 @@ import asyncio
 import atexit
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from msgspec import Raw, json
 
@@ -27,8 +29,8 @@ from millpond._runner.job import (
     surrounded,
 )
 from millpond._runtime import process
-from millpond.tasks._raised import Snooze, described
-from millpond.tasks._steps.stepper import Suspended
+from millpond.tasks._raised import Snooze, Suspended, described
+from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, running
@@ -123,31 +125,40 @@ class _Passing:
         self._job = job
 
     def __enter__(self) -> None:
-        pass
+        self._job._begin_body()  # noqa: SLF001 - not for users
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if (steps := self._job.stepper) is None or _is_interrupt(error):
             return False
         steps.leave(error)
-        if steps.end_pass():
+        steps.activity.block_until_idle()  # the functions that other threads have begun keep their results
+        if steps.end_pass(error):
             with suppress(Suspended):
-                steps.call(steps.finish)
+                steps.ask(steps.rules.flush)
         return steps.hides_ending()
 
     async def __aenter__(self) -> None:
-        pass
+        # A timeout of the body must not expire while the stored outcomes are still being read.
+        steps = self._job._begin_body(asyncio.current_task())  # noqa: SLF001 - as above
+        if steps is not None and not steps.rules.is_loaded:
+            with suppress(Suspended):  # the first call raises it again
+                await steps.aask(steps.rules.load)
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if (steps := self._job.stepper) is None:
             return False
         steps.leave(error)
-        if isinstance(error, asyncio.CancelledError | GeneratorExit) or _is_interrupt(error):
+        if isinstance(error, GeneratorExit) or _is_interrupt(error):
             return False
-        await steps.until_idle(0)
-        if steps.end_pass():
+        task = asyncio.current_task()
+        is_cancelled = (
+            isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0
+        )
+        await close_loop(steps, cancels=is_cancelled)
+        if steps.end_pass(error):
             with suppress(Suspended):
-                await steps.acall(steps.finish)
-        return steps.hides_ending()
+                await steps.aask(steps.rules.flush)
+        return not is_cancelled and steps.hides_ending()
 
 
 def _is_interrupt(error: BaseException | None) -> bool:
@@ -159,13 +170,22 @@ def _after_steps(job: Current, ending: Ending) -> Ending:
     if (steps := job.stepper) is None:
         return ending
     if (stop := steps.stop) is None:
-        is_decided = ending.raised is not None and steps.is_decided(ending.raised[0])
+        is_decided = ending.raised is not None and steps.failures.is_final(ending.raised[0])
         return ending._replace(
             kind="fail" if is_decided else ending.kind, has_steps=True, entries=steps.rest()
         )
     if stop.error is None:
-        snooze = Ending("snooze", seconds=stop.seconds, pause=stop.pause, has_steps=True)
-        return snooze._replace(progress=ending.progress, entries=steps.rest())
+        return Ending(
+            stop.kind,
+            seconds=stop.seconds,
+            started_ms=ending.started_ms if stop.kind == "cancelled" else None,
+            progress=ending.progress,
+            has_steps=True,
+            pause=stop.pause,
+            entries=steps.rest(),
+            is_retrying=stop.is_retrying,
+            next_run=stop.next_run,
+        )
     started_ms = None if stop.kind == "unfit" else ending.started_ms
     return ending_of(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)
 
@@ -248,27 +268,42 @@ def _start_process(
     app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
     app.connect_options, app.timeout = app.connect_options | options, timeout
     _pool = app, LoopUser(asyncio.new_event_loop())
+    _pool[1].loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_JOB))
     atexit.register(_pool[1].loop.close)
     atexit.register(enter_lifespans(*_pool).close)
 
 
-def run_in_process(given: tuple[bytes, int, bool, int]) -> Ending:
-    """Run an attempt, given its lease, its number, whether it is the last, and its message's count."""
+class InProcess(NamedTuple):
+    """What a process of the pool gets for one attempt."""
+
+    delivery: bytes
+    attempt: int
+    is_last_attempt: bool
+    deliveries: int
+    stop_flag: str
+    """The path of a file that exists once the worker is stopping."""
+
+
+def run_in_process(given: InProcess) -> Ending:
+    """Run an attempt."""
     from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
 
     assert _pool is not None, "the process has started"
-    (app, loop), delivery = _pool, json.decode(given[0], type=Delivery)
+    (app, loop), delivery = _pool, json.decode(given.delivery, type=Delivery)
     call = delivery.call
     task = app.find_task(call.task)
     assert task is not None, "its module was imported at the start"
     job = Current(
         app,
         call,
-        *given[1:],
+        given.attempt,
+        given.is_last_attempt,
+        given.deliveries,
         lease=None,
         report=lambda _job, progress: Runner.note(progress),
         admission=Admission(delivery),
     )
+    job._place(Path(given.stop_flag).exists, None)  # noqa: SLF001 - not for users
     if task.is_async:
         return loop.run(run_async(task, job, call.arguments))._replace(raised=None)
     return run_plain(task, job, call.arguments, loop)._replace(raised=None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import datetime
@@ -11,16 +12,21 @@ from typing import TYPE_CHECKING, Any, Final
 from millpond._core.durations import is_number
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.describing import member_ids
+from millpond._core.tasks.owner.commands import Delivery
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
-from millpond.tasks._raised import Snooze
+from millpond.tasks._raised import Snooze, running_step
 from millpond.tasks._steps.api import Steps
+from millpond.tasks._steps.stepper import Stepper, Surroundings
 from millpond.tasks.job import Batch, Job
+from millpond.tasks.session import new_id
 from millpond.wire.errors import InvalidRequest
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
     from millpond.tasks.app import App
 
 __all__ = ["Current", "Fail", "Snooze", "current", "running"]
@@ -28,6 +34,8 @@ __all__ = ["Current", "Fail", "Snooze", "current", "running"]
 NOTE_CHARACTERS_MAX: Final = 1000
 
 running: Final[ContextVar[Current | None]] = ContextVar("millpond_job", default=None)
+_beginning: Final = threading.Lock()
+"""Two threads of a body may make its first call at once."""
 
 
 class Fail(Exception):
@@ -38,13 +46,21 @@ class Current(Steps):
     """The job that is running, as `current()` returns it."""
 
     __slots__ = (
+        "_admission",
+        "_body_task",
+        "_body_thread",
+        "_is_worker_stopping",
         "_lease",
         "_report",
-        "is_last_attempt",
+        "_threads",
+        "_was_last_attempt",
+        "attempt",
+        "delivery",
         "is_running",
         "is_stopped",
         "last_progress",
         "limit_at",
+        "stepper",
     )
 
     def __init__(
@@ -59,11 +75,19 @@ class Current(Steps):
         report: Callable[[Current, Progress], None],
         admission: Admission | None = None,
     ) -> None:
-        super().__init__(app, call, attempt, delivery, admission)
+        super().__init__(app, call)
+        self.attempt = attempt
+        """The number of this attempt, from 1."""
+        self.delivery = delivery  # the attempt by the count of its message; 0 if no other can have begun
+        self.stepper: Stepper | None = None  # from the first step on
+        self._admission = admission
+        self._body_thread = 0
+        self._body_task: object = None
+        self._is_worker_stopping: Callable[[], bool] = bool
+        self._threads: Executor | None = None
         self._lease = lease
         self._report = report
-        self.is_last_attempt = is_last_attempt
-        """Whether the job fails for good if this attempt fails."""
+        self._was_last_attempt = is_last_attempt
         self.is_running = self.is_stopped = False
         self.limit_at = math.inf  # when the time limit is over, on the monotonic clock
         self.last_progress: Progress | None = None
@@ -88,13 +112,62 @@ class Current(Steps):
         return time_of(self._call.first_due_ms or self._call.enqueued_ms)
 
     @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job fails for good if this attempt fails."""
+        if self.stepper is None or not self.stepper.has_advanced:
+            return self._was_last_attempt
+        task = self._app.find_task(self.task)  # the count of retries starts again at each new result
+        return task is not None and not task.settings.waits_of(self._call)
+
+    @is_last_attempt.setter
+    def is_last_attempt(self, is_last: bool) -> None:
+        self._was_last_attempt = is_last
+
+    @property
     def cancelled(self) -> bool:
-        """Whether to stop: the job was cancelled, it is past its time limit, or its worker has ended."""
+        """Whether to stop: the job was cancelled, it is past its time limit, or its worker has ended. In a
+        step's function, also whether that is past its `timeout`.
+        """
+        step = running_step.get()
+        return self._must_stop() or (step is not None and step.job is self and step.tell_if_late())
+
+    def _must_stop(self) -> bool:
         return self.is_stopped or (self._lease is not None and self._lease.is_cancelled)
 
-    def _advanced(self) -> None:
+    def _is_lasting(self, error: BaseException) -> bool:
         task = self._app.find_task(self.task)
-        self.is_last_attempt = task is not None and not task.settings.waits
+        return isinstance(error, Fail) or (task is not None and isinstance(error, task.settings.fail_on))
+
+    def _place(self, is_worker_stopping: Callable[[], bool], threads: Executor | None) -> None:
+        """Say what the worker knows that runs the job."""
+        self._is_worker_stopping = is_worker_stopping
+        self._threads = threads
+
+    def _begin_body(self, task: object = None) -> Stepper | None:
+        """Call this in the body's thread. Returns the state of the pass, if the job has steps already."""
+        self._body_thread = threading.get_ident()
+        self._body_task = task
+        status = None if self._admission is None else self._admission.status
+        return self._stepper() if self._call.is_resumed or (status is not None and status.has_steps) else None
+
+    def _stepper(self) -> Stepper:
+        if self.stepper is not None:
+            return self.stepper
+        task = self._app.find_task(self.task)
+        surroundings = Surroundings(
+            self._must_stop,
+            self._is_worker_stopping,
+            (task and task.settings.time_limit) or math.inf,
+            "" if task is None else task.function.__module__.partition(".")[0],
+            self._body_thread or threading.get_ident(),
+            self._body_task,
+            self._threads,
+        )
+        admission = self._admission or Admission(Delivery(new_id(), self._call, self.attempt))
+        stepper = Stepper(self._app.session, admission, self.attempt, self.delivery, surroundings)
+        with _beginning:
+            self.stepper = self.stepper or stepper
+        return self.stepper
 
     def progress(self, done: float, *, of: float | None = None, note: str = "") -> None:
         """Report how far the job is, for `job.info().progress`. It does not wait, and can be called often."""

@@ -12,6 +12,7 @@ import math
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import Context
 from functools import partial
@@ -39,6 +40,7 @@ from millpond.tasks._working.listeners import Listeners
 from millpond.tasks._working.metrics import Metrics
 from millpond.tasks._working.overruns import Overruns
 from millpond.tasks._working.spans import in_span, trace_of
+from millpond.tasks._working.stopping import Stopping
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -127,6 +129,8 @@ class Dispatch:
         """The start and the time limit of each running attempt whose start is not stored."""
         self._has_begun = asyncio.Event()
         self._trouble = ""
+        self._stopping = Stopping()
+        self._step_threads = ThreadPoolExecutor(THREADS_MAX, "millpond-step")
 
     @asynccontextmanager
     async def running(self, pool: PoolOptions) -> AsyncIterator[None]:
@@ -134,6 +138,8 @@ class Dispatch:
         writers = Tasks("worker")
         async with AsyncExitStack() as stack:
             stack.callback(self._unfit.log_counts)
+            stack.callback(self._stopping.close)
+            stack.callback(self._step_threads.shutdown, wait=False)
             stack.push_async_callback(self._listeners.close)
             stack.push_async_callback(writers.stop)
             stack.push_async_callback(self._store_the_rest)
@@ -155,6 +161,11 @@ class Dispatch:
                 )
                 self._pool = await stack.enter_async_context(processes)
             yield
+
+    def stop(self) -> None:
+        """Note that the time of grace has begun. Jobs then go back at their next steps."""
+        self.overruns.stop()
+        self._stopping.set(has_pool=self._pool is not None)
 
     def is_pool_starting(self) -> bool:
         """The pool gets no more jobs than it has processes, so one that waits does so for a start."""
@@ -242,6 +253,7 @@ class Dispatch:
         call = admission.delivery.call
         limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
         job.limit_at = self._loop.time() + (limit_s or math.inf)
+        job._place(self._stopping.is_set, self._step_threads)  # noqa: SLF001 - not for users
         figures = self._metrics.tasks[task.name]
         figures.running += 1
         if job.attempt == 1 and not (message.may_have_run or call.is_resumed):  # as it has after a snooze
@@ -254,7 +266,13 @@ class Dispatch:
                 if self._pool is None:
                     reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
                     return body.ending_of("unfit", InvalidConfig(key="run_in", reason=reason))
-                given = encode(admission.delivery), job.attempt, job.is_last_attempt, job.delivery
+                given = body.InProcess(
+                    encode(admission.delivery),
+                    job.attempt,
+                    job.is_last_attempt,
+                    job.delivery,
+                    self._stopping.flag,
+                )
                 return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
             if not task.is_async:
                 return await self._threads.call((task, job, call), time_limit=limit_s)

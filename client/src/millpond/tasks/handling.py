@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
+
+from msgspec.structs import replace
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import Call, Pause
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
-from millpond._core.tasks.status import Progress
+from millpond._core.tasks.status import Progress, Status
 from millpond.tasks._working.abandoned import waits_for_retry
 from millpond.tasks.app import App
 from millpond.tasks.body import ending_of
@@ -22,11 +24,42 @@ from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
 
 RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[Ending]]
 
+SHORT_SNOOZE_SECONDS: Final = 1.0
+ALL_WAKES: Final = 1 << 62
+"""A snooze does not end because of a signal that the job has got before."""
+
 
 def _take(lease: Lease, slot: KeyLimit) -> bool:
     if slot.rate is not None:
         return lease.take_token(slot.rate, slot.key, slot.slots)
     return slot.slots is None or lease.take_slot(slot.slots, slot.key)
+
+
+def _with_snooze_as_pause(ending: Ending, now_ms: int) -> Ending:
+    """A graceful cancellation can wake a job that its owner has put to sleep, but not one in its queue."""
+    if ending.kind != "snooze" or ending.pause is not None or ending.seconds <= SHORT_SNOOZE_SECONDS:
+        return ending
+    until_ms = now_ms + round(1000 * ending.seconds)
+    return ending._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, ""))
+
+
+class _Tries:
+    """Counts a delivery towards the retries of its task."""
+
+    def __init__(self, attempts: Attempts, call: Call, lease: Lease, status: Status | None) -> None:
+        self._attempts = attempts
+        self._call = call
+        status = status or Status(call)
+        self.attempt = max(1, lease.attempt + status.earlier_attempts)
+        """The number of the attempt, as users see it."""
+        # After a redrive, the queue counts from 1 again, and only the status has `failures` reset.
+        self.of_message = max(1, lease.attempt - status.unbegun_attempts) + status.call.failures
+
+    async def count(self) -> int:
+        """Return which try this is, if the count starts again at each new result of a step."""
+        if self.of_message == 1:
+            return 1
+        return await self._attempts.count_of(self._call, self.of_message, self.attempt)
 
 
 async def attempt(
@@ -60,36 +93,42 @@ async def attempt(
         return None
     if enter is not None and task is not None and not await enter(task.settings.is_in_process):
         return None
-    lacks_retries = task is not None and ending is None and not task.settings.waits
+    can_run = task is not None and ending is None
+    waits = () if task is None else task.settings.waits_of(call)
+    lacks_retries = can_run and not waits
+    is_graceful = task is not None and task.settings.is_graceful
     admission: Admission | None = Admission(delivery := attempts.delivery_of(call, lease, trace))
-    if lacks_retries or needs_status(call, lease):
-        admission = await attempts.admit(delivery, lease, lacks_retries=lacks_retries)
+    if lacks_retries or is_graceful or needs_status(call, lease):
+        admission = await attempts.admit(
+            delivery, lease, lacks_retries=lacks_retries, is_graceful=is_graceful
+        )
     if admission is None:
         return None
 
     wait_s = None
     if task is not None and ending is None:
-        waits = task.settings.waits
         status = admission.status
         if status is not None and waits_for_retry(status, lease, waits, now_ms()):
             return None
-        # After a redrive, the queue counts from 1 again.
-        count = tries = max(1, lease.attempt - (0 if status is None else status.unbegun_attempts))
-        number = max(1, lease.attempt + (0 if status is None else status.earlier_attempts))
-        if count > 1 and status is not None and status.has_steps:
-            count = await attempts.count_of(call, tries, number)
+        tries = _Tries(attempts, call, lease, status)
+        count = await tries.count() if status is not None and status.has_steps else tries.of_message
         deliveries = lease.attempt if lease.attempt > 1 or may_have_run else 0
         is_last = wait_after(waits, count) is None
-        job = Current(app, call, number, is_last, deliveries, lease=lease, report=report, admission=admission)
+        job = Current(
+            app, call, tries.attempt, is_last, deliveries, lease=lease, report=report, admission=admission
+        )
         ending = lost_ending(waits, count) or await run(task, job, admission)
         if count > 1 and ending.kind == "error" and (ending.has_steps or ending.cause != "error"):
             with suppress(MillpondError):  # the failure is stored all the same
-                count = await attempts.count_of(call, tries, number)
+                count = await tries.count()
         wait_s = wait_after(waits, count)
+        if ending.pause is not None and ending.is_retrying:
+            ending = ending._replace(pause=replace(ending.pause, failures=count - 1))
     assert ending is not None, "the job has run, or could not"
+    ending = _with_snooze_as_pause(ending, now_ms()) if is_graceful else ending
     if lease.is_cancelled:
         ending = ending._replace(kind="cancelled")
-    elif ending.pause is not None:
+    elif ending.pause is not None or ending.next_run is not None:
         await attempts.suspend(admission, lease, ending)
         return None
     elif ending.kind == "snooze":

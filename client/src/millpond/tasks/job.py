@@ -16,7 +16,7 @@ from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
 from millpond.tasks._steps.values import converter_of
-from millpond.tasks.session import Work
+from millpond.tasks.session import Work, new_id
 from millpond.wire.errors import OperationTimeout
 
 if TYPE_CHECKING:
@@ -105,30 +105,40 @@ class Job(Generic[R]):
 
         return work
 
-    def info(self) -> JobInfo:
-        """Return the job's state, attempts, errors, progress and times, and why it waits."""
-        return self._app.session.call(self._doing(Jobs.info), repeats=True)
+    def info(self, *, all_results: bool = False) -> JobInfo:
+        """Return the job's state, attempts, errors, progress, times and steps, and why it waits.
 
-    async def ainfo(self) -> JobInfo:
-        return await self._app.session.acall(self._doing(Jobs.info), repeats=True)
+        If its steps have stored over 1 MiB, results over 1 kB are left out, unless `all_results` is given.
+        """
+        return self._app.session.call(self._describing(all_results), repeats=True)
 
-    def cancel(self) -> State:
+    async def ainfo(self, *, all_results: bool = False) -> JobInfo:
+        return await self._app.session.acall(self._describing(all_results), repeats=True)
+
+    def _describing(self, all_results: bool) -> Work[JobInfo]:
+        return self._doing(partial(Jobs.info, all_results=all_results))
+
+    def cancel(self, *, force: bool = False) -> State:
         """Cancel the job, and return the state that resulted.
 
         That is `cancelled`, or the final state that the job already had. It is `running` if the body has not
-        stopped within two seconds; the job is then cancelled when it does.
+        stopped within two seconds; the job is then cancelled when it does. A job with `graceful_cancel` that
+        has begun stays unfinished until it has undone its steps, unless `force` is given.
         """
-        return self._app.session.call(self._doing(partial(Jobs.cancel, sent=self._sent)))
+        return self._app.session.call(self._cancelling(force))
 
-    async def acancel(self) -> State:
-        return await self._app.session.acall(self._doing(partial(Jobs.cancel, sent=self._sent)))
+    async def acancel(self, *, force: bool = False) -> State:
+        return await self._app.session.acall(self._cancelling(force))
+
+    def _cancelling(self, force: bool) -> Work[State]:
+        return self._doing(partial(Jobs.cancel, sent=self._sent, force=bool(force)))
 
     def retry(self, *, from_step: str | None = None) -> State:
         """Run a failed, cancelled or expired job again, with its id and all its retries. Returns its state.
 
-        Its steps keep their outcomes, except `from_step` and all later ones. Without that, an unfinished job
-        is left alone. Raises InvalidRequest if the job is done, or if another unfinished job has its unique
-        key.
+        Its steps keep their outcomes, except `from_step` and all later ones. Its children without a result
+        run again, unless the body has gone on from their failure. Without `from_step`, an unfinished job is
+        left alone. Raises InvalidRequest if the job is done, or if another unfinished job has its unique key.
         """
         return self._app.session.call(self._doing(partial(Jobs.retry, step=from_step))).state
 
@@ -149,6 +159,27 @@ class Job(Generic[R]):
     def _signalling(self, name: str, value: Any) -> Work[bool]:
         encoded = converter_of(type(value)).encode(value)
         return self._doing(partial(Jobs.signal, name=name, value=encoded, sent=self._sent))
+
+    def send_message(self, channel: str, value: Any = None, *, idempotency_key: str | None = None) -> bool:
+        """Add a value to a channel of the job, from which each `receive_message` takes the next. It is on
+        disk when this returns. The result is False if the channel has had this `idempotency_key` before.
+
+        Raises InvalidRequest if the job has ended, has too many unread messages, or has had this key with
+        another value.
+        """
+        return self._app.session.call(self._sending(channel, value, idempotency_key), repeats=True)
+
+    async def asend_message(
+        self, channel: str, value: Any = None, *, idempotency_key: str | None = None
+    ) -> bool:
+        return await self._app.session.acall(self._sending(channel, value, idempotency_key), repeats=True)
+
+    def _sending(self, channel: str, value: Any, key: str | None) -> Work[bool]:
+        encoded = converter_of(type(value)).encode(value)
+        send = partial(
+            Jobs.send_message, channel=channel, value=encoded, request=new_id(), idempotency_key=key
+        )
+        return self._doing(partial(send, sent=self._sent))
 
 
 def job_of(app: App, call: Call, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:

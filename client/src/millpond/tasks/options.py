@@ -57,6 +57,7 @@ class TaskOptions(ScheduleOptions, total=False):
     limit: int | tuple[int, str]
     rate: float | tuple[float, str]
     fair: str
+    graceful_cancel: bool
 
 
 class KeyLimit(NamedTuple):
@@ -78,6 +79,12 @@ class Settings(NamedTuple):
     limit: KeyLimit | None
     is_strict: bool
     """Whether unknown fields in arguments are refused."""
+    is_graceful: bool = False
+    """Whether a cancelled job gets a pass in which it can undo its steps."""
+
+    def waits_of(self, call: Call) -> tuple[float, ...]:
+        """Return the seconds before each retry of a job."""
+        return self.waits if call.retries is None else call.retries
 
 
 def settings_of(function: Callable[..., Any], default_name: str, options: TaskOptions) -> Settings:
@@ -88,9 +95,9 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     run_in, time_limit = options.get("run_in"), options.get("time_limit", TIME_LIMIT_SECONDS)
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
-    waits = waits_of(options.get("retries", RETRIES)) or ()
-    if len(waits) > RETRIES_MAX or any(wait > AHEAD_MS_MAX / 1000 for wait in waits):
-        raise InvalidConfig(key="retries", reason=f"must be up to {RETRIES_MAX} waits of up to ten years")
+    waits = checked_waits(options.get("retries", RETRIES))
+    if not isinstance(is_graceful := options.get("graceful_cancel", False), bool):
+        raise InvalidConfig(key="graceful_cancel", reason=f"{is_graceful!r} is not True or False")
     fail_on = options.get("fail_on", ())
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
@@ -105,7 +112,16 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
         kinds,
         _with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
         is_strict=unknown == "refuse",
+        is_graceful=is_graceful,
     )
+
+
+def checked_waits(retries: Retries | None) -> tuple[float, ...]:
+    """Return the seconds before each retry. Raises InvalidConfig."""
+    waits = waits_of(retries) or ()
+    if len(waits) > RETRIES_MAX or any(wait > AHEAD_MS_MAX / 1000 for wait in waits):
+        raise InvalidConfig(key="retries", reason=f"must be up to {RETRIES_MAX} waits of up to ten years")
+    return waits
 
 
 def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> TaskInfo:

@@ -14,7 +14,13 @@ from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.describing import described
 from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.listing import WITHOUT_MESSAGE, newest_in_catalogs, views_in_catalogs, views_of
+from millpond._core.tasks.listing import (
+    WITHOUT_MESSAGE,
+    newest_in_catalogs,
+    state_with,
+    views_in_catalogs,
+    views_of,
+)
 from millpond._core.tasks.port import Found, Port
 from millpond._core.tasks.selection import Position, Selection, is_listed
 from millpond._core.tasks.status import (
@@ -106,10 +112,16 @@ class JobScans:
         return self._prefix + LANE + lane
 
     async def scan(
-        self, state: State | None, queue: str | None, after: Cursor | None, each: int
+        self,
+        state: State | None,
+        queue: str | None,
+        after: Cursor | None,
+        each: int,
+        waiting: bool | None = None,
     ) -> Scan[ScannedJob | None]:
         if state not in _PLACES:
             raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
+        state = state_with(waiting, state)
         if after is None or self._lanes is None:
             self._lanes = await self._jobs.port.lanes()
         lanes = [lane for lane in self._lanes if queue in (None, queue_of(lane))]
@@ -119,8 +131,10 @@ class JobScans:
             place, _, lane = part.partition(" ")
             with suppress(UnknownTopic, UnknownGroup):  # nothing was written yet, or no worker has come
                 if place == _STATUSES:
-                    return await self._scan_statuses(state, queue, cursor, each)
-                return await self._scan_lane(lane, place, state, cursor, each)
+                    return await self._scan_statuses(state, queue, cursor, each, waiting)
+                step = await self._scan_lane(lane, place, state, cursor, each)
+                jobs = [it if it and waiting in (None, it.info.is_waiting) else None for it in step.items]
+                return Scan(jobs, step.rest)
             return Scan([], lambda _: None)
 
         return await in_turn([*parts, _STATUSES] if _STATUSES in _PLACES[state] else parts, after, scan_part)
@@ -164,11 +178,11 @@ class JobScans:
         return [by_index.get(at) for at in range(len(messages))]
 
     async def _scan_statuses(
-        self, state: State | None, queue: str | None, cursor: Cursor | None, each: int
+        self, state: State | None, queue: str | None, cursor: Cursor | None, each: int, waiting: bool | None
     ) -> Scan[ScannedJob | None]:
         """Read the jobs that have no message, the newest first. Failed ones are found as dead letters."""
         port = self._jobs.port
-        wanted = Selection(WITHOUT_MESSAGE if state is None else (state,), queue=queue)
+        wanted = Selection(WITHOUT_MESSAGE if state is None else (state,), queue=queue, waiting=waiting)
         before = None if cursor is None else _position_in(cursor)
         positions, has_more = await newest_in_catalogs(port, wanted, before, each * STATE_PARTITIONS)
 

@@ -7,6 +7,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from millpond._core.durations import Duration
@@ -55,6 +56,15 @@ def worker_name() -> str:
 
 class Session:
     """Runs the rules of tasks against one backend."""
+
+    has_real_time = True
+    """False in tests, where a job's waits take no time."""
+
+    def new_lock(self) -> AbstractAsyncContextManager[object]:
+        """Return a lock with which the works of this session can keep each other out."""
+        import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
+
+        return asyncio.Lock()
 
     def call(self, work: Work[T], *, repeats: bool = False) -> T:
         """Run `work`, and block until it has ended. `repeats`: it may be interrupted and begun again."""

@@ -140,12 +140,11 @@ class Bound(Generic[P, R]):
         return Prepared(self._task.app.name, self._call(args, kwargs), is_named=self._options.id is not None)
 
     def later(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
-        """Return the call to give as `then=` to `enqueue_many`. A delay counts from the end of the batch."""
-        if (
-            self._task.info.unique
-            or (self._options.id, self._options.debounce, self._options.at) != (None,) * 3
-        ):
-            reason = "it runs once for each batch, so it cannot be unique or have id=, at= or debounce="
+        """Return the call to give to `current().call`, to `current().continue_as`, or as `then=` to
+        `enqueue_many`. For `then=`, a delay counts from the end of the batch.
+        """
+        if (self._options.id, self._options.debounce, self._options.at) != (None,) * 3:
+            reason = "another job or a batch starts it, so it cannot have id=, at= or debounce="
             raise InvalidConfig(key="then", reason=reason)
         return self.prepare(*args, **kwargs)
 
@@ -219,7 +218,8 @@ class Bound(Generic[P, R]):
         if then is not None and not (
             isinstance(then, Prepared) and then.app_name == app.name and not then.call.key
         ):
-            raise InvalidConfig(key="then", reason=f"must be `task.later(…)` of a task of app {app.name}")
+            reason = f"must be `task.later(…)` of a task of app {app.name} that is not unique"
+            raise InvalidConfig(key="then", reason=reason)
         calls = [self._call(*self._split(each, index), "member") for index, each in enumerate(given)]
         return plan(
             calls,

@@ -269,7 +269,7 @@ class Worker:
             lanes = Tasks("worker")
             stack.push_async_callback(lanes.stop)
             stack.push_async_callback(self._close_gates)
-            stack.callback(dispatch.overruns.stop)
+            stack.callback(dispatch.stop)
             failures: list[Exception] = []
             queues = cache(self._budget_of)
             pool = Budget(self._pool.processes, dispatch.is_pool_starting)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing
 from contextvars import Context, ContextVar, copy_context
@@ -211,8 +212,23 @@ class TasksInMemory:
         return self._sessions[app]
 
 
+class _BlockingLock:
+    """In memory, a work runs in its caller's thread and never suspends."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    async def __aenter__(self) -> None:
+        self._lock.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._lock.release()
+
+
 class _MemorySession(Session):
     """The session of one app, and its worker."""
+
+    has_real_time = False
 
     def __init__(self, app: App, port: MemoryPort, loop: Callable[[], LoopUser]) -> None:
         self.app = app
@@ -231,6 +247,9 @@ class _MemorySession(Session):
     async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
         await self.declare()  # for the calls of `TaskAdmin`
         return await _awaited(work(self.jobs))
+
+    def new_lock(self) -> AbstractAsyncContextManager[object]:
+        return _BlockingLock()
 
     def now_ms(self) -> int:
         return self.port.now_ms()
@@ -265,9 +284,11 @@ class _MemorySession(Session):
     def _is_asleep(self, status: Status) -> bool:
         """Whether a job, or a child if it waits for some, waits for a time."""
         pause = status.call.pause if status.is_suspended else None
-        if pause is not None and pause.kind == "jobs":
+        if pause is None:  # the next run may have a delay
+            return status.phase == "held" and status.call.is_resumed and status.call.due_ms is not None
+        if pause.kind == "jobs" and pause.until_ms is None:
             return any(it.call.member and it.call.pause and it.call.pause.until_ms for it in self._held())
-        return pause is not None and pause.until_ms is not None
+        return pause.until_ms is not None
 
     def _held(self) -> list[Status]:
         """Return the unfinished jobs that have no message."""

@@ -106,8 +106,11 @@ def test_other_mistakes_say_what_is_wrong():
         limited.enqueue(Photo(1))
     with pytest.raises(InvalidArguments, match="item 0 is Photo"):
         limited.enqueue_many([Photo(1)])
-    with pytest.raises(InvalidConfig, match="cannot be unique"):
-        limited.later(Photo(1))
+    with pytest.raises(InvalidConfig, match="cannot have id="):
+        limited.using(id="photo").later(Photo(1))
+    unique = app.task(name="unique", unique=True)(lambda: None)
+    with pytest.raises(InvalidConfig, match="not unique"):
+        unique.enqueue_many([], then=unique.later())
     with pytest.raises(TypeError, match="parameter 'to'"):
         connect.enqueue(None)
     with pytest.raises(InvalidConfig, match="already has a task"):

@@ -108,7 +108,7 @@ def test_temporal_a_failure_does_not_drop_the_results_of_its_siblings(app):
     job = both.enqueue()
     with pytest.raises(JobFailed):
         job.result()
-    assert (ran, job.info().steps[0].result) == (["broken", "slow", "broken"], "slow")
+    assert (ran, job.info().steps[1].result) == (["broken", "slow", "broken"], "slow")
 
 
 def test_temporal_a_cancellation_while_a_child_is_started_ends_both(app, millpond_tasks, monkeypatch):

@@ -14,7 +14,7 @@ from millpond._core.tasks.owner import running
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, current
-from millpond.tasks._steps import stepper
+from millpond.tasks._steps import suspension
 
 
 class Declined(Exception):
@@ -212,8 +212,8 @@ async def coroutine() -> None: ...
         (lambda job: [job.step("same", int) for _ in range(2)], "add the item's id"),
         (lambda job: job.step("outer", lambda: job.sleep("inner", 1)), "do not nest"),
         (lambda job: job.step("", int), "printable characters"),
-        (lambda job: job.step("odd", lambda: {1: object()}), "the result of step 'odd'"),
-        (lambda job: job.step("large", lambda: "x" * 900_000), "the result of step 'large'"),
+        (lambda job: job.step("odd", lambda: {1: object()})[1], "the result of step 'odd'"),
+        (lambda job: len(job.step("large", lambda: "x" * 900_000)), "the result of step 'large'"),
         (lambda job: job.step("async", coroutine), "use `await astep`"),
         (lambda job: job.call("child", "mail"), "takes `task.later"),
         (lambda job: [job.step(str(at), int) for at in range(10_001)], "at most 10000 steps"),
@@ -330,12 +330,16 @@ def test_a_failure_that_ends_the_body_is_retried_whatever_its_siblings_do(app, s
 
 
 def test_a_branch_that_never_ends_does_not_keep_a_job_from_sleeping(app, monkeypatch, caplog):
-    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(suspension, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(suspension, "LIBRARY_SECONDS", 0.0)
+
+    async def heartbeat() -> None:
+        await asyncio.Event().wait()
 
     @app.task
     async def beating() -> None:
         async with asyncio.TaskGroup() as group:
-            beat = group.create_task(asyncio.Event().wait())
+            beat = group.create_task(heartbeat())
             await current().asleep("nap", 60)
             beat.cancel()
 
@@ -344,7 +348,7 @@ def test_a_branch_that_never_ends_does_not_keep_a_job_from_sleeping(app, monkeyp
 
 
 def test_branches_that_only_wait_for_each_other_are_not_waited_for(app, monkeypatch, caplog):
-    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 5)
+    monkeypatch.setattr(suspension, "BRANCH_SECONDS", 5)
 
     async def nap(name, turn):
         async with turn:
@@ -585,8 +589,10 @@ def test_the_handle_from_enqueue_signals_without_looking_into_queues(app, millpo
 
 
 @pytest.mark.parametrize("way", ["event", "wait_for", "gather", "wait"])
-def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch, way):
-    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
+def test_a_wait_for_a_signal_cuts_off_a_busy_branch_and_no_attempt_fails(
+    app, millpond_tasks, monkeypatch, way
+):
+    monkeypatch.setattr(suspension, "BRANCH_SECONDS", 0.02)
 
     async def ask() -> None:
         reply = asyncio.get_running_loop().create_future()
@@ -604,15 +610,17 @@ def test_a_wait_for_a_signal_fails_rather_than_cut_off_a_branch(app, monkeypatch
             group.create_task(current().await_signal("answer")).add_done_callback(lambda _: branch.cancel())
 
     job = asking.enqueue()
-    with pytest.raises(JobFailed, match=r"signal 'answer': its branch .*ask \(line .* into a step"):
-        job.result(timeout=60)
-    assert job.info().attempts == 2
+    millpond_tasks.drain()
+    assert job.info().waits_for == "signal"
+    job.signal("answer")
+    job.result(timeout=60)
+    assert job.info().errors == ()
 
 
 def test_branches_at_a_semaphore_of_their_job_wait_for_the_signal_of_its_holder(
     app, millpond_tasks, monkeypatch
 ):
-    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(suspension, "BRANCH_SECONDS", 0.02)
 
     @app.task(retries=0)
     async def in_turn() -> list[int]:
@@ -631,7 +639,7 @@ def test_branches_at_a_semaphore_of_their_job_wait_for_the_signal_of_its_holder(
 
 
 def test_a_branch_at_a_pool_that_others_hold_asks_for_the_signal_in_a_later_pass(app, monkeypatch):
-    monkeypatch.setattr(stepper, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(suspension, "BRANCH_SECONDS", 0.02)
     free = iter([0, 0, 1, 1])
 
     async def ask() -> None:

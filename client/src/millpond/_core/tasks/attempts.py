@@ -29,6 +29,7 @@ from millpond._core.tasks.owner.commands import (
     Admitted,
     Answer,
     Begin,
+    Continue,
     Delivery,
     Described,
     Finish,
@@ -56,6 +57,14 @@ _NO_SLOTS: Final = 1 << 30
 """A slot that no journal has. A read from there returns only the journal's figures."""
 
 
+class NextRun(NamedTuple):
+    """The fields of a `Continue` that a pass knows."""
+
+    successor: Call
+    signals: tuple[Entry, ...]
+    seen_signals: int
+
+
 class Ending(NamedTuple):
     """How an attempt has ended."""
 
@@ -77,6 +86,10 @@ class Ending(NamedTuple):
     """With `snooze`: the step in which the job waits."""
     entries: tuple[Entry, ...] = ()
     """What the pass has not stored yet."""
+    is_retrying: bool = False
+    """With `pause`: whether a function waits for its next try, and no step has got a new result."""
+    next_run: NextRun | None = None
+    """With `snooze`: how the job goes on after `continue_as`."""
 
 
 class Ended(NamedTuple):
@@ -147,14 +160,15 @@ class Attempts:
         return Delivery(f"{self._id}-{next(self._numbers)}", call, lease.attempt, lease.is_redriven, trace)
 
     async def admit(
-        self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False
+        self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False, is_graceful: bool = False
     ) -> Admission | None:
         """Return what is known if the job's body is to run. Otherwise settle the message, and return None."""
         call, port = delivery.call, self._port
         if call.claim is not None and not call.is_owned and not await claims.counts(self._jobs, call, lease):
             lease.ack()
             return None
-        if not (call.token or lacks_retries or lease.is_redriven or has_expired(call, port.now_ms())):
+        stores_start = lacks_retries or is_graceful
+        if not (call.token or stores_start or lease.is_redriven or has_expired(call, port.now_ms())):
             status = await self._jobs.read(call.id)
             if status is None or (status.is_plain and status.phase == "open" and status.cancel_ms is None):
                 return Admission(delivery, status)
@@ -164,7 +178,8 @@ class Attempts:
             since_ms = (await running_workers(port)).released_until_ms
         named = replace(delivery, call=replace(call, arguments=NULL)) if call.token else delivery
         asked_ms = port.now_ms()
-        (answer,) = await ask_each(port, [Begin(call.id, named, lease.may_have_run, lacks_retries, since_ms)])
+        begin = Begin(call.id, named, lease.may_have_run, lacks_retries, since_ms, is_graceful)
+        (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
             return Admission(delivery, answer.status, Heard(answer.page, asked_ms, port.now_ms()))
         if isinstance(answer, Overtaken):  # if the lease is valid, the queue has lost count
@@ -182,15 +197,22 @@ class Attempts:
         return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
 
     async def suspend(self, admission: Admission, lease: Lease, ending: Ending) -> None:
-        """Let a job wait in a step, and settle its message."""
-        call = admission.delivery.call
-        assert ending.pause is not None, "the pass has ended in a wait"
+        """Let a job wait in a step, or begin its next run, and settle its message."""
+        call, delivery = admission.delivery.call, _named(admission)
         if call.batch_size:
             await keep_batch(self._port, call)
         outcome = Outcome("snooze", self._port.now_ms(), progress=ending.progress, entries=ending.entries)
-        if isinstance(
-            await ask(self._port, Suspend(call.id, _named(admission), ending.pause, outcome)), Overtaken
-        ):
+        command: Suspend | Continue
+        if (next_run := ending.next_run) is not None:
+            # The successor's arguments replace those of the job, and both together may not fit a command.
+            delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}")))
+            command = Continue(
+                call.id, delivery, next_run.successor, outcome, next_run.signals, next_run.seen_signals
+            )
+        else:
+            assert ending.pause is not None, "the pass has ended in a wait"
+            command = Suspend(call.id, delivery, ending.pause, outcome)
+        if isinstance(await ask(self._port, command), Overtaken):
             lease.release(0.0)
         else:
             lease.ack()

@@ -1,4 +1,4 @@
-"""What callers do with jobs: enqueue, look, cancel, retry and signal.
+"""What callers do with jobs: enqueue, look, cancel, retry, signal, and send messages.
 
 A plain job is only a message until it ends. Everything else is one command to the job's owner, which decides
 it. A caller that dies therefore leaves nothing half done.
@@ -16,15 +16,17 @@ from msgspec.structs import replace
 
 from millpond._core.tasks import describing
 from millpond._core.tasks.asking import TOGETHER, ask, ask_all, ask_each, call_in, read_status
-from millpond._core.tasks.call import ID_CHARACTERS_MAX, VALUE_BYTES_MAX, Call, encode, is_id
+from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, encode, is_id
 from millpond._core.tasks.journal import Entry, late_signal
 from millpond._core.tasks.owner.commands import (
     Accepted,
     Answer,
     Cancel,
+    Delivered,
     Described,
     Drop,
     Enqueue,
+    Message,
     Report,
     Retry,
     Signal,
@@ -230,9 +232,9 @@ class Jobs:
         status = await self.read(job)
         return stamp == ("" if status is None else status.stamp)
 
-    async def info(self, job: str, lane: str | None = None) -> JobInfo:
+    async def info(self, job: str, lane: str | None = None, *, all_results: bool = False) -> JobInfo:
         """Describe one job, and say why it waits if it does."""
-        return await describing.with_reason(self.port, await self.look(job, lane))
+        return await describing.with_reason(self.port, await self.look(job, lane), all_results=all_results)
 
     async def _plain_call(self, job: str, lane: str | None) -> Call | None:
         """Return the message of a job that its owner does not know, if it is plain. Raises UnknownJob."""
@@ -243,7 +245,7 @@ class Jobs:
         """Return a call that this process has sent, while its job would still have a status if ended."""
         return sent if sent is not None and self.port.now_ms() < remembered_ms(sent) else None
 
-    async def _ask_about(self, command: Cancel | Signal, lane: str | None) -> Answer:
+    async def _ask_about(self, command: Cancel | Signal | Message, lane: str | None) -> Answer:
         """Send a command. If the owner lacks the job's message or its released steps, get those for it."""
         if not is_id(command.job):
             raise UnknownJob(id=command.job)
@@ -260,10 +262,12 @@ class Jobs:
 
     # --- cancelling -------------------------------------------------------------------------------------
 
-    async def cancel(self, job: str, lane: str | None = None, *, sent: Call | None = None) -> State:
+    async def cancel(
+        self, job: str, lane: str | None = None, *, sent: Call | None = None, force: bool = False
+    ) -> State:
         """Cancel a job, and return its state. `sent`: the job's message, if this process has sent it."""
         is_timed = sent is not None and sent.expires_ms is not None  # it may have expired in its queue
-        command = Cancel(job, None if is_timed else self._unfinished_unless_stored(sent))
+        command = Cancel(job, None if is_timed else self._unfinished_unless_stored(sent), force=force)
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Described), "the job is known"
         if answer.status.phase == "failed" and not (await self.look(job, lane)).status.is_final:
@@ -290,7 +294,7 @@ class Jobs:
             answer.status
             for call, answer in zip(calls, await ask_all(self.port, commands), strict=True)
             if isinstance(answer, Described) and answer.status.call.token == call.token
-            if answer.status.phase in ("open", "cancelled")
+            if answer.status.phase == "cancelled" or answer.status.is_being_withdrawn
         ]
         withdrawn = await withdraw([status.call.message_key for status in statuses])
         reports = [
@@ -340,9 +344,7 @@ class Jobs:
         """Store a signal. Returns False if an earlier one with another value counts. Raises UnknownJob, and
         InvalidRequest if it is too late. `sent`: the job's message, if this process has sent it.
         """
-        if not is_id(name):
-            reason = f"a signal's name is 1 to {ID_CHARACTERS_MAX} printable characters, not {name!r:.300}"
-            raise InvalidRequest(reason=reason)
+        check_name("a signal's name", name)
         if len(value) > VALUE_BYTES_MAX:
             raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
@@ -357,6 +359,31 @@ class Jobs:
             answer = await self._ask_about(command, lane)
             assert isinstance(answer, Signalled), "any other answer is a refusal"
         return answer.counts
+
+    async def send_message(
+        self,
+        job: str,
+        lane: str | None = None,
+        *,
+        channel: str,
+        value: bytes,
+        request: str,
+        idempotency_key: str | None = None,
+        sent: Call | None = None,
+    ) -> bool:
+        """Add a message to a channel. Returns False if an earlier call had its key. Raises UnknownJob, and
+        InvalidRequest. `request`: a new id, which stays the same if the call is repeated.
+        """
+        check_name("a channel's name", channel)
+        if idempotency_key is not None:
+            check_name("an idempotency key", idempotency_key)
+        if len(value) > VALUE_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+        call = self._unfinished_unless_stored(sent)
+        command = Message(job, channel, Raw(value), request, idempotency_key or "", call)
+        answer = await self._ask_about(command, lane)
+        assert isinstance(answer, Delivered), "any other answer is a refusal"
+        return answer.is_new
 
     async def _finds_released_signal(self, job: str, name: str) -> bool:
         """After a wait's deadline, import a released caller's signal, or see to it that none counts later."""

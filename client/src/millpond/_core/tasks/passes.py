@@ -1,31 +1,33 @@
-"""One pass of a body through its steps: which have outcomes, what is stored, and what it waits for."""
+"""One pass of a body through its steps: which have outcomes, what is stored, and what it waits for.
+
+`tasks._steps` calls this for each call of the body. A rule for a wait only says how that wait has ended. The
+caller stores the outcome when it hands it to the body, so that the journal has the body's order (rule J11).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import TOGETHER, ask
-from millpond._core.tasks.batches import RENEWED_MS, members_of
-from millpond._core.tasks.call import ID_CHARACTERS_MAX, NULL, Call, Member, Pause, encode, is_id
-from millpond._core.tasks.ids import id_of_member, id_of_named_batch
+from millpond._core.tasks import children
+from millpond._core.tasks.asking import ask
+from millpond._core.tasks.batches import RENEWED_MS
+from millpond._core.tasks.call import NULL, Call, Pause, check_name, encode
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import (
     STEPS_MAX,
     Entry,
     Journal,
     Kind,
-    Raised,
     digest_of,
     first_slot_of,
     journal_too_large,
 )
-from millpond._core.tasks.owner.commands import Delivery, Enqueue, Page, Store
-from millpond._core.tasks.ownership import Watcher
+from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
 from millpond._core.tasks.released.journals import close_signal, fence_released_pass, import_journal
-from millpond._core.tasks.status import JOB, Status, status_in
+from millpond._core.tasks.status import Status
 from millpond.wire.errors import InvalidArguments, InvalidRequest
 
 FRESH_MS: Final = 1000
@@ -68,10 +70,11 @@ class Pass:
         self.journal = Journal(call)
         self.is_loaded = False
         self.failures: dict[str, Entry] = {}
-        """The failures in this pass that no later outcome has followed."""
+        """The failures that are not final, also those of earlier passes."""
         self.pending: list[Entry] = []
-        """What the next write stores."""
+        """What the next write stores. Any thread may append to it."""
         self.waits: dict[str, Pause] = {}
+        """The waits that are not over."""
         self.skew_ms = 0
         """How far the owner's clock is ahead of this one at least, or behind it. Waits go by the owner's."""
         self._attempt = attempt
@@ -79,10 +82,17 @@ class Pass:
         ended_attempts = 0 if admission.status is None else admission.status.attempts
         # The last worker has lost its lease without a word. If that was a released one, no owner stops it.
         self._may_have_released_rival = has_rival and not call.is_owned and attempt - 1 > ended_attempts
-        self._names: set[str] = set()
+        self._begun: dict[str, int] = {}
+        """The steps that the body has called, each with the latest turn that it had got by then."""
         self._new = 0
         self._stored_names = 0
-        self._wait_starts: dict[str, int] = {}
+        self._waiting: dict[str, Entry] = {}
+        """The entry that counts as the start of each wait of this pass."""
+        self._taken: dict[str, int] = {}
+        """For each channel, the number of the latest message that this pass has taken."""
+        self._unanswered: Sequence[Entry] = ()
+        """The entries of a `Store` whose answer has not come. They are sent again as they are."""
+        self._stores = 0
         self._page: Page | None = None
         self._heard_ms = 0
         if admission.status is not None:
@@ -116,20 +126,43 @@ class Pass:
         # A released caller retries a failed job from a step by a redrive, of which no owner hears.
         return is_flagged or self._delivery.is_redriven or (self._has_rival and not self._call.is_owned)
 
-    async def _store(self, jobs: Jobs, entries: Sequence[Entry] = (), *, takes_over: bool = False) -> None:
+    @property
+    def is_undoing(self) -> bool:
+        """Whether the job is known to be cancelled gracefully (rule J13)."""
+        return self._page is not None and self._page.is_undoing
+
+    @property
+    def _latest(self) -> Page:
+        assert self._page is not None, "the journal is loaded"
+        return self._page
+
+    async def _store(
+        self, jobs: Jobs, entries: Sequence[Entry] = (), *, takes_over: bool = False, cancels: str = ""
+    ) -> None:
         """Store entries, and catch up with the journal."""
         port = jobs.port
         while True:
             asked_ms = port.now_ms()
             command = Store(
-                self._call.id, self._delivery, self.journal.slots, tuple(entries), self._attempt, takes_over
+                self._call.id,
+                self._delivery,
+                self.journal.slots,
+                tuple(entries),
+                self._attempt,
+                takes_over,
+                self._stores,
+                cancels,
             )
             if not isinstance(page := await ask(port, command), Page):
                 raise Overtaken
             self._apply(Heard(page, asked_ms, port.now_ms()))
             if self._has_all_slots:
                 return
-            entries, takes_over = (), False
+            entries, takes_over, cancels = (), False, ""
+
+    async def refresh(self, jobs: Jobs) -> None:
+        """Store what is pending, and learn of signals, messages and children."""
+        await (self.flush(jobs) if self.unstored else self._store(jobs))
 
     async def load(self, jobs: Jobs) -> None:
         if self.is_loaded:
@@ -152,7 +185,10 @@ class Pass:
                 await self._store(jobs)
 
     def _note_loaded(self) -> None:
-        self.is_loaded, self._stored_names = True, len(self.journal.steps)
+        steps = self.journal.steps
+        self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
+        self._stored_names = len(steps)
+        self.is_loaded = True
 
     def may_have_rival(self, now_ms: int) -> bool:
         """Whether `fence` has anything to do."""
@@ -167,51 +203,101 @@ class Pass:
 
     # --- steps ------------------------------------------------------------------------------------------
 
-    def begin(self, name: str, kind: Kind) -> Entry | None:
-        """Return what is stored about a step. Raises InvalidArguments if that is of another kind."""
-        if not is_id(name):
-            reason = f"a step's name is 1 to {ID_CHARACTERS_MAX} printable characters, not {name!r:.300}"
-            raise InvalidRequest(reason=reason)
-        if name in self._names:
-            reason = f"the step {name!r} comes twice; in a loop, add the item's id to its name"
-            raise InvalidRequest(reason=reason)
-        self._names.add(name)
+    def begin(self, name: str, kind: Kind, after: int = 0) -> Entry | None:
+        """Return a step's outcome, its held failure, or the start of its wait. `after`: the latest turn that
+        the body has got. Raises InvalidArguments if the step was stored as another kind.
+        """
+        check_name("a step's name", name)
+        if name in self._begun:
+            advice = "in a loop, add the item's id to its name"
+            if kind == "signal":
+                advice = "to wait for the same thing again, use `receive_message` with a channel"
+            raise InvalidRequest(reason=f"the step {name!r} comes twice; {advice}")
+        self._begun[name] = after
+
         known = self.journal.steps.get(name)
         self._new += known is None
         if self._stored_names + self._new > STEPS_MAX:
-            raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on in a new job")
-        if known is None or known.state == "tried":
-            return None
-        if known.kind != kind:
+            raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on with `continue_as`")
+        if known is not None and (known.state == "tried" or self._runs_children_again(known)):
+            self.failures.pop(name, None)
+            known = self.journal.waits.get(name)
+        if known is not None and known.kind != kind:
             reason = f"its step {name!r} was stored as {known.kind!r}, and is now {kind!r}"
             raise InvalidArguments(task=self._call.task, reason=reason)
         return known
 
+    def _runs_children_again(self, known: Entry) -> bool:
+        return known.kind == "jobs" and known.state == "held" and known.tries < self._latest.retries
+
     def step_id(self, name: str) -> str:
         return digest_of(self.journal.run, self.journal.generation, name)
 
-    def bind(self, names: Sequence[str]) -> None:
-        """Store these failures with the next outcome: the body has gone on from them."""
-        self.pending += [it for name in names if (it := self.failures.pop(name, None)) is not None]
+    def add(self, entry: Entry) -> None:
+        """Let the next write store an outcome, or a failure that is held."""
+        if entry.state == "held":
+            self.failures[entry.name] = entry
+        else:
+            self.failures.pop(entry.name, None)
+        if entry.kind == "message" and entry.state == "done":
+            self._taken[entry.channel] = entry.index
+        self.pending.append(entry)
+
+    def bind(self, names: Iterable[str]) -> None:
+        """Make these failures final, since the body has gone on from them."""
+        for name in names:
+            if (held := self.failures.get(name)) is not None:
+                self.add(replace(held, state="failed", value=NULL, shape=NULL, has_result=False))
+
+    def end_failures(self) -> None:
+        """Note that the attempt has ended. The steps whose failures are not final run again in the next."""
+        for held in list(self.failures.values()):
+            if held.has_result:
+                self.add(replace(held, state="done", error=None, has_result=False))
+            else:
+                self.add(replace(held, state="tried", turn=0))
+
+    @property
+    def unstored(self) -> list[Entry]:
+        """What the owner may still lack."""
+        return [*self._unanswered, *_without_replaced(self.pending[:])]
+
+    @property
+    def has_unstored_choice(self) -> bool:
+        """Whether the body has got something that a later pass could only learn from what is unstored."""
+        return not all(
+            entry.kind != "step" and entry.state in ("done", "waiting") and not entry.overlaps
+            for entry in self.unstored
+        )
 
     async def flush(self, jobs: Jobs) -> None:
         """Store what is pending. Steps that ended side by side so share a command."""
-        entries = self.pending[:]
-        while left := [entry for entry in entries if self.journal.takes(entry)]:
-            await self._store(jobs, first_slot_of(left))
-        del self.pending[: len(entries)]
-
-    def end_failures(self) -> None:
-        """Note that the body has ended. Its last failures are only for people to see."""
-        while self.failures:
-            self.pending.append(replace(self.failures.popitem()[1], state="tried"))
+        while self._unanswered or self.pending:
+            if not self._unanswered:
+                taken = first_slot_of(self.pending[:])
+                del self.pending[: len(taken)]
+                self._unanswered = _without_replaced(taken)
+                self._stores += 1
+            await self._store(jobs, self._unanswered)
+            self._unanswered = ()
 
     @property
     def is_rest_large(self) -> bool:
-        """Whether what is pending is too much to travel with the end of the pass."""
-        return bool(self.pending) and len(encode(self.pending)) > RIDING_BYTES_MAX
+        """Whether what is unstored is too much to travel with the end of the pass."""
+        return len(encode(self.unstored)) > RIDING_BYTES_MAX
 
-    # --- waits: each returns its outcome, or None ---------------------------------------------------------
+    @property
+    def unused_signals(self) -> tuple[Entry, ...]:
+        """The signals that no step has taken."""
+        steps = self.journal.steps | {entry.name: entry for entry in self.unstored}
+        taken = {name for name, entry in steps.items() if entry.state == "done" and entry.kind == "signal"}
+        return tuple(entry for name, entry in self.journal.signals.items() if name not in taken)
+
+    @property
+    def seen_signals(self) -> int:
+        return self._latest.signals
+
+    # --- waits ------------------------------------------------------------------------------------------
 
     def pause(self, now_ms: int) -> Pause:
         """Return what the job waits for. Of several waits, it names the first."""
@@ -219,115 +305,162 @@ class Pass:
         wakes = [it.wake_ms for it in waits if it.wake_ms]
         if self._call.batch_size:  # each pass keeps the results of its batch from expiring
             wakes.append(now_ms + RENEWED_MS)
-        return replace(waits[0], wake_ms=min(wakes, default=0), seen=min(it.seen for it in waits))
+        return replace(
+            waits[0],
+            wake_ms=min(wakes, default=0),
+            seen=min(it.seen for it in waits),
+            channels=tuple(dict.fromkeys(channel for it in waits for channel in it.channels)),
+        )
 
-    def look_again(self, name: str, now_ms: int) -> None:
-        """End a wait's pause early: when the wait has lasted twice as long as now."""
-        pause, wake_ms = self.waits[name], now_ms + max(FRESH_MS, now_ms - self._wait_starts[name])
-        self.waits[name] = replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
+    def may_be_over(self, name: str, now_ms: int) -> bool:
+        """Whether a wait is worth another look."""
+        pause = self.waits[name]
+        return pause.seen < self._latest.wakes or 0 < pause.wake_ms <= now_ms
 
-    def new_message(self, name: str, due_ms: int) -> Pause:
-        """Return a pause that no step has stored."""
-        return Pause("sleep", name, due_ms, due_ms, 0, "")
+    def waited_ms(self, now_ms: int) -> int:
+        """Return for how long the youngest wait has lasted."""
+        starts = [self._waiting[name].at_ms for name in list(self.waits) if name in self._waiting]
+        return max(0, now_ms - max(starts, default=now_ms))
+
+    def _now_ms(self, jobs: Jobs) -> int:
+        return jobs.port.now_ms() + self.skew_ms
+
+    def _begin_wait(self, entry: Entry) -> Entry:
+        """Note the start of a wait, unless it has begun before. Returns the entry that counts."""
+        name = entry.name
+        known = self._waiting.get(name) or self.journal.waits.get(name)
+        if known is None or entry.tries > known.tries:
+            known = replace(entry, after=self._begun[name])
+            self.pending.append(known)
+        self._waiting[name] = known
+        return known
+
+    def _wait(self, entry: Entry) -> None:
+        channels = (entry.channel,) if entry.channel else ()
+        until_ms = entry.until_ms
+        self.waits[entry.name] = Pause(
+            entry.kind, entry.name, until_ms, until_ms or 0, self._latest.wakes, "", channels
+        )
+
+    def _ended(self, entry: Entry, at_ms: int) -> Entry:
+        """Return the outcome of a wait for something that happened at this time."""
+        return replace(entry, state="done", at_ms=max(entry.started_ms, at_ms), error=None, again=())
+
+    # Each rule returns how its wait has ended, or None if it goes on. It can be called again.
 
     async def sleep(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
-        now_ms = jobs.port.now_ms() + self.skew_ms
-        entry = self._begin_wait(Entry(name, "waiting", now_ms, "sleep", now_ms, until_ms))
-        if now_ms < (entry.until_ms or 0):
+        now_ms = self._now_ms(jobs)
+        return await self.wait_until_due(jobs, Entry(name, "waiting", now_ms, "sleep", now_ms, until_ms))
+
+    async def wait_until_due(self, jobs: Jobs, wanted: Entry) -> Entry | None:
+        """The rule of a sleep, and of the wait between two tries of a function."""
+        entry = self._begin_wait(wanted)
+        if self._now_ms(jobs) < (entry.until_ms or 0):
             self._wait(entry)
             return None
-        return self._end_wait(entry, now_ms)
+        return self._ended(entry, entry.until_ms or 0)
 
     async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
-        journal = self.journal
-        if name not in journal.signals and self.may_have_rival(jobs.port.now_ms()):
+        """The rule of a signal. A timeout counts only after `time_out`."""
+        signals = self.journal.signals
+        if name not in signals and self.may_have_rival(jobs.port.now_ms()):
             await self._store(jobs)  # a signal that came during the pass then needs no further one
-        now_ms = jobs.port.now_ms() + self.skew_ms
+        now_ms = self._now_ms(jobs)
         entry = Entry(name, "waiting", now_ms, "signal", now_ms, until_ms)
-        if name not in journal.signals or name in journal.steps:
+        if name not in signals or name in self.journal.waits or name in self._waiting:
             entry = self._begin_wait(entry)
-        is_overdue = entry.until_ms is not None and now_ms >= entry.until_ms
-        if is_overdue and name not in journal.signals:
-            await self._time_out(jobs, replace(entry, state="timed_out", at_ms=now_ms))
-        if name in journal.signals:
-            return self._end_wait(entry, now_ms)
-        if name in journal.steps and journal.steps[name].is_outcome:
-            return journal.steps[name]
+        if name in signals:
+            return self._ended(entry, signals[name].at_ms)
+        if entry.until_ms is not None and now_ms >= entry.until_ms:
+            return replace(self._ended(entry, entry.until_ms), state="timed_out")
         self._wait(entry)
         return None
 
-    async def _time_out(self, jobs: Jobs, timeout: Entry) -> None:
-        """Store a timeout, or the signal that a released caller has stored before it (rule J9)."""
+    async def time_out(self, jobs: Jobs, timeout: Entry) -> Entry:
+        """Store a timeout, unless a signal has come first. Returns the wait's outcome, which is to be stored
+        unless it is the timeout. A released caller stores its signal elsewhere (rule J9).
+        """
         earlier = await close_signal(jobs.port, self._call, timeout.name)
         if earlier is not None and earlier.at_ms >= self.journal.dropped_ms:
             self.pending.append(earlier)
         self.pending.append(timeout)
         await self.flush(jobs)
+        return replace(timeout, state="done") if timeout.name in self.journal.signals else timeout
 
-    async def call(self, jobs: Jobs, name: str, calls: Sequence[Call]) -> Entry | None:
-        """Enqueue children once. Their owners tell this job's owner of their ends (rule J6)."""
-        journal, now_ms = self.journal, jobs.port.now_ms() + self.skew_ms
-        wanted = Entry(
-            name, "waiting", now_ms, "jobs", now_ms, batch=f"step-{self.step_id(name)}", index=len(calls)
-        )
-        is_new = journal.takes(wanted)
-        entry = self._begin_wait(wanted)
-        if is_new and entry.index:  # before any child, so that a cancellation finds them all
+    async def receive(self, jobs: Jobs, name: str, channel: str, until_ms: int | None) -> Entry | None:
+        """The rule of a message. It is taken when its outcome is added, and only if `is_unread` then."""
+        now_ms = self._now_ms(jobs)
+        known = self._waiting.get(name) or self.journal.waits.get(name)
+        entry = known or Entry(name, "waiting", now_ms, "message", now_ms, until_ms, channel=channel)
+        peeked = await ask(jobs.port, Peek(self._call.id, channel, self._taken.get(channel, 0)))
+        assert isinstance(peeked, Peeked), "any other answer is a refusal"
+
+        message, until_ms = peeked.message, entry.until_ms
+        is_late = known is not None and message is not None and message.at_ms > (until_ms or message.at_ms)
+        if message is not None and not is_late:
+            ended = self._ended(entry, message.at_ms)
+            return replace(ended, value=message.value, index=message.index, channel=channel)
+        if until_ms is not None and max(now_ms, peeked.now_ms) >= until_ms:
+            return replace(self._ended(entry, until_ms), state="timed_out")
+        self._wait(replace(self._begin_wait(entry), channel=channel))
+        return None
+
+    def is_unread(self, received: Entry) -> bool:
+        """Whether no other branch has taken a message since `receive` has found it."""
+        return received.index > self._taken.get(received.channel, 0)
+
+    async def call(
+        self,
+        jobs: Jobs,
+        name: str,
+        calls: Sequence[Call],
+        digests: Sequence[str] = (),
+        timeout_ms: int | None = None,
+    ) -> Entry | None:
+        """The rule of children, which are enqueued once (rule J6). If some have no result, or the timeout
+        has passed, the outcome is a failure that is held.
+        """
+        entry = self._waiting.get(name) or self.journal.waits.get(name)
+        is_new = entry is None
+        if entry is None:
+            self.pending += children.entries_of_calls(name, digests)
+            wanted = Entry(name, "waiting", 0, "jobs", batch=f"step-{self.step_id(name)}", index=len(calls))
+            entry = self._begin_round(jobs, wanted, timeout_ms)
+        self._waiting[name] = entry
+        if entry.index and self.journal.takes(entry):  # before any child, so that a cancellation finds all
             await self.flush(jobs)
-        children = journal.children.get(name, {})
-        if left := [at for at in range(entry.index) if at not in children]:
-            if self._page is not None and self._page.is_overfull:
+
+        is_overdue = entry.until_ms is not None and self._now_ms(jobs) >= entry.until_ms
+        if is_overdue and children.unfinished(self.journal, entry):
+            await self.cancel_children(jobs, name)
+        is_retried = entry.tries < self._latest.retries
+        left = children.unfinished(self.journal, entry)
+        if left and (is_retried or not is_overdue):
+            if self._latest.is_overfull:
                 raise journal_too_large()
-            for start in range(0, len(left), TOGETHER):
-                await self._enqueue_children(
-                    jobs, entry, calls, left[start : start + TOGETHER], is_new=is_new
-                )
-            self._wait(entry)
+            await children.enqueue(jobs, self._call.id, entry, calls, left, is_new=is_new)
+            self._wait(replace(entry, until_ms=None) if is_overdue else entry)
             return None
-        failed = next((children[at].error for at in range(entry.index) if children[at].error), None)
-        return self._end_wait(entry, now_ms, failed)
 
-    async def _enqueue_children(
-        self, jobs: Jobs, entry: Entry, calls: Sequence[Call], indexes: list[int], *, is_new: bool
-    ) -> None:
-        """Enqueue those of these children that do not exist, and watch those that do."""
-        batch, as_worker = id_of_named_batch(entry.batch), Jobs(jobs.port, is_worker=True)
-        keys = [] if is_new else [JOB + id_of_member(batch, at) for at in indexes]
-        statuses = dict(zip(indexes, map(status_in, await jobs.port.get(keys)), strict=True)) if keys else {}
-        commands = []
-        for at in indexes:
-            watcher = Watcher(
-                self._call.id, Member(batch, at, entry.index, True, is_watched=True), entry.name
-            )
-            if (status := statuses.get(at)) is not None:
-                if status.owned is not None and watcher in status.owned.watchers:
-                    continue
-                call = status.call
-            elif len(calls) == entry.index:
-                call = members_of([calls[at]], watcher.member, entry.started_ms, is_named=True)[0]
-            else:
-                reason = f"the step {entry.name!r} had {entry.index} jobs, and now {len(calls)}"
-                raise InvalidRequest(reason=reason)
-            commands.append(Enqueue(call.id, call, as_worker.request(is_stored=True, watcher=watcher)))
-        await as_worker.enqueue_owned(commands)
+        ended = self.journal.children.get(name, {})
+        if is_retried and (failed := [at for at, child in ended.items() if child.error is not None]):
+            self._begin_round(jobs, replace(entry, again=children.to_run_again(name, failed)), timeout_ms)
+            return await self.call(jobs, name, calls, digests, timeout_ms)
+        return children.outcome_of(self._ended(entry, 0), ended)
 
-    def _begin_wait(self, entry: Entry) -> Entry:
-        """Note the start of a wait, unless an earlier pass has stored it. Returns the one that counts."""
-        if not self.journal.takes(entry):
-            entry = self.journal.steps[entry.name]
-        elif earlier := [it for it in self.pending if it.name == entry.name and it.state == "waiting"]:
-            entry = earlier[0]  # this call is repeated after an error
-        else:
-            self.pending.append(entry)
-        self._wait_starts[entry.name] = entry.started_ms
-        return entry
+    def _begin_round(self, jobs: Jobs, entry: Entry, timeout_ms: int | None) -> Entry:
+        now_ms = self._now_ms(jobs)
+        until_ms = None if timeout_ms is None else now_ms + timeout_ms
+        entry = replace(entry, at_ms=now_ms, started_ms=entry.started_ms or now_ms, until_ms=until_ms)
+        return self._begin_wait(replace(entry, tries=self._latest.retries))
 
-    def _end_wait(self, entry: Entry, now_ms: int, error: Raised | None = None) -> Entry:
-        """It follows from what is stored, so it can ride with the next write."""
-        entry = replace(entry, at_ms=now_ms, error=error, state="done" if error is None else "failed")
-        self.pending.append(entry)
-        return entry
+    async def cancel_children(self, jobs: Jobs, name: str) -> None:
+        """Let the owner cancel the unfinished children of a step."""
+        await self._store(jobs, cancels=name)
 
-    def _wait(self, entry: Entry) -> None:
-        wakes = 0 if self._page is None else self._page.wakes
-        self.waits[entry.name] = Pause(entry.kind, entry.name, entry.until_ms, entry.until_ms or 0, wakes, "")
+
+def _without_replaced(entries: Sequence[Entry]) -> list[Entry]:
+    """Leave out the held failures that a later one of these entries makes final, or releases."""
+    settled = {entry.name for entry in entries if entry.state in ("failed", "tried")}
+    last = {entry.name: entry for entry in entries if entry.name in settled}
+    return [it for it in entries if it.state != "held" or it.name not in settled or last[it.name] is it]

@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
-from datetime import datetime
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, overload
 
-from msgspec import Raw, json
+from msgspec.structs import replace
 
-from millpond._core.durations import Duration, delay_ms
-from millpond._core.tasks.call import VALUE_BYTES_MAX, Call
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.durations import Duration, Retries, delay_ms, in_seconds, is_number
+from millpond._core.tasks.attempts import NextRun
+from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, checked_ms, encode
 from millpond._core.tasks.journal import Entry, Kind
-from millpond._core.tasks.owner.commands import Delivery
-from millpond._core.tasks.passes import Admission
 from millpond._core.timestamps import milliseconds
-from millpond._core.typed_json import Json
-from millpond.tasks._raised import Snooze, running_step
+from millpond.tasks._raised import running_step
+from millpond.tasks._steps import results
+from millpond.tasks._steps.call import Branch, Function, Outcome, StepCall
+from millpond.tasks._steps.children import Children
 from millpond.tasks._steps.stepper import Stepper, Stop
-from millpond.tasks._steps.values import converter_of, result_converter, revived, stored_error
-from millpond.tasks.session import new_id
+from millpond.tasks._steps.threads import ThreadBranch, blocking
+from millpond.tasks._steps.values import result_converter
+from millpond.tasks.options import checked_waits
 from millpond.tasks.task import Prepared
-from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, JobFailed, RecordTooLarge
+from millpond.wire.errors import InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -33,69 +33,54 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-DELIVERIES_MAX: Final = 100
-"""A job that gets on after this many failures goes on with a new message, since its queue counts them all."""
-
-Waiting = Callable[[Entry | None], Callable[[Jobs], Awaitable[Entry | None]]]
-"""Given what is stored about a wait, returns the rule that begins it or looks at it."""
+Errors = Literal["raise", "collect"]
+Until = Duration | datetime
 
 
-class SignalTimeout(TimeoutError):
-    """Raised by `wait` if its signal has not come in time. Later passes of the job raise it too."""
+class _Options(NamedTuple):
+    waits: tuple[float, ...] | None = None
+    timeout_ms: int | None = None
 
 
-class Steps:
-    """The calls of `current()` for steps. The body runs from its first line in each pass, and a call whose
-    name has an outcome returns that at once.
-    """
+_NO_OPTIONS: Final = _Options()
+_CONTINUE_AS: Final = "millpond: continue_as"
+"""The name of the step that has the JobCancelled, if `continue_as` raises that."""
 
-    __slots__ = ("_admission", "_app", "_call", "attempt", "delivery", "stepper")
 
-    def __init__(
-        self, app: App, call: Call, attempt: int, delivery: int, admission: Admission | None = None
-    ) -> None:
-        self._admission = admission
-        self._app = app
-        self._call = call
-        self.attempt = attempt
-        """The number of this attempt, from 1."""
-        self.delivery = delivery  # the attempt by the count of its message; 0 if no other can have begun
-        self.stepper: Stepper | None = None  # from the first step on
+class StepCalls:
+    """The calls for functions and children. `current()` has them, and `current().using(…)` with options."""
 
-    @property
-    def cancelled(self) -> bool:
-        raise NotImplementedError
+    __slots__ = ("_job", "_options")
 
-    def _advanced(self) -> None:
-        """Note that a new result is stored."""
+    def __init__(self, job: Steps, options: _Options) -> None:
+        self._job = job
+        self._options = options
 
-    @property
-    def step_id(self) -> str:
-        """In a step's function: an id that is the same each time that the step runs, for idempotency keys."""
-        if (running := running_step.get()) is None or running[0] is not self or self.stepper is None:
-            raise InvalidRequest(reason="step_id is only known in the function of a step")
-        return self.stepper.rules.step_id(running[1])
+    def using(self, *, retries: Retries | None = None, timeout: Duration | None = None) -> StepCalls:
+        """Return these calls with options. Raises InvalidConfig.
+
+        retries: the waits before further tries, or their number. The body gets only the last try's
+            exception, and the job holds no worker in between. For a child, they replace its task's.
+        timeout: how long each try of a function may take, or all children of the call together. Then the
+            call raises TimeoutError, and the children are cancelled.
+        """
+        options = self._options
+        if retries is not None:
+            options = options._replace(waits=checked_waits(retries))
+        if timeout is not None:
+            options = options._replace(timeout_ms=checked_ms(timeout, "timeout"))
+        return StepCalls(self._job, options)
 
     # --- functions --------------------------------------------------------------------------------------
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function, unless the step has an outcome, and return its result once that is stored.
 
-        The result is JSON of the function's return annotation. `astep` is the twin for coroutines; it runs a
-        plain function in a thread.
+        `astep` is the twin for coroutines; it runs a plain function in a thread.
         """
-        steps = self._started()
-        if not steps.rules.is_loaded:
-            steps.call(steps.rules.load)
-        known, converter = steps.begin(name, "step"), self._converter(name, result_converter, function)
-        if known is None and steps.rules.may_have_rival(self._app.session.now_ms()):
-            steps.call(steps.rules.fence)
-        if (known := steps.rules.journal.steps.get(name)) is None or not known.is_outcome:
-            with self._computing(name, converter) as store:
-                store(function(*args, **kwargs))
-            steps.call(steps.rules.flush)
-            known = self._stored(name)
-        result: T = self._result(known, converter)
+        call, given = self._job._in_thread(name, "step"), self._function(function, args, kwargs)
+        outcome = blocking(call.outcome(partial(call.compute, given)))
+        result: T = results.of_function(call, outcome, given.converter)
         return result
 
     @overload
@@ -107,150 +92,23 @@ class Steps:
     async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     async def astep(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
+        call, given = self._job._in_task(name, "step"), self._function(function, args, kwargs)
+        return results.of_function(call, await call.outcome(partial(call.compute, given)), given.converter)
 
-        with (steps := self._started()):
-            if not steps.rules.is_loaded:
-                await steps.acall(steps.rules.load)
-            known, converter = steps.begin(name, "step"), self._converter(name, result_converter, function)
-            if known is None and steps.rules.may_have_rival(self._app.session.now_ms()):
-                await steps.acall(steps.rules.fence)
-            if (known := steps.rules.journal.steps.get(name)) is None or not known.is_outcome:
-                with self._computing(name, converter) as store:
-                    await steps.let_failures_spread()
-                    run = partial(function, *args, **kwargs)
-                    result = run() if inspect.iscoroutinefunction(function) else await asyncio.to_thread(run)
-                    store(await result if inspect.isawaitable(result) else result)
-                await steps.acall(steps.rules.flush)
-                known = self._stored(name)
-            return self._result(known, converter)
-
-    def _started(self) -> Stepper:
-        if self.stepper is None:
-            task = self._app.find_task(self._call.task)
-            limit_s = (task and task.settings.time_limit) or math.inf
-            self.stepper = Stepper(
-                self._app.session,
-                self._admission or Admission(Delivery(new_id(), self._call, self.attempt)),
-                self.attempt,
-                self.delivery,
-                lambda: self.cancelled,
-                limit_s=limit_s,
-            )
-        self.stepper.check()
-        if (running := running_step.get()) is not None and running[0] is self:
-            reason = f"steps do not nest, and the function of {running[1]!r} begins one"
-            self.stepper.end(Stop("fail", InvalidRequest(reason=reason)))
-        return self.stepper
-
-    @property
-    def _steps(self) -> Stepper:
-        assert self.stepper is not None, "a step has begun"
-        return self.stepper
-
-    def _converter(self, name: str, find: Callable[[Any], Json[Any]], source: object) -> Json[Any]:
-        try:
-            return find(source)
-        except (TypeError, NameError) as error:
-            self._steps.end(Stop("fail", TypeError(f"the result of step {name!r}: {error}")))
-
-    @contextmanager
-    def _computing(self, name: str, converter: Json[Any]) -> Iterator[Callable[[object], None]]:
-        """Surround a step's function, and yield what takes its result."""
-        steps, now_ms = self._steps, self._app.session.now_ms
-        steps.check()
-        started_ms, caught, results = now_ms(), list(steps.rules.failures), list[object]()
-        token = running_step.set((self, name))
-        try:
-            yield results.append
-        except Exception as error:  # noted and re-raised
-            if not isinstance(error, Snooze):
-                raised = stored_error(error)
-                steps.note_failure(Entry(name, "failed", now_ms(), "step", started_ms, error=raised), error)
-            raise
-        finally:
-            running_step.reset(token)
-        value = self._encoded(name, converter, results[0])
-        steps.bind(self, caught)
-        steps.rules.pending.append(Entry(name, "done", now_ms(), "step", started_ms, value=Raw(value)))
-
-    def _encoded(self, name: str, converter: Json[Any], result: object) -> bytes:
-        """A result that cannot be stored fails the job at once: another attempt would repeat its effects."""
-        if inspect.iscoroutine(result):
-            result.close()
-            self._steps.end(Stop("fail", TypeError(f"the step {name!r} is a coroutine; use `await astep`")))
-        try:
-            value = converter.encode(result)
-            if len(value) > VALUE_BYTES_MAX:
-                raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
-        except (InvalidRecord, RecordTooLarge) as error:
-            self._steps.end(Stop("fail", InvalidRecord(reason=f"the result of step {name!r}: {error}")))
-        return value
-
-    def _stored(self, name: str) -> Entry:
-        """Return a step's outcome that has just been written."""
-        steps = self._steps
-        self._advanced()
-        if self.delivery >= DELIVERIES_MAX:
-            steps.rules.waits[name] = steps.rules.new_message(name, steps.now_ms())
-            steps.suspend()
-        return steps.rules.journal.steps[name]
-
-    def _result(self, entry: Entry, converter: Json[Any]) -> Any:
-        if entry.error is None:
-            return self._decoded(entry.name, converter.decode, bytes(entry.value))
-        raise self._decided(self._decoded(entry.name, revived, entry.error))
-
-    def _decoded(self, name: str, decode: Callable[[Any], T], stored: object) -> T:
-        try:
-            return decode(stored)
-        except Exception as error:  # the validators of the program's models may raise anything
-            reason = f"what its step {name!r} has stored does not fit this release: {error}"
-            self._steps.end(Stop("unfit", InvalidArguments(task=self._call.task, reason=reason)))
-
-    def _decided(self, error: Exception) -> Exception:
-        self._steps.decided.append(error)
-        return error
-
-    # --- waits ------------------------------------------------------------------------------------------
-
-    def sleep(self, name: str, until: Duration | datetime, /) -> None:
-        """Go on after a duration, which counts from when a pass first gets here, or at an aware datetime.
-        Meanwhile the job holds no worker. `asleep` is the twin for coroutines.
-        """
-        self._wait_for(name, "sleep", self._timed("sleep", name, until))
-
-    async def asleep(self, name: str, until: Duration | datetime, /) -> None:
-        await self._await_for(name, "sleep", self._timed("sleep", name, until))
-
-    @overload
-    def wait(self, name: str, kind: type[T], /, *, timeout: Duration | datetime | None = None) -> T: ...
-
-    @overload
-    def wait(self, name: str, kind: Any = ..., /, *, timeout: Duration | datetime | None = None) -> Any: ...
-
-    def wait(self, name: str, kind: Any = Any, /, *, timeout: Duration | datetime | None = None) -> Any:
-        """Return the value of the signal with this name, as the type `kind`, when it has come. Raises
-        SignalTimeout. `await_signal` is the twin for coroutines.
-        """
-        return self._signal_of(self._wait_for(name, "signal", self._timed("wait", name, timeout)), kind)
-
-    @overload
-    async def await_signal(
-        self, name: str, kind: type[T], /, *, timeout: Duration | datetime | None = None
-    ) -> T: ...
-
-    @overload
-    async def await_signal(
-        self, name: str, kind: Any = ..., /, *, timeout: Duration | datetime | None = None
-    ) -> Any: ...
-
-    async def await_signal(
-        self, name: str, kind: Any = Any, /, *, timeout: Duration | datetime | None = None
-    ) -> Any:
-        return self._signal_of(
-            await self._await_for(name, "signal", self._timed("wait", name, timeout)), kind
+    def _function(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Function:
+        waits, timeout_ms = self._options
+        return Function(
+            partial(function, *args, **kwargs),
+            inspect.iscoroutinefunction(function),
+            result_converter(function),
+            waits or (),
+            None if timeout_ms is None else timeout_ms / 1000,
+            self._job._is_lasting,
         )
+
+    # --- children ---------------------------------------------------------------------------------------
 
     def call(self, name: str, job: Prepared, /) -> Any:
         """Run `task.later(…)` as a job of its own, once, and return its result. Raises JobFailed. `acall` is
@@ -261,77 +119,233 @@ class Steps:
     async def acall(self, name: str, job: Prepared, /) -> Any:
         return (await self.acall_many(name, [job]))[0]
 
-    def call_many(self, name: str, jobs: Iterable[Prepared], /) -> list[Any]:
-        """Run jobs side by side, and return their results in order. When all have ended, it raises JobFailed
-        for the first that has no result. `acall_many` is the twin for coroutines.
+    def call_many(self, name: str, jobs: Iterable[Prepared], /, *, errors: Errors = "raise") -> list[Any]:
+        """Run jobs side by side, and return their results in order when all have ended.
+
+        It raises JobFailed for the first that has no result. With `errors="collect"`, the list has that error
+        in the result's place. `acall_many` is the twin for coroutines.
         """
-        return self._results_of(self._wait_for(name, "jobs", self._calling(name, jobs)))
+        given = list(jobs)
+        call = self._job._in_thread(name, "jobs")
+        children = self._children(call, given, errors)
+        outcome = blocking(call.outcome(children.wait, children.match))
+        return results.of_children(call, outcome, children, self._job._app.find_task, errors == "collect")
 
-    async def acall_many(self, name: str, jobs: Iterable[Prepared], /) -> list[Any]:
-        return self._results_of(await self._await_for(name, "jobs", self._calling(name, jobs)))
+    async def acall_many(
+        self, name: str, jobs: Iterable[Prepared], /, *, errors: Errors = "raise"
+    ) -> list[Any]:
+        given = list(jobs)
+        call = self._job._in_task(name, "jobs")
+        children = self._children(call, given, errors)
+        outcome = await call.outcome(children.wait, children.match)
+        return results.of_children(call, outcome, children, self._job._app.find_task, errors == "collect")
 
-    def _timed(self, rule: str, name: str, until: Duration | datetime | None) -> Waiting:
-        def waiting(known: Entry | None) -> Callable[[Jobs], Awaitable[Entry | None]]:
-            until_ms = None  # in a later pass, a duration that the body computes may be negative
-            if known is None and isinstance(until, datetime):
-                until_ms = milliseconds(until, "until")
-            elif known is None and (until is not None or rule == "sleep"):
-                until_ms = self._steps.now_ms() + delay_ms(until)  # type: ignore[arg-type] # refused
-            return partial(getattr(self._steps.rules, rule), name=name, until_ms=until_ms)
+    def _children(self, call: StepCall, jobs: list[Prepared], errors: Errors) -> Children:
+        app, (waits, timeout_ms) = self._job._app, self._options
+        if errors not in ("raise", "collect"):
+            error = InvalidConfig(key="errors", reason=f"{errors!r} is not 'raise' or 'collect'")
+            call.stepper.end(Stop("fail", error))
+        if not all(_is_call_of(app, it) and not it.call.key for it in jobs):
+            reason = (
+                f"the step {call.name!r} takes `task.later(…)` of tasks of app {app.name} that are not unique"
+            )
+            call.stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        calls = [it.call if waits is None else replace(it.call, retries=waits) for it in jobs]
+        return Children(call, calls, app.find_task, timeout_ms=timeout_ms, collects=errors == "collect")
 
-        return waiting
 
-    def _calling(self, name: str, jobs: Iterable[Prepared]) -> Waiting:
-        def waiting(_known: Entry | None) -> Callable[[Jobs], Awaitable[Entry | None]]:
-            given, app = list(jobs), self._app.name
-            if not all(isinstance(it, Prepared) and it.app_name == app for it in given) or any(
-                it.call.key or it.is_named for it in given
-            ):
-                reason = f"the step {name!r} takes `task.later(…)` of tasks of app {app}"
-                self._steps.end(Stop("fail", InvalidRequest(reason=reason)))
-            return partial(self._steps.rules.call, name=name, calls=[it.call for it in given])
+class Steps(StepCalls):
+    """The calls of `current()` for steps. The body runs from its first line in each pass, and a call whose
+    name has an outcome returns that at once.
+    """
 
-        return waiting
+    __slots__ = ("_app", "_call")
 
-    def _wait_for(self, name: str, kind: Kind, waiting: Waiting) -> Entry:
-        steps = self._started()
-        if not steps.rules.is_loaded:
-            steps.call(steps.rules.load)
-        if (known := steps.begin(name, kind)) is not None and known.is_outcome:
-            return known
-        rule = waiting(known)
-        steps.bind(self, list(steps.rules.failures))
-        return steps.call(rule) or steps.suspend()
+    def __init__(self, app: App, call: Call) -> None:
+        super().__init__(self, _NO_OPTIONS)
+        self._app = app
+        self._call = call
 
-    async def _await_for(self, name: str, kind: Kind, waiting: Waiting) -> Entry:
-        with (steps := self._started()):
-            if not steps.rules.is_loaded:
-                await steps.acall(steps.rules.load)
-            if (known := steps.begin(name, kind)) is not None and known.is_outcome:
-                return known
-            rule, caught = waiting(known), list(steps.rules.failures)
-            await steps.let_failures_spread()
-            steps.check()
-            steps.bind(self, caught)
-            if (known := await steps.acall(rule)) is not None:
-                return known
-        try:
-            await steps.suspend_when_idle(self)
-        finally:
-            del steps.rules.waits[name]  # a branch that is cancelled waits no more
+    def _stepper(self) -> Stepper:
+        """Return the state of the pass, which is made at the first call."""
+        raise NotImplementedError
 
-    def _signal_of(self, entry: Entry, kind: Any) -> Any:
-        if entry.state == "timed_out":
-            raise self._decided(SignalTimeout(f"the signal {entry.name!r} has not come in time"))
-        signal = self._steps.rules.journal.signals[entry.name]
-        return self._result(signal, self._converter(entry.name, converter_of, kind))
+    def _is_lasting(self, error: BaseException) -> bool:
+        """Whether an exception would fail the job without retries."""
+        raise NotImplementedError
 
-    def _results_of(self, entry: Entry) -> list[Any]:
-        if (error := entry.error) is not None:
-            facts = {"type": error.type, "message": error.message, "traceback": error.traceback}
-            raise self._decided(JobFailed(**json.decode(error.attributes), **facts))
-        results = []
-        for _, child in sorted(self._steps.rules.journal.children.get(entry.name, {}).items()):
-            task = self._app.find_task(child.task)
-            results.append(self._result(child, converter_of(Any) if task is None else task.signature.result))
-        return results
+    def _begin(self) -> Stepper:
+        stepper = self._stepper()
+        stepper.check()
+        if (running := running_step.get()) is not None and running.job is self:
+            reason = f"steps do not nest, and the function of {running.name!r} begins one"
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        return stepper
+
+    def _in_thread(self, name: str, kind: Kind) -> StepCall:
+        stepper = self._begin()
+        return StepCall(self, stepper, ThreadBranch(stepper), name, kind)
+
+    def _in_task(self, name: str, kind: Kind) -> StepCall:
+        from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
+
+        stepper = self._begin()
+        branch: Branch = TaskBranch(self, stepper, self._app._step_hooks)
+        return StepCall(self, stepper, branch, name, kind)
+
+    @property
+    def step_id(self) -> str:
+        """In a step's function: an id that is the same each time that the step runs, for idempotency keys."""
+        if (running := running_step.get()) is None or running.job is not self:
+            raise InvalidRequest(reason="step_id is only known in the function of a step")
+        return self._stepper().rules.step_id(running.name)
+
+    # --- waits ------------------------------------------------------------------------------------------
+
+    def sleep(self, name: str, until: Until, /) -> None:
+        """Go on after a duration, which counts from when a pass first gets here, or at an aware datetime.
+        Meanwhile the job holds no worker. `asleep` is the twin for coroutines.
+        """
+        call = self._in_thread(name, "sleep")
+        results.raise_if_failed(call, blocking(_sleep(call, until)))
+
+    async def asleep(self, name: str, until: Until, /) -> None:
+        call = self._in_task(name, "sleep")
+        results.raise_if_failed(call, await _sleep(call, until))
+
+    @overload
+    def wait(self, name: str, kind: type[T], /, *, timeout: Until | None = None) -> T: ...
+
+    @overload
+    def wait(self, name: str, kind: Any = ..., /, *, timeout: Until | None = None) -> Any: ...
+
+    def wait(self, name: str, kind: Any = Any, /, *, timeout: Until | None = None) -> Any:
+        """Return the value of the signal with this name, as the type `kind`, when it has come. Raises
+        SignalTimeout. `await_signal` is the twin for coroutines.
+        """
+        call = self._in_thread(name, "signal")
+        return results.of_sender(call, blocking(_wait(call, timeout)), kind)
+
+    @overload
+    async def await_signal(self, name: str, kind: type[T], /, *, timeout: Until | None = None) -> T: ...
+
+    @overload
+    async def await_signal(self, name: str, kind: Any = ..., /, *, timeout: Until | None = None) -> Any: ...
+
+    async def await_signal(self, name: str, kind: Any = Any, /, *, timeout: Until | None = None) -> Any:
+        call = self._in_task(name, "signal")
+        return results.of_sender(call, await _wait(call, timeout), kind)
+
+    @overload
+    def receive_message(
+        self, name: str, kind: type[T], /, *, channel: str, timeout: Until | None = None
+    ) -> T: ...
+
+    @overload
+    def receive_message(
+        self, name: str, kind: Any = ..., /, *, channel: str, timeout: Until | None = None
+    ) -> Any: ...
+
+    def receive_message(
+        self, name: str, kind: Any = Any, /, *, channel: str, timeout: Until | None = None
+    ) -> Any:
+        """Take the next message of a channel, as the type `kind`, when there is one. Raises SignalTimeout,
+        and then takes none. `areceive_message` is the twin for coroutines.
+        """
+        call = self._in_thread(name, "message")
+        return results.of_sender(call, blocking(_receive(call, channel, timeout)), kind)
+
+    @overload
+    async def areceive_message(
+        self, name: str, kind: type[T], /, *, channel: str, timeout: Until | None = None
+    ) -> T: ...
+
+    @overload
+    async def areceive_message(
+        self, name: str, kind: Any = ..., /, *, channel: str, timeout: Until | None = None
+    ) -> Any: ...
+
+    async def areceive_message(
+        self, name: str, kind: Any = Any, /, *, channel: str, timeout: Until | None = None
+    ) -> Any:
+        call = self._in_task(name, "message")
+        return results.of_sender(call, await _receive(call, channel, timeout), kind)
+
+    # --- new runs ---------------------------------------------------------------------------------------
+
+    def continue_as(self, job: Prepared, /) -> NoReturn:
+        """End this run of the job, and begin one of `task.later(…)` without any steps. The job keeps its id,
+        its unique key, its unread messages and its unused signals. `acontinue_as` is the twin for coroutines.
+        """
+        call = self._in_thread(_CONTINUE_AS, "step")
+        self._continue(call, blocking(call.before_new_run()), job)
+
+    async def acontinue_as(self, job: Prepared, /) -> NoReturn:
+        call = self._in_task(_CONTINUE_AS, "step")
+        self._continue(call, await call.before_new_run(), job)
+
+    def _continue(self, call: StepCall, cancelled: Outcome | None, job: Prepared) -> NoReturn:
+        stepper = call.stepper
+        if cancelled is not None:
+            results.raise_if_failed(call, cancelled)
+        if stepper.undoing.has_told:
+            stepper.end(Stop("cancelled", is_orderly=True))
+        if not _is_call_of(self._app, job):
+            reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        signals = stepper.rules.unused_signals
+        if len(job.call.arguments) + len(encode(signals)) > VALUE_BYTES_MAX:
+            reason = (
+                f"the arguments of a new run and the job's unused signals can have {VALUE_BYTES_MAX} bytes"
+            )
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        next_run = NextRun(job.call, signals, stepper.rules.seen_signals)
+        stepper.end(Stop("snooze", is_orderly=True, next_run=next_run))
+
+
+def _is_call_of(app: App, job: object) -> bool:
+    return isinstance(job, Prepared) and job.app_name == app.name and not job.is_named
+
+
+def _until_ms(call: StepCall, until: Until | None, waiting: Entry | None) -> int | None:
+    """Return when a wait ends that begins now. A time in the past is now. Raises TypeError and ValueError."""
+    if waiting is not None or until is None:
+        return None
+    if isinstance(until, datetime):
+        return milliseconds(until, "until")
+    seconds = in_seconds(until) if isinstance(until, timedelta) else until
+    is_past = is_number(seconds) and -math.inf < seconds < 0
+    return call.stepper.now_ms() + (0 if is_past else delay_ms(until))
+
+
+def _sleep(call: StepCall, until: Until) -> Coroutine[Any, Any, Outcome]:
+    def anew(waiting: Entry | None) -> Awaitable[Outcome]:
+        if until is None:
+            raise TypeError("a sleep takes seconds, a timedelta or a datetime, not None")
+        rule = partial(call.stepper.rules.sleep, name=call.name, until_ms=_until_ms(call, until, waiting))
+        return call.wait(rule)
+
+    return call.outcome(anew)
+
+
+def _wait(call: StepCall, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
+    def anew(waiting: Entry | None) -> Awaitable[Outcome]:
+        rule = partial(call.stepper.rules.wait, name=call.name, until_ms=_until_ms(call, timeout, waiting))
+        return call.wait(rule)
+
+    return call.outcome(anew)
+
+
+def _receive(call: StepCall, channel: str, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
+    try:
+        check_name("a channel's name", channel)
+    except InvalidRequest as error:
+        call.stepper.end(Stop("fail", error))
+
+    def anew(waiting: Entry | None) -> Awaitable[Outcome]:
+        until_ms = _until_ms(call, timeout, waiting)
+        return call.wait(
+            partial(call.stepper.rules.receive, name=call.name, channel=channel, until_ms=until_ms)
+        )
+
+    return call.outcome(anew)

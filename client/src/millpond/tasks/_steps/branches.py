@@ -1,9 +1,14 @@
-"""Finds out what the asyncio tasks of a job wait for. That takes private parts of asyncio."""
+"""Finds out what the asyncio tasks of a job wait for. That takes private parts of asyncio.
+
+A name that is not found makes a task count as busy, or an exception as seen. So a job waits longer before it
+is suspended, or a failure is final sooner. No result depends on it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import sysconfig
 import time
 from collections.abc import Iterable, Iterator
 from contextvars import Context
@@ -20,63 +25,81 @@ _JOINS: Final = {
     "TaskGroup._aexit",
     "as_completed.<locals>._wait_for_one",
     "_AsCompletedIterator._wait_for_one",
-    "Stepper.suspend_when_idle",
+    "Suspension._park",
+    "Turns.take",
+    "TaskBranch.repeat_cancellation",
+    "TaskBranch.turn_of_cancellation",
 }
 """Where a task waits for other tasks of its job."""
-_TURNS: Final = {"Lock.acquire", "Semaphore.acquire", "Queue.get", "Queue.put", "Queue.join"}
+_LOCKS: Final = {"Lock.acquire", "Semaphore.acquire", "Queue.get", "Queue.put", "Queue.join"}
 """Where it may as well wait for another job, as at a pool of connections."""
+_LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 
 
 class Busy(NamedTuple):
-    """Tasks of a job that can run, or wait for a timer, a socket or a thread. None if there is none."""
+    """Tasks of a job that can run, or wait for a timer, a socket or a thread. Each field may name one."""
 
-    branch: str | None
-    beside_turns: str | None
+    any: str | None = None
+    beside_locks: str | None = None
     """One that is not at a lock or a queue, where it may wait for the job's own tasks."""
+    of_program: str | None = None
+    """One of those that runs the program's own code, or whose end another task of the job awaits."""
 
 
 class _Search:
     """Looks through all tasks of a loop, once for all jobs that have asked since the last time."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[object, object, asyncio.Future[Busy]]] = []
+        self.asked: list[tuple[object, str, asyncio.Future[Busy]]] = []
         self.rests_until = 0.0
 
     def answer(self, loop: asyncio.AbstractEventLoop) -> None:
-        asked, self.asked, began = self.asked, [], time.thread_time()
+        asked, self.asked = self.asked, []
+        began = time.thread_time()
         branches = _branches_of(job for job, *_ in asked)
         self.rests_until = loop.time() + REST * (time.thread_time() - began)
-        for job, task, answer in asked:
+        for job, package, answer in asked:
             if not answer.done():
-                own = branches[id(job)]
-                busy = _busy_branch(own, task, _JOINS)
-                answer.set_result(Busy(busy, busy and _busy_branch(own, task, _JOINS | _TURNS)))
+                answer.set_result(_busy_among(branches[id(job)], package))
 
 
 _searches: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, _Search]()
 
 
-def busy_branches(job: object) -> asyncio.Future[Busy]:
-    """Name the other tasks of a job that are busy."""
+def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
+    """Name the tasks of a job that are busy. `package`: that of the program, which may be installed."""
     loop = asyncio.get_running_loop()
     search = _searches.setdefault(loop, _Search())
     if not search.asked:
         loop.call_at(search.rests_until, search.answer, loop)
-    search.asked.append((job, asyncio.current_task(), answer := loop.create_future()))
+    search.asked.append((job, package, answer := loop.create_future()))
     return answer
 
 
-def _busy_branch(branches: set[asyncio.Task[Any]], asker: object, joins: set[str]) -> str | None:
-    for task in branches - {asker}:
-        frames, waiter = _frames_of(task), getattr(task, "_fut_waiter", None)
-        if waiter is not None and not waiter.done():
-            if any(it.f_code.co_qualname in joins for it in frames):
-                continue
-            if all(it.done() or it in branches for it in _awaited_by(task)):
-                continue
-        own = [it for it in frames if it.f_globals.get("__package__") != "asyncio"]
-        return f"{own[0].f_code.co_qualname} (line {own[0].f_lineno})" if own else task.get_name()
-    return None
+def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
+    busy = Busy()
+    awaited = {future for task in branches for future in _awaited_by(task)}
+    for task in branches:
+        frames = _frames_of(task)
+        places = {frame.f_code.co_qualname for frame in frames}
+        waiter = getattr(task, "_fut_waiter", None)
+        is_blocked = waiter is not None and not waiter.done()
+        if is_blocked and (places & _JOINS or all(it.done() or it in branches for it in _awaited_by(task))):
+            continue
+
+        own = [frame for frame in frames if _is_of_program(frame, package)]
+        name = f"{own[0].f_code.co_qualname} (line {own[0].f_lineno})" if own else task.get_name()
+        busy = busy._replace(any=name)
+        if not (is_blocked and places & _LOCKS):
+            busy = busy._replace(beside_locks=name)
+            if own or task in awaited:
+                return busy._replace(of_program=name)
+    return busy
+
+
+def _is_of_program(frame: FrameType, package: str) -> bool:
+    module = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return module == package or not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
 
 
 def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
@@ -95,7 +118,7 @@ def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
         context = next((it for it in contexts if isinstance(it, Context)), Context())
         step = context.get(running_step)
         for job in found.keys() & map(id, context.values()):
-            if step is None or id(step[0]) != job:
+            if step is None or id(step.job) != job:
                 found[job].add(task)
     return found
 

@@ -1,39 +1,45 @@
-"""Connects the calls of a body to its `Pass`, from any thread or event loop, and ends the pass."""
+"""What all calls of one pass share: its rules, its way to the backend, and why it ends early."""
 
 from __future__ import annotations
 
 import logging
+import sys
+import threading
+import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
+from msgspec.structs import replace
+
+from millpond._core.tasks.attempts import NextRun
 from millpond._core.tasks.call import Pause
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry, Kind
 from millpond._core.tasks.passes import Admission, Overtaken, Pass
-from millpond.tasks._raised import Snooze, leaves_of
+from millpond.tasks._raised import JobCancelled, Snooze, Suspended, leaves_of
+from millpond.tasks._steps.activity import Activity
+from millpond.tasks._steps.failures import Failures
+from millpond.tasks._steps.order import Order
+from millpond.tasks._steps.undoing import Undoing
 from millpond.tasks.session import Session, Work
-from millpond.wire.errors import InvalidArguments, InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
-    import asyncio
+    from concurrent.futures import Executor
+
+    from millpond.tasks._steps.coroutines import OnLoop
 
 T = TypeVar("T")
 
 OUTAGE_MS: Final = 300_000
 """How long a pass tries to store a step. Then it ends, and the step runs again."""
 AGAIN_SECONDS: Final = 1.0
-IDLE_TURNS: Final = 20
-"""A branch that has to wait ends the pass when no step has run for this many turns of the event loop."""
-BRANCH_SECONDS: Final = 10.0
-"""How long it waits for branches that are busy outside steps: one may be a heartbeat that never ends."""
-POLL_SECONDS: Final = 0.01
-
-_log: Final = logging.getLogger("millpond")
-
-
-class Suspended(BaseException):
-    """Ends a pass of a job. It is no failure, and catching it changes nothing."""
+DELIVERIES_MAX: Final = 100
+"""A job that gets on after this many failures goes on with a new message, since its queue counts them all."""
+PATIENCE_SECONDS_MAX: Final = 60.0
+"""The longest time for which a pass that has to wait bears with branches that are busy outside steps."""
+THREAD_LOOK_MS: Final = 1000
+"""The least time until the next pass, if a thread has come to its step too late."""
 
 
 def _is_no_suspension(record: logging.LogRecord) -> bool:
@@ -45,130 +51,216 @@ def _is_no_suspension(record: logging.LogRecord) -> bool:
 class Stop(NamedTuple):
     """Why a pass has ended early. `snooze` comes again after `seconds`, or when its `pause` is over."""
 
-    kind: Literal["snooze", "fail", "error", "unfit"]
+    kind: Literal["snooze", "cancelled", "fail", "error", "unfit"]
     error: BaseException | None = None
     pause: Pause | None = None
     seconds: float = 0.0
+    is_orderly: bool = False
+    """Whether the pass still has its job, and stores what is left."""
+    is_retrying: bool = False
+    next_run: NextRun | None = None
+
+
+class Surroundings(NamedTuple):
+    """What a pass needs to know of the process that runs it."""
+
+    is_cancelled: Callable[[], bool]
+    is_worker_stopping: Callable[[], bool]
+    limit_s: float
+    """The task's time limit."""
+    package: str
+    """The first part of the name of the task's module."""
+    body_thread: int
+    body_task: object
+    """The asyncio task of the body, if that is a coroutine."""
+    threads: Executor | None
+    """Where `astep` runs plain functions. None: in the default executor of its event loop."""
 
 
 class Stepper:
     """The state of one pass in the process of its body."""
 
     def __init__(
-        self,
-        session: Session,
-        admission: Admission,
-        attempt: int,
-        delivery: int,
-        is_cancelled: Callable[[], bool],
-        *,
-        limit_s: float,
+        self, session: Session, admission: Admission, attempt: int, delivery: int, surroundings: Surroundings
     ) -> None:
-        self.rules = Pass(admission, attempt, has_rival=delivery > 0)
         logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
-        self._patience_s = min(BRANCH_SECONDS, limit_s / 4)
+        self.call = admission.delivery.call
+        self.rules = Pass(admission, attempt, has_rival=delivery > 0)
+        self.session = session
+        self.surroundings = surroundings
+        self.activity = Activity()
+        self.failures = Failures(self.rules, self.call.task)
+        self.undoing = Undoing(surroundings.body_task)
+        self.loops: dict[object, OnLoop] = {}
+        """The helpers of each event loop on which the body has called a step."""
+        self.began_at = time.monotonic()
         self.stop: Stop | None = None
         self.is_over = False
         """Whether the body has ended. Branches that it has left behind begin no step."""
-        self.decided: list[BaseException] = []
-        """The exceptions that later passes would raise again."""
-        self._raised: dict[str, BaseException] = {}
-        """The exceptions of the steps' functions."""
-        self._failed: set[asyncio.Task[Any]] = set()
-        """The branches in which they were raised."""
-        self._ending: list[BaseException] = []
-        self._id = admission.delivery.call.id
-        self._session = session
-        self._is_cancelled = is_cancelled
-        self._lock: asyncio.Lock | None = None
-        self._active = self._begun = 0
-        self._idle: asyncio.Event | None = None
-        self._suspending: asyncio.Lock | None = None
-        self._spread: set[str] = set()
+        self.has_news = False
+        """Whether a step or a wait has begun or ended for the first time in this pass."""
+        self.has_advanced = False
+        """Whether a new result is stored."""
+        self.has_threads = self.call.has_threads
+        """Whether the body is known to call steps in a thread other than its own."""
+        self.divergence: str | None = None
+        """Why the body must not go on, if it has not got an outcome from which an earlier pass went on."""
+        self._delivery = delivery
+        self._lock = threading.Lock()
+        self.settling = threading.RLock()
+        """Held by a thread while it makes the end of a wait its outcome."""
+        self._backend_lock = session.new_lock()
+        self._order: Order | None = None
+        self._suspended_threads: set[int] = set()
+        self._has_cut_off_thread = False
 
-    def end(self, stop: Stop) -> NoReturn:
-        """End the pass. The first reason counts, unless that is only a pause."""
-        if self.stop is None or self.stop.pause is not None:
-            self.stop = stop
-        raise Suspended
+    @property
+    def order(self) -> Order:
+        """It exists once the journal is loaded."""
+        with self._lock:
+            self._order = self._order or Order(self.rules.journal)
+            return self._order
+
+    def now_ms(self) -> int:
+        """Return the time by which waits go."""
+        return self.session.now_ms() + self.rules.skew_ms
+
+    # --- beginning calls --------------------------------------------------------------------------------
 
     def check(self) -> None:
         """Raise Suspended if no further step may begin."""
-        if self.stop is not None or self.is_over:
+        if self.has_ended:
+            self._note_refusal()
             raise Suspended
-        if self._is_cancelled():
+        if self.surroundings.is_cancelled():
             self.end(Stop("snooze"))
+        if self.divergence is not None:
+            self.end(Stop("error", InvalidRequest(reason=self.divergence)))
 
-    def begin(self, name: str, kind: Kind) -> Entry | None:
+    def _note_refusal(self) -> None:
+        """A thread that has not been suspended itself may be the one that asks for the job's signal."""
+        handled = sys.exception()
+        is_cleaning_up = handled is not None and any(isinstance(it, Suspended) for it in leaves_of(handled))
+        if not is_cleaning_up and threading.get_ident() not in self._suspended_threads:
+            self._has_cut_off_thread = True
+
+    def begin(self, name: str, kind: Kind, after: int) -> Entry | None:
+        """Return what is stored about a step."""
         self.check()
         try:
-            return self.rules.begin(name, kind)
+            with self._lock:
+                return self.rules.begin(name, kind, after)
         except InvalidArguments as error:
             self.end(Stop("unfit", error))
         except InvalidRequest as error:
             self.end(Stop("fail", error))
 
-    def suspend(self) -> NoReturn:
-        self.check()
-        self.end(Stop("snooze", pause=self.rules.pause(self.now_ms())))
+    @property
+    def must_give_way(self) -> bool:
+        """Whether the pass is to end before the next function, so that another pass runs that."""
+        return self.surroundings.is_worker_stopping() or self._needs_new_message
 
-    def now_ms(self) -> int:
-        """Return the time by which waits go."""
-        return self._session.now_ms() + self.rules.skew_ms
+    @property
+    def _needs_new_message(self) -> bool:
+        return self.has_advanced and self._delivery >= DELIVERIES_MAX
 
-    def note_failure(self, entry: Entry, error: BaseException) -> None:
-        import asyncio  # noqa: PLC0415 - as below
+    # --- ending early -----------------------------------------------------------------------------------
 
-        self.rules.failures[entry.name], self._raised[entry.name] = entry, error
-        with suppress(RuntimeError):  # there is no event loop
-            self._failed.update(filter(None, [asyncio.current_task()]))
+    @property
+    def has_ended(self) -> bool:
+        return self.stop is not None or self.is_over
 
-    def bind(self, job: object, names: list[str]) -> None:
-        """Make these failures final, except those that have ended the body or that it has not got yet."""
-        if not names:
-            return
-        from millpond.tasks._steps.branches import unseen_errors  # noqa: PLC0415 - it loads asyncio
+    def end(self, stop: Stop) -> NoReturn:
+        """End the pass. The first reason counts, unless it was orderly and this one is not."""
+        with self._lock:
+            if self.stop is None or (self.stop.is_orderly and not stop.is_orderly):
+                self.stop = stop
+        self.raise_suspended()
 
-        errors, uncaught = self._ending[:], set[int]()
-        with suppress(RuntimeError):  # as above
-            errors += unseen_errors(job, self._failed)
-        while errors:
-            for error in leaves_of(errors.pop()):
-                if id(error) not in uncaught and error.__cause__ is not None:
-                    errors.append(error.__cause__)
-                uncaught.add(id(error))
-        self.rules.bind([it for it in names if id(leaves_of(self._raised[it])[0]) not in uncaught])
+    def raise_suspended(self) -> NoReturn:
+        """Unwind the calling branch of a pass that has ended."""
+        self._suspended_threads.add(threading.get_ident())
+        raise Suspended
+
+    def suspend(self, look_again_ms: int | None = None) -> NoReturn:
+        """End the pass because its branches wait, or give way. `look_again_ms`: the next pass begins after
+        this time at the latest.
+        """
+        if self.has_ended:
+            self.raise_suspended()
+        self.failures.bind((), lambda _: ())
+        now_ms = self.now_ms()
+        if self._needs_new_message:
+            self.end(Stop("snooze", pause=Pause("sleep", "", now_ms, now_ms, 0, ""), is_orderly=True))
+        if self.surroundings.is_worker_stopping() and (look_again_ms == 0 or not self.rules.waits):
+            self.end(Stop("snooze", is_orderly=True))
+        pause = self.rules.pause(now_ms)
+        if look_again_ms is not None:
+            pause = _not_after(pause, now_ms + look_again_ms)
+        awaits_try = any(it.kind == "step" for it in list(self.rules.waits.values()))
+        self.end(
+            Stop("snooze", pause=pause, is_orderly=True, is_retrying=awaits_try and not self.has_advanced)
+        )
+
+    def patience_s(self, wanted_s: float) -> float:
+        """Return for how long a pass that has to wait may bear with branches outside steps."""
+        return min(wanted_s, PATIENCE_SECONDS_MAX, self.surroundings.limit_s / 4)
+
+    def refuse(self, reason: str) -> NoReturn:
+        """Stop the job, because its body uses a value that is not stored."""
+        if self.is_over:  # as when the body has returned that value
+            raise InvalidRecord(reason=reason)
+        self.end(Stop("fail", InvalidRecord(reason=reason)))
+
+    def end_unfit(self, name: str, why: object) -> NoReturn:
+        """Leave the job to another release of the program."""
+        reason = f"what its step {name!r} has stored does not fit this release: {why}"
+        self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
+
+    # --- the end of the body ----------------------------------------------------------------------------
 
     def leave(self, error: BaseException | None) -> None:
         """Note that the body has ended. If a step's failure has ended it, no waiting branch hides that."""
-        self.is_over, self._ending = True, [] if error is None else [error]
-        if self.stop is not None and self.stop.pause is not None and error is not None:
-            failures = {id(it) for each in (*self._raised.values(), *self.decided) for it in leaves_of(each)}
-            if any(id(it) in failures for it in leaves_of(error)):
-                self.stop = None
+        self.is_over = True
+        is_paused = self.stop is not None and self.stop.is_orderly and self.stop.next_run is None
+        if is_paused and error is not None and self.failures.has_ended_body(error):
+            self.stop = None
+        if self.stop is not None:
+            return
+        if error is None and self.divergence is not None:
+            self.stop = Stop("error", InvalidRequest(reason=self.divergence))
+        elif self.undoing.has_told and (error is None or _is_cancellation_of_job(error)):
+            self.stop = Stop("cancelled", is_orderly=True)
 
-    def is_decided(self, error: BaseException) -> bool:
-        """Whether another attempt would end with this exception too."""
-        decided = {id(it) for each in self.decided for it in leaves_of(each)}
-        return all(id(it) in decided for it in leaves_of(error))
+    def end_pass(self, error: BaseException | None) -> bool:
+        """Note that no step runs any more. Returns whether what is not stored needs a command of its own."""
+        stop = self.stop
+        if stop is None or stop.kind == "cancelled":
+            self.rules.end_failures()
+        elif stop.pause is not None and self._has_cut_off_thread:
+            now_ms = self.now_ms()
+            pause = _not_after(stop.pause, now_ms + max(THREAD_LOOK_MS, self._waited_ms))
+            self.stop = stop._replace(pause=replace(pause, has_threads=True))
+
+        if stop is None:
+            goes_back = isinstance(error, Snooze)
+        else:
+            goes_back = stop.kind == "snooze" and stop.pause is None and stop.next_run is None
+        return self._is_writing and bool(self.rules.unstored) and (goes_back or self.rules.is_rest_large)
+
+    @property
+    def _waited_ms(self) -> int:
+        waits = [it for it in self.rules.journal.steps.values() if it.state == "waiting"]
+        return self.now_ms() - max((it.at_ms for it in waits), default=self.now_ms())
 
     @property
     def _is_writing(self) -> bool:
         """Whether the pass may still store something."""
-        return self.stop is None or self.stop.pause is not None
-
-    def end_pass(self) -> bool:
-        """Note that no step runs any more. Returns whether what is not stored needs a command of its own."""
-        self.rules.end_failures()
-        is_snoozing = self.stop is None and any(isinstance(it, Snooze) for it in self._ending)
-        return self._is_writing and (self.rules.is_rest_large or (is_snoozing and bool(self.rules.pending)))
-
-    async def finish(self, jobs: Jobs) -> None:
-        await self.rules.flush(jobs)
+        return self.stop is None or self.stop.is_orderly
 
     def rest(self) -> tuple[Entry, ...]:
         """Return the entries that travel with the end of the pass."""
-        return tuple(self.rules.pending) if self._is_writing and not self.rules.is_rest_large else ()
+        return tuple(self.rules.unstored) if self._is_writing and not self.rules.is_rest_large else ()
 
     def hides_ending(self) -> bool:
         """Whether the pass is only suspended. If its steps have failed the job, raise that for the hooks."""
@@ -178,119 +270,45 @@ class Stepper:
 
     # --- the backend ------------------------------------------------------------------------------------
 
-    def call(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+    def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         """Run a rule. No error of the backend reaches the body, which would take it for its step's."""
         try:
-            return self._session.call(self._patiently(work))
+            return self.session.call(self._patiently(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
-    async def acall(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+    async def aask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         try:
-            return await self._session.acall(self._patiently(work))
+            return await self.session.acall(self._patiently(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
     def _patiently(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
-        async def patiently(jobs: Jobs) -> T:
+        async def patiently(jobs: Jobs) -> Any:
             import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
 
-            self._lock = self._lock or asyncio.Lock()
             until_ms = jobs.port.now_ms() + OUTAGE_MS
             while True:
                 try:
-                    async with self._lock:
+                    async with self._backend_lock:
                         if self.stop is not None and self.stop.seconds:  # another branch has given up
                             raise Overtaken
                         return await work(jobs)
                 except MillpondError as error:
-                    if not error.retriable or self._is_cancelled() or jobs.port.now_ms() >= until_ms:
+                    is_in_vain = self.surroundings.is_cancelled() or jobs.port.now_ms() >= until_ms
+                    if is_in_vain or not error.retriable:
                         raise
                 await asyncio.sleep(AGAIN_SECONDS)
 
         return patiently
 
-    # --- branches of a coroutine ------------------------------------------------------------------------
 
-    def __enter__(self) -> None:
-        """Count a call as under way."""
-        self._active, self._begun = self._active + 1, self._begun + 1
+def _not_after(pause: Pause, wake_ms: int) -> Pause:
+    return replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
 
-    def __exit__(self, *_: object) -> None:
-        self._active -= 1
-        if not self._active and self._idle is not None:
-            self._idle.set()
-            self._idle = None
 
-    async def let_failures_spread(self) -> None:
-        """Let the failure of another branch end the body, before this one is taken to go on from it."""
-        import asyncio  # noqa: PLC0415 - as above
-
-        if new := self.rules.failures.keys() - self._spread:
-            for _ in range(IDLE_TURNS):
-                await asyncio.sleep(0)
-            self._spread |= new
-
-    async def suspend_when_idle(self, job: object) -> NoReturn:
-        """End the pass when no other branch gets on. It may be the one that asks for this one's signal."""
-        import asyncio  # noqa: PLC0415 - as above
-
-        from millpond.tasks._steps.branches import busy_branches  # noqa: PLC0415 - it loads asyncio
-
-        now, patience_s = asyncio.get_running_loop().time, self._patience_s
-        self._suspending = self._suspending or asyncio.Lock()
-        async with self._suspending:  # one branch looks for all
-            await self._show_waits_if_busy()
-            begun, until = -1, 0.0
-            while self.stop is None and not self.is_over:
-                await self.until_idle()
-                if begun != self._begun:
-                    begun, until = self._begun, now() + patience_s
-                busy = await busy_branches(job)
-                if begun != self._begun:
-                    continue
-                signal = next((it.name for it in self.rules.waits.values() if it.kind == "signal"), None)
-                if self.is_over or (branch := busy.beside_turns if signal is None else busy.branch) is None:
-                    break
-                if now() >= until and signal is None:  # another pass is sure to come
-                    _log.warning("job %s cuts off a branch that is busy outside steps: %s", self._id, branch)
-                    break
-                if now() >= until and signal is not None and busy.beside_turns is None:
-                    # It may wait for a branch that waits, and else has its turn in a later pass.
-                    self.rules.look_again(signal, self.now_ms())
-                    break
-                if now() >= until:
-                    reason = (
-                        f"the job cannot wait for the signal {signal!r}: its branch {branch} is still busy "
-                        f"outside steps after {patience_s:g} s. Put that work into a step, or cancel the "
-                        "branch before waiting"
-                    )
-                    self.end(Stop("error", InvalidRequest(reason=reason)))
-                await asyncio.sleep(POLL_SECONDS)
-            self.suspend()
-
-    async def _show_waits_if_busy(self) -> None:
-        """Store the starts of waits now, if another branch's step puts off the end of the pass."""
-        import asyncio  # noqa: PLC0415 - as above
-
-        for _ in range(IDLE_TURNS):
-            await asyncio.sleep(0)
-        if self._active and self.rules.pending and self.stop is None:
-            await self.acall(self.rules.flush)
-
-    async def until_idle(self, turns: int = IDLE_TURNS) -> None:
-        """Wait until the other branches have finished their steps, and have begun no more."""
-        import asyncio  # noqa: PLC0415 - as above
-
-        while True:
-            while self._active:
-                self._idle = self._idle or asyncio.Event()
-                await self._idle.wait()
-            begun = self._begun
-            for _ in range(turns):
-                await asyncio.sleep(0)
-            if self._begun == begun:
-                return
+def _is_cancellation_of_job(error: BaseException) -> bool:
+    return all(isinstance(it, JobCancelled) for it in leaves_of(error))
 
 
 def _stop_for(error: Exception) -> Stop:

@@ -1,0 +1,110 @@
+"""The children of a step: how a pass enqueues them, finds them again, and judges their ends (rule J6)."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec import Raw, json
+from msgspec.structs import replace
+
+from millpond._core.tasks.asking import TOGETHER
+from millpond._core.tasks.batches import members_of
+from millpond._core.tasks.call import Call, Member, encode
+from millpond._core.tasks.ids import id_of_member, id_of_named_batch
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Entry, Journal, Raised
+from millpond._core.tasks.owner.commands import Enqueue
+from millpond._core.tasks.ownership import Watcher
+from millpond._core.tasks.status import JOB, Status, status_in
+from millpond.wire.errors import InvalidRequest
+
+DIGESTS_PER_ENTRY: Final = 20_000
+AGAIN_MAX: Final = 100_000
+"""The most children of a step that one retry runs again. Their indexes have to fit a slot."""
+
+_TIMEOUT: Final = (("builtins", "TimeoutError"),)
+
+
+def entries_of_calls(name: str, digests: Sequence[str]) -> list[Entry]:
+    """Return the entries that say which call each child of a step has."""
+    return [
+        Entry(name, "calls", 0, "jobs", value=Raw(encode(digests[at : at + DIGESTS_PER_ENTRY])), index=at)
+        for at in range(0, len(digests), DIGESTS_PER_ENTRY)
+    ]
+
+
+def stored_digests(journal: Journal, name: str, size: int) -> list[str] | None:
+    """Return the digest of each child's call. None: a released SDK has enqueued them, and stored none."""
+    if name not in journal.calls:
+        return None
+    chunks = (value for _, value in sorted(journal.calls[name].items()))
+    return [digest for chunk in chunks for digest in json.decode(chunk)][:size]
+
+
+def indexes_of(stored: Sequence[str], calls: Sequence[Sequence[str]]) -> list[int | None]:
+    """Return the child of each call, or None if it has none. A call is given as the digests that it may have
+    had. Equal calls get their children in order.
+    """
+    children: dict[str, deque[int]] = defaultdict(deque)
+    for index, digest in enumerate(stored):
+        children[digest].append(index)
+    return [next((children[it].popleft() for it in digests if children[it]), None) for digests in calls]
+
+
+def unfinished(journal: Journal, entry: Entry) -> list[int]:
+    """Return the indexes of the children whose ends the journal does not have."""
+    ended = journal.children.get(entry.name, {})
+    return [at for at in range(entry.index) if at not in ended]
+
+
+def to_run_again(name: str, failed: Sequence[int]) -> tuple[int, ...]:
+    """Return what a new round stores about the children without a result. Raises InvalidRequest."""
+    if len(failed) > AGAIN_MAX:
+        reason = f"over {AGAIN_MAX:,} jobs of the step {name!r} have no result; retry from that step"
+        raise InvalidRequest(reason=reason)
+    return tuple(sorted(failed))
+
+
+def outcome_of(done: Entry, ended: Mapping[int, Entry]) -> Entry:
+    """Return the outcome of a step whose children have ended, or whose timeout has passed."""
+    failed = [child for _, child in sorted(ended.items()) if child.error is not None]
+    if done.until_ms is not None:
+        has_late_failure = any(child.at_ms >= done.until_ms for child in failed)
+        if len(ended) < done.index or has_late_failure:
+            message = f"the jobs of step {done.name!r} have not ended in time"
+            timeout = Raised("TimeoutError", message, "", _TIMEOUT, Raw(encode([message])), Raw(b"{}"))
+            return replace(done, state="held", at_ms=done.until_ms, error=timeout)
+    done = replace(done, at_ms=max([done.at_ms, *(child.at_ms for child in ended.values())]))
+    return replace(done, state="held", error=failed[0].error) if failed else done
+
+
+async def enqueue(
+    jobs: Jobs, parent: str, entry: Entry, calls: Sequence[Call], indexes: Sequence[int], *, is_new: bool
+) -> None:
+    """Enqueue those of these children that do not exist, and watch those that do."""
+    batch, as_worker = id_of_named_batch(entry.batch), Jobs(jobs.port, is_worker=True)
+    for start in range(0, len(indexes), TOGETHER):
+        part = indexes[start : start + TOGETHER]
+        statuses: list[Status | None] = [None] * len(part)
+        if not is_new:
+            statuses = [
+                status_in(it) for it in await jobs.port.get([JOB + id_of_member(batch, at) for at in part])
+            ]
+
+        commands = []
+        for at, status in zip(part, statuses, strict=True):
+            member = Member(batch, at, entry.index, True, is_watched=True)
+            watcher = Watcher(parent, member, entry.name, entry.tries)
+            if status is not None and status.owned is not None and watcher in status.owned.watchers:
+                continue
+            call = _new_child(entry, calls, member) if status is None else status.call
+            commands.append(Enqueue(call.id, call, as_worker.request(is_stored=True, watcher=watcher)))
+        await as_worker.enqueue_owned(commands)
+
+
+def _new_child(entry: Entry, calls: Sequence[Call], member: Member) -> Call:
+    if len(calls) != entry.index:
+        raise InvalidRequest(reason=f"the step {entry.name!r} had {entry.index} jobs, and now {len(calls)}")
+    return members_of([calls[member.index]], member, entry.started_ms, is_named=True)[0]

@@ -1,0 +1,387 @@
+"""The rules of one call of a step or a wait, from its start until the body has its outcome (rule J11).
+
+They are written once, as coroutines. In a thread, the methods of the `Branch` block and never suspend, so no
+event loop is needed there.
+
+- An outcome is stored before anything that depends on it runs.
+- The body gets outcomes in the order of their turns, in every pass.
+- A cancellation is an outcome too. It reaches the body only after the step's function has ended.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import VALUE_BYTES_MAX, encode
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised
+from millpond._core.typed_json import Json
+from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
+from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
+from millpond.tasks._steps.stepper import Stepper, Stop
+from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
+from millpond.wire.errors import RecordTooLarge
+
+T = TypeVar("T")
+
+Rule: TypeAlias = Callable[[Jobs], Awaitable[Entry | None]]
+"""Looks at a wait, and returns how it has ended, if it has."""
+
+
+class Ran(NamedTuple):
+    """How one try of a step's function has ended."""
+
+    result: object = None
+    error: BaseException | None = None
+
+
+class Function(NamedTuple):
+    """The function of a step, with its arguments and its options."""
+
+    run: Callable[[], Any]
+    is_coroutine: bool
+    converter: Json[Any] | None
+    waits: tuple[float, ...]
+    """The seconds before each further try."""
+    timeout_s: float | None
+    is_lasting: Callable[[BaseException], bool]
+    """Whether an exception is not worth another try."""
+
+
+class Outcome(NamedTuple):
+    """What a call gives to the body. `error` is the exception itself, if this pass has raised it."""
+
+    entry: Entry
+    error: BaseException | None = None
+
+
+class Branch(Protocol):
+    """The thread or the asyncio task in which one call is made."""
+
+    @property
+    def task(self) -> object:
+        """The asyncio task, or None."""
+
+    async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+        """Run a rule to its end. A cancellation meanwhile is kept for `raise_cancellation`."""
+
+    async def run(self, function: Function, step: RunningStep) -> Ran:
+        """Run a function to its end, as `ask` does a rule. A coroutine gets the cancellation itself."""
+
+    def raise_cancellation(self) -> None:
+        """Raise the cancellation that was kept, if any."""
+
+    def is_cancellation(self, error: BaseException) -> bool: ...
+
+    async def let_failures_spread(self) -> None:
+        """Let the failure of another branch end the body, before this one is taken to go on from it."""
+
+    def unseen_errors(self, branches: list[object]) -> Iterable[BaseException]:
+        """Return the exceptions that lie in ended branches, and that no code has got."""
+
+    def turn(self, turn: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
+        """Wait until the body has had all outcomes before this turn. Later ones wait until the block ends."""
+
+    def new_turn(self, at_ms: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
+        """The same for a wait that has ended at this time. It yields the turn, which is claimed."""
+
+    async def until_worth_a_look(self, name: str) -> None:
+        """Wait until a wait may be over. Raises Suspended if the pass ends first."""
+
+    async def give_way(self) -> None:
+        """End the pass when the other branches have finished their functions. Raises Suspended."""
+
+    async def describe_cancellation(self) -> Cancellation:
+        """Describe the cancellation that has just reached this task."""
+
+    async def turn_of_cancellation(self, turn: int) -> None:
+        """Wait for a turn, although the task is cancelled."""
+
+    async def repeat_cancellation(self, entry: Entry) -> None:
+        """Raise CancelledError as in an earlier pass. Returns if nothing cancels the task any more."""
+
+
+class StepCall:
+    """One call of the body. Its coroutines raise Suspended, and CancelledError."""
+
+    def __init__(self, job: object, stepper: Stepper, branch: Branch, name: str, kind: Kind) -> None:
+        self.name = name
+        self.stepper = stepper
+        self.branch = branch
+        self._job = job
+        self._kind: Kind = kind
+        self._rules = stepper.rules
+        self._handled = sys.exception()
+        self._after = 0
+        self._started_ms = stepper.now_ms()
+        self._turn = 0
+        """The turn that this call has claimed, and not delivered."""
+        self._had_company = stepper.activity.open > 0
+        self._number = stepper.activity.begun + 1
+
+    @property
+    def _overlaps(self) -> bool:
+        return self._had_company or self.stepper.activity.begun != self._number
+
+    async def outcome(
+        self, anew: Callable[[Entry | None], Awaitable[Outcome]], check: Callable[[], None] | None = None
+    ) -> Outcome:
+        """Return the step's stored outcome, or else the one that `anew` gets, given the start of its wait.
+        `check` compares the call with the loaded journal.
+        """
+        stepper = self.stepper
+        with stepper.activity.calling():
+            caught = stepper.failures.held_names()
+            if not self._rules.is_loaded:
+                await self.branch.ask(self._rules.load)
+            self._after = stepper.order.delivered
+            known = stepper.begin(self.name, self._kind, self._after)
+            stepper.undoing.note_call(self.branch.task)
+            if check is not None:
+                check()
+            try:
+                if known is not None and _is_repeated(known):
+                    return await self._repeat(known)
+                return await self._get_anew(anew, self._rules.journal.waits.get(self.name), caught)
+            finally:
+                stepper.order.skip(self._turn)
+                self._rules.waits.pop(self.name, None)
+
+    # --- outcomes of earlier passes ---------------------------------------------------------------------
+
+    async def _repeat(self, known: Entry) -> Outcome:
+        self._turn = known.turn
+        self.stepper.order.claim(known.turn)
+        if known.cancellation is not None:
+            await self.branch.repeat_cancellation(known)
+            self.stepper.check()
+            self.stepper.end_unfit(self.name, "the step was cancelled, and now nothing cancels it")
+        try:
+            self.branch.raise_cancellation()
+            return await self._deliver(Outcome(known))
+        except BaseException as error:  # only a cancellation is noted, and all are re-raised
+            if self.branch.is_cancellation(error):
+                await self._after_cancelled_repeat(known)
+            raise
+
+    async def _after_cancelled_repeat(self, known: Entry) -> None:
+        # The body gets a wait's outcome before that is stored, and a function's result after.
+        may_be_unseen = known.state in ("held", "timed_out") or known.kind == "step"
+        if may_be_unseen and known.state != "failed" and known.turn > self.stepper.order.confirmed:
+            await self._note_cancellation()
+        elif not self.stepper.has_ended:
+            self.stepper.divergence = (
+                f"the step {self.name!r} was cancelled, although an earlier pass has gone on from its outcome"
+            )
+
+    async def _deliver(self, outcome: Outcome) -> Outcome:
+        entry = outcome.entry
+        if entry.turn:
+            async with self.branch.turn(entry.turn, overlaps=entry.overlaps):
+                self.stepper.order.deliver(entry.turn)
+        return outcome
+
+    # --- new outcomes -----------------------------------------------------------------------------------
+
+    async def _get_anew(
+        self, anew: Callable[[Entry | None], Awaitable[Outcome]], waiting: Entry | None, caught: list[str]
+    ) -> Outcome:
+        stepper, branch = self.stepper, self.branch
+        if waiting is None:
+            stepper.has_news = True
+        else:
+            self._after = waiting.after
+            self._started_ms = waiting.started_ms
+        try:
+            branch.raise_cancellation()
+            if stepper.failures.has_open:
+                await branch.let_failures_spread()
+                stepper.check()
+                stepper.failures.bind(caught, branch.unseen_errors)
+            return await anew(waiting)
+        except BaseException as error:  # only a cancellation is noted, and all are re-raised
+            if branch.is_cancellation(error):
+                await self._note_cancellation()
+            raise
+
+    def _stamped(self, entry: Entry, turn: int = 0) -> Entry:
+        """Give a new outcome its place in the order."""
+        self.stepper.has_news = True
+        self._turn = turn or self.stepper.order.claim_next()
+        return replace(entry, turn=self._turn, after=self._after, overlaps=self._overlaps)
+
+    def _entry(self, state: Any, **facts: Any) -> Entry:
+        return Entry(self.name, state, self.stepper.now_ms(), self._kind, self._started_ms, **facts)
+
+    async def _note_cancellation(self) -> None:
+        """Cancellations that follow from the end of the pass are no outcomes."""
+        stepper, unseen_turn = self.stepper, self._turn
+        if stepper.has_ended:
+            return
+        self._rules.waits.pop(self.name, None)
+        error = Raised("CancelledError", "the body has cancelled this call")
+        entry = self._stamped(self._entry("failed", error=error))
+        # It is noted before the other turn is given up, so that no later call is stored without it.
+        after_ms = round(1000 * (time.monotonic() - stepper.began_at))
+        cancellation = replace(await self.branch.describe_cancellation(), after_ms=after_ms)
+        stepper.failures.note_cancellation(replace(entry, cancellation=cancellation))
+        stepper.order.skip(unseen_turn)
+        await self.branch.turn_of_cancellation(entry.turn)
+        stepper.order.deliver(entry.turn)
+
+    async def _fail(self, error: BaseException, **facts: Any) -> Outcome:
+        entry = self._stamped(self._entry("held", error=stored_error(error), **facts))
+        self._rules.add(entry)
+        self.branch.raise_cancellation()
+        return await self._deliver(Outcome(entry, error))
+
+    @property
+    def _must_raise_job_cancelled(self) -> bool:
+        undoing = self.stepper.undoing
+        return self._rules.is_undoing and undoing.must_tell(self._after, self.branch.task, self._handled)
+
+    async def _raise_job_cancelled(self) -> Outcome:
+        self._rules.waits.pop(self.name, None)
+        if self._kind == "jobs":
+            await self.branch.ask(partial(self._rules.cancel_children, name=self.name))
+        return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
+
+    async def before_new_run(self) -> Outcome | None:
+        """Load the journal for `continue_as`. Returns its JobCancelled, if the body has got none yet."""
+        if not self._rules.is_loaded:
+            await self.branch.ask(self._rules.load)
+            self.branch.raise_cancellation()
+        known = self._rules.journal.steps.get(self.name)
+        is_cancelled = self._rules.is_undoing or (known is not None and _is_repeated(known))
+        if not is_cancelled or self.stepper.undoing.has_told:
+            return None
+        return await self.outcome(lambda _: self._raise_job_cancelled())
+
+    # --- waits ------------------------------------------------------------------------------------------
+
+    async def wait(self, rule: Rule) -> Outcome:
+        """Look at a wait until it is over, and hand its outcome to the body."""
+        while (ended := await self._until_over(rule)) is not None:
+            async with self.branch.new_turn(ended.at_ms, overlaps=self._overlaps) as turn:
+                self._turn = turn
+                if (outcome := await self._settle(self._stamped(ended, turn))) is not None:
+                    self.stepper.order.deliver(turn)
+                    return outcome
+                self.stepper.order.skip(turn)
+        return await self._raise_job_cancelled()
+
+    async def _until_over(self, rule: Rule) -> Entry | None:
+        """Return how a wait has ended, or None if the job's cancellation ends it."""
+        while not self._must_raise_job_cancelled:
+            with self.stepper.activity.looking():
+                ended = await self.branch.ask(rule)
+            self.branch.raise_cancellation()
+            if self._must_raise_job_cancelled:
+                break
+            if ended is not None:
+                self._rules.waits.pop(self.name, None)
+                return ended
+            await self.branch.until_worth_a_look(self.name)
+        return None
+
+    async def _settle(self, entry: Entry) -> Outcome | None:
+        """Make the end of a wait its outcome. None: another branch has taken its message."""
+        if entry.kind == "message" and entry.state == "done" and not self._rules.is_unread(entry):
+            return None
+        if entry.kind == "signal" and entry.state == "timed_out":
+            entry = await self.branch.ask(partial(self._rules.time_out, timeout=entry))
+            self.branch.raise_cancellation()
+            if entry.state == "timed_out":
+                return Outcome(entry)
+        self._rules.add(entry)
+        return Outcome(entry)
+
+    # --- functions --------------------------------------------------------------------------------------
+
+    async def compute(self, function: Function, waiting: Entry | None) -> Outcome:
+        """Try a function until it has a result, or no tries are left. `waiting`: its last try's failure."""
+        while True:
+            if waiting is not None:
+                await self._until_over(partial(self._rules.wait_until_due, wanted=waiting))
+            await self._prepare()
+            if self._must_raise_job_cancelled:
+                return await self._raise_job_cancelled()
+            if (known := self._rules.journal.steps.get(self.name)) is not None and known.is_outcome:
+                return await self._repeat(known)  # an earlier delivery has stored it meanwhile
+
+            self._started_ms = self.stepper.now_ms()
+            step = RunningStep(self._job, self.name)
+            result, error = await self.branch.run(function, step)
+            if error is not None and (not isinstance(error, Exception) or isinstance(error, Snooze)):
+                raise error
+            kept: dict[str, Any] = {}
+            if error is None:
+                stored = self._stored(result, function)
+                if not step.is_late:
+                    return await self._succeed(stored)
+                error = step_timeout(self.name, function)
+                kept = {} if step.was_told else {"has_result": True, **stored._asdict()}
+
+            tries = 1 + (0 if waiting is None else waiting.tries)
+            if tries > len(function.waits) or function.is_lasting(error):
+                return await self._fail(error, tries=tries, **kept)
+            self.branch.raise_cancellation()
+            until_ms = self.stepper.now_ms() + round(1000 * function.waits[tries - 1])
+            seen = without_parts(stored_error(error))
+            waiting = self._entry("waiting", until_ms=until_ms, error=seen, tries=tries)
+
+    async def _prepare(self) -> None:
+        """Do what has to happen before a function runs."""
+        stepper, rules, branch = self.stepper, self._rules, self.branch
+        if stepper.must_give_way:
+            await branch.give_way()
+        if rules.has_unstored_choice:
+            await branch.ask(rules.flush)
+        if rules.may_have_rival(stepper.session.now_ms()):
+            await branch.ask(rules.fence)
+        branch.raise_cancellation()
+        stepper.check()
+
+    def _stored(self, result: object, function: Function) -> StoredValue:
+        if inspect.iscoroutine(result):
+            result.close()
+            self.stepper.end(
+                Stop("fail", TypeError(f"the step {self.name!r} is a coroutine; use `await astep`"))
+            )
+        try:
+            stored = stored_value(result, function.converter)
+            if (size_bytes := len(stored.value) + len(stored.shape)) > VALUE_BYTES_MAX:
+                raise Unstorable(RecordTooLarge(size_bytes=size_bytes, limit_bytes=VALUE_BYTES_MAX))
+        except Unstorable as error:  # the function does not run again, and the body may not need its result
+            return StoredValue(Raw(b"null"), Raw(encode(lost_value(result, str(error)))))
+        return stored
+
+    async def _succeed(self, stored: StoredValue) -> Outcome:
+        entry = self._stamped(self._entry("done", **stored._asdict()))
+        self._rules.add(entry)
+        await self.branch.ask(self._rules.flush)
+        self.stepper.has_advanced = True
+        self.branch.raise_cancellation()
+        first = self._rules.journal.steps[self.name]  # an earlier delivery may have been quicker
+        return await self._deliver(Outcome(replace(first, turn=entry.turn, overlaps=entry.overlaps)))
+
+
+def step_timeout(name: str, function: Function) -> TimeoutError:
+    """Return the failure of a try that has taken too long."""
+    return TimeoutError(f"the step {name!r} took longer than its timeout of {function.timeout_s:g} s")
+
+
+def _is_repeated(known: Entry) -> bool:
+    """Whether the body gets what is stored. A step whose held failure cannot be made again runs again."""
+    if known.state == "held":
+        return known.error is not None and (not known.error.classes or can_be_revived(known.error))
+    return known.is_outcome

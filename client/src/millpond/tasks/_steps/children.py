@@ -1,0 +1,91 @@
+"""Matches the calls that a body gives to `call_many` with the children that its job has (rule J6)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec import json
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.children import indexes_of, stored_digests
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Entry
+from millpond.tasks._steps.call import Outcome, StepCall
+from millpond.tasks._steps.digests import digests_of
+from millpond.tasks.task import Task
+from millpond.wire.errors import JobFailed
+
+FindTask = Callable[[str], Task[Any, Any] | None]
+
+
+class Children:
+    """The children of one call. Another order of the same calls gives each call its own child."""
+
+    def __init__(
+        self, call: StepCall, calls: Sequence[Call], find: FindTask, *, timeout_ms: int | None, collects: bool
+    ) -> None:
+        self._call = call
+        self._calls = calls
+        self._digests = [digests_of(it, find(it.task)) for it in calls]
+        self._timeout_ms = timeout_ms
+        self._collects = collects
+        self._indexes: Sequence[int] = range(len(calls))
+        """The index of each call's child."""
+
+    def match(self) -> None:
+        """Find the child of each call. It ends the pass if an earlier one had other calls."""
+        stepper, name = self._call.stepper, self._call.name
+        journal = stepper.rules.journal
+        if (waiting := journal.waits.get(name)) is None:
+            return
+        if (stored := stored_digests(journal, name, waiting.index)) is None:
+            self._indexes = range(waiting.index)
+            return
+        if len(stored) != len(self._calls):
+            stepper.end_unfit(name, f"it has called {len(stored)} jobs, and now calls {len(self._calls)}")
+        indexes = indexes_of(stored, self._digests)
+        if None in indexes:
+            other = self._calls[indexes.index(None)]
+            arguments = bytes(other.arguments).decode()
+            stepper.end_unfit(
+                name,
+                f"its calls have changed, and {other.task} with {arguments:.200} is new. "
+                "Compute arguments that can differ between passes in a step",
+            )
+        self._indexes = [index for index in indexes if index is not None]
+
+    async def wait(self, _waiting: Entry | None) -> Outcome:
+        calls = list(self._calls)
+        if len(calls) == len(self._indexes):
+            for call, index in zip(self._calls, self._indexes, strict=True):
+                calls[index] = call
+        return await self._call.wait(partial(self._look, calls))
+
+    async def _look(self, calls: list[Call], jobs: Jobs) -> Entry | None:
+        digests = [it[0] for it in self._digests]
+        ended = await self._call.stepper.rules.call(jobs, self._call.name, calls, digests, self._timeout_ms)
+        if ended is not None and self._collects and has_failed_child(ended):
+            return replace(ended, state="done", error=None)
+        return ended
+
+    def ends(self) -> list[Entry]:
+        """Return the end of each call's child, once all have ended."""
+        ended = self._call.stepper.rules.journal.children.get(self._call.name, {})
+        return [ended[index] for index in self._indexes]
+
+
+def has_failed_child(outcome: Entry) -> bool:
+    """Whether a step's failure is that of a child, and not its timeout or the cancellation of its job."""
+    return outcome.error is not None and not outcome.error.classes
+
+
+def failure_of(child: Entry) -> JobFailed:
+    """Return the error for a child that has no result."""
+    error = child.error
+    assert error is not None, "the caller has found it"
+    return JobFailed(
+        **json.decode(error.attributes), type=error.type, message=error.message, traceback=error.traceback
+    )

@@ -1,0 +1,220 @@
+"""A call of a step in an asyncio task. Implements `call.Branch`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
+from contextvars import Context, copy_context
+from typing import Any, Final, TypeVar
+
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Cancellation, Entry
+from millpond._runtime.tasks import Tasks
+from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._steps import branches, timers
+from millpond.tasks._steps.call import Function, Ran, step_timeout
+from millpond.tasks._steps.stepper import Stepper
+from millpond.tasks._steps.suspension import Suspension, until_idle
+from millpond.tasks._steps.threads import run_plain
+from millpond.tasks._steps.turns import Turns, let_others_run
+
+T = TypeVar("T")
+
+THREADS_PER_JOB: Final = 32
+"""How many plain functions of one job `astep` runs at once."""
+CANCEL_SLACK_SECONDS: Final = 10.0
+"""A later pass waits for a cancellation twice as long as the first one did, and this much more."""
+POLL_SECONDS: Final = 0.05
+
+StepHook = Callable[[], AbstractContextManager[object]]
+
+
+class OnLoop:
+    """What the calls of one pass share on one event loop."""
+
+    def __init__(self, job: object, stepper: Stepper) -> None:
+        self.job = job
+        self.tasks = Tasks("steps")
+        self.turns = Turns(job, stepper, self._start_helper)
+        self.suspension = Suspension(job, stepper, self._start_helper)
+        self.threads = asyncio.Semaphore(THREADS_PER_JOB)
+        self.callers: set[asyncio.Task[Any]] = set()
+        """The tasks that run a step's function."""
+
+    def _start_helper(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        return Context().run(self.tasks.start, work, "steps")  # without the job's context, it is no branch
+
+
+async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
+    """When the body has ended, wait for the functions that still run. `cancels`: cancel them first."""
+    on_loop = stepper.loops.get(asyncio.get_running_loop())
+    for task in list(on_loop.callers) if on_loop is not None and cancels else ():
+        task.cancel()
+    while stepper.activity.active:
+        await until_idle(stepper.activity)
+    if on_loop is not None:
+        await on_loop.tasks.stop()
+
+
+class TaskBranch:
+    """One call in the current asyncio task."""
+
+    def __init__(self, job: object, stepper: Stepper, hooks: Sequence[StepHook]) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in one"
+        self.task = task
+        self._stepper = stepper
+        self._hooks = hooks
+        self._loop = loop = task.get_loop()
+        if loop not in stepper.loops:
+            stepper.loops[loop] = OnLoop(job, stepper)
+        self._on_loop = stepper.loops[loop]
+        self._cancellation: asyncio.CancelledError | None = None
+
+    # --- work that a cancellation must not cut off ------------------------------------------------------
+
+    async def _to_its_end(self, future: asyncio.Future[T]) -> T:
+        while not future.done():
+            try:
+                with _shield_of_anyio() if self._cancellation else nullcontext():
+                    await asyncio.wait([future])
+            except asyncio.CancelledError as cancellation:
+                self._cancellation = self._cancellation or cancellation
+        return future.result()
+
+    async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+        if self._stepper.is_over and not self._stepper.activity.active:
+            self._stepper.raise_suspended()
+        return await self._to_its_end(self._on_loop.tasks.start(self._stepper.aask(work), "step"))
+
+    def raise_cancellation(self) -> None:
+        if self._cancellation is not None:
+            raise self._cancellation
+
+    def is_cancellation(self, error: BaseException) -> bool:
+        return isinstance(error, asyncio.CancelledError)
+
+    # --- functions --------------------------------------------------------------------------------------
+
+    async def run(self, function: Function, step: RunningStep) -> Ran:
+        if function.is_coroutine:
+            return await self._run_coroutine(function.run, function, step)
+        async with self._on_loop.threads:
+            self._stepper.check()
+            if self._stepper.must_give_way:  # it has waited for a thread
+                await self.give_way()
+            threads = self._stepper.surroundings.threads
+            ran = await self._to_its_end(
+                self._loop.run_in_executor(threads, copy_context().run, self._run_in_thread, function, step)
+            )
+        if not inspect.isawaitable(ran.result):
+            return ran
+        if self._cancellation is not None and inspect.iscoroutine(ran.result):
+            ran.result.close()
+        self.raise_cancellation()
+        return await self._run_coroutine(lambda: ran.result, function, step)
+
+    def _run_in_thread(self, function: Function, step: RunningStep) -> Ran:
+        with ExitStack() as stack:
+            for hook in self._hooks:
+                stack.enter_context(hook())
+            return run_plain(function, step)
+
+    async def _run_coroutine(self, start: Callable[[], Any], function: Function, step: RunningStep) -> Ran:
+        token = running_step.set(step)
+        limit = asyncio.timeout(function.timeout_s)
+        self._on_loop.callers.add(self.task)
+        try:
+            async with limit:
+                return Ran(await start())
+        except Exception as error:  # the step's failure
+            is_late = limit.expired() and isinstance(error, TimeoutError)
+            return Ran(error=step_timeout(step.name, function) if is_late else error)
+        finally:
+            self._on_loop.callers.discard(self.task)
+            running_step.reset(token)
+
+    # --- failures ---------------------------------------------------------------------------------------
+
+    async def let_failures_spread(self) -> None:
+        await let_others_run()
+
+    def unseen_errors(self, failed: list[object]) -> Iterable[BaseException]:
+        return branches.unseen_errors(
+            self._on_loop.job, [it for it in failed if isinstance(it, asyncio.Task)]
+        )
+
+    # --- turns and waits --------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:
+        turns = self._on_loop.turns
+        if not overlaps and turns.is_free and self._stepper.order.next == turn:
+            yield turn
+            return
+        await turns.take(turn)
+        try:
+            yield turn
+        finally:
+            turns.release()
+
+    @asynccontextmanager
+    async def new_turn(self, at_ms: int, *, overlaps: bool) -> AsyncIterator[int]:
+        turns, order = self._on_loop.turns, self._stepper.order
+        if not overlaps and turns.is_free and order.next is None:
+            yield order.claim_next()
+            return
+        turn = await turns.take(at_ms, is_new=True)
+        try:
+            yield turn
+        finally:
+            turns.release()
+
+    async def until_worth_a_look(self, name: str) -> None:
+        await self._on_loop.suspension.wait(name, self.task)
+
+    async def give_way(self) -> None:
+        await self._on_loop.suspension.give_way()
+
+    # --- cancellations ----------------------------------------------------------------------------------
+
+    def _timers(self) -> Awaitable[dict[str, asyncio.Timeout]]:
+        body = self._stepper.surroundings.body_task
+        return self._to_its_end(timers.around(self.task, body if isinstance(body, asyncio.Task) else None))
+
+    async def describe_cancellation(self) -> Cancellation:
+        is_from_function = not self.task.cancelling()
+        expired = tuple(name for name, timer in (await self._timers()).items() if timer.expired())
+        return Cancellation(timers=expired, is_from_function=is_from_function)
+
+    async def turn_of_cancellation(self, turn: int) -> None:
+        await self._to_its_end(self._on_loop.turns.enter(turn))
+        self._on_loop.turns.release()
+
+    async def repeat_cancellation(self, entry: Entry) -> None:
+        """The body sees the same as before only if its own timeout or `cancel` comes again."""
+        stepper, turns, cancellation = self._stepper, self._on_loop.turns, entry.cancellation
+        assert cancellation is not None, "the caller has found it"
+        await self._to_its_end(turns.enter(entry.turn))
+        try:
+            if cancellation.is_from_function:
+                self._cancellation = self._cancellation or asyncio.CancelledError()
+            if self._cancellation is None:
+                timers.expire(await self._timers(), cancellation.timers)
+            until = time.monotonic() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
+            while self._cancellation is None and not stepper.has_ended and time.monotonic() < until:  # noqa: ASYNC110 - any thread may end the pass
+                await asyncio.sleep(POLL_SECONDS)
+            self.raise_cancellation()
+        finally:
+            stepper.order.deliver(entry.turn)
+            turns.release()
+
+
+def _shield_of_anyio() -> AbstractContextManager[object]:
+    """A cancel scope of anyio cancels its task again in every turn of the loop, unless that is shielded."""
+    anyio = sys.modules.get("anyio")
+    return nullcontext() if anyio is None else anyio.CancelScope(shield=True)

@@ -1,0 +1,80 @@
+"""Recognises the call of a child in a later pass, although its JSON may differ in ways that mean nothing.
+
+A digest leaves out the order of sets and dicts, and all parameters and fields that have their defaults. So a
+release may add either, and may rename the task if it keeps the alias.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct, json
+
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.journal import digest_of
+from millpond._core.typed_json import is_pydantic
+from millpond.tasks.task import Task
+from millpond.wire.errors import InvalidArguments
+
+DIGITS: Final = 16
+
+_NO_DEFAULT: Final = object()
+_EMPTY: Final = (list, dict, set, tuple)
+"""Only these factories of defaults are called. Others may give another value each time."""
+
+
+def digests_of(call: Call, task: Task[Any, Any] | None) -> list[str]:
+    """Return the digest of a call, and those that it had under the earlier names of its task."""
+    arguments = json.decode(call.arguments)
+    if task is None:
+        return [digest_of(call.task, _essence(arguments))[:DIGITS]]
+
+    defaults = {it.name: it.default for it in task.info.parameters if not it.is_required}
+    given = {name: it for name, it in arguments.items() if it != defaults.get(name, _NO_DEFAULT)}
+    if any(isinstance(it, list | dict) for it in given.values()):  # only their types tell sets and models
+        with suppress(InvalidArguments):
+            typed = task.signature.bound(*task.signature.decode(call.arguments)).arguments
+            given = {name: typed.get(name, it) for name, it in given.items()}
+    essence = _essence(given)
+    return [digest_of(name, essence)[:DIGITS] for name in (task.name, *task.info.aliases)]
+
+
+def _essence(value: Any) -> Any:
+    """Return what counts of a value, in a form that has one JSON."""
+    if (defaults := _fields_of(value)) is not None:
+        fields = {name: getattr(value, name, None) for name in defaults}
+        value = {name: it for name, it in fields.items() if it != defaults[name]}
+    if isinstance(value, Mapping):
+        return sorted(([_essence(key), _essence(it)] for key, it in value.items()), key=encode)
+    if isinstance(value, set | frozenset):
+        return sorted(map(_essence, value), key=encode)
+    if isinstance(value, list | tuple):
+        return [_essence(it) for it in value]
+    return msgspec.to_builtins(value, enc_hook=_text_of)
+
+
+def _text_of(value: object) -> str:
+    """Pydantic has further types. The text of one must not have an address, which differs between passes."""
+    has_text = type(value).__str__ is not object.__str__
+    return str(value) if has_text else type(value).__name__
+
+
+def _fields_of(value: Any) -> dict[str, Any] | None:
+    """Return the default of each field of a model, or None for any other value."""
+    if isinstance(value, Struct):
+        return {it.name: _default(it.default, it.default_factory) for it in msgspec.structs.fields(value)}
+    if is_pydantic(type(value)) and hasattr(value, "model_fields_set"):
+        fields = type(value).model_fields.items()
+        extra = dict.fromkeys(value.model_extra or (), _NO_DEFAULT)
+        return {name: _default(it.default, it.default_factory) for name, it in fields} | extra
+    if dataclasses.is_dataclass(value):
+        return {it.name: _default(it.default, it.default_factory) for it in dataclasses.fields(value)}
+    return None
+
+
+def _default(default: Any, factory: Any) -> Any:
+    return factory() if factory in _EMPTY else default

@@ -1,0 +1,319 @@
+"""Stores the exception of a step, and makes one like it for a later pass.
+
+An exception keeps its class, its text, its cause, and its arguments and attributes with their types. Of any
+other object in it, only the text and the small public fields are kept, such as the status code of a response.
+The rest is a stand-in.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from types import GetSetDescriptorType, MemberDescriptorType
+from typing import Any, Final, NoReturn
+
+from msgspec import Raw, Struct, json
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import NULL, encode
+from millpond._core.tasks.journal import Raised
+from millpond._core.worker.messages import safe_text
+from millpond.tasks._raised import described, leaves_of
+from millpond.tasks._steps.stand_ins import Refuse, stand_in
+from millpond.tasks._steps.values import (
+    ClassMissing,
+    Unstorable,
+    class_named,
+    decode_shape,
+    lost_value,
+    restored_value,
+    stored_value,
+)
+
+PART_BYTES_MAX: Final = 10_000
+"""The most JSON of one argument or attribute, and the most characters of an exception's text."""
+PARTS_BYTES_MAX: Final = 30_000
+"""The most JSON of all parts of an exception. An exception inside it gets a third of that."""
+FIELD_CHARACTERS_MAX: Final = 300
+"""The longest text or field that is kept of an object without a JSON form."""
+FIELDS_MAX: Final = 30
+MEMBERS_MAX: Final = 20
+"""The most stored exceptions of a group. One of each class comes first."""
+DEPTH_MAX: Final = 2
+"""How deep causes, and exceptions in attributes, are stored."""
+
+_TEXT_FIELDS: Final = ("code", "message", "method", "reason", "status")
+_CAUSE: Final = "__cause__"
+_NOT_ATTRIBUTES: Final = ("args", "message", "exceptions", "obj", "characters_written")
+"""Slots of built-in exceptions that are stored otherwise, or that only Python's own messages use."""
+_STAND_IN: Final = "_millpond_has_stored_text"
+"""Marks a subclass that was made only to give an exception its stored text."""
+_VALIDATION_ERROR: Final = ("pydantic_core._pydantic_core", "ValidationError")
+
+
+class _Part(Struct, frozen=True, omit_defaults=True):
+    """An argument, an attribute or the cause. For a lost value, `value` has its small fields."""
+
+    value: Raw = NULL
+    shape: Raw = NULL
+    error: Raised | None = None
+    text: str | None = None
+
+
+class _Parts(Struct, frozen=True, omit_defaults=True):
+    """What `Raised.parts` has."""
+
+    args: tuple[_Part, ...] = ()
+    attributes: dict[str, _Part] = {}
+    text: str | None = None
+    """What `str` gave, if that is not the stored message."""
+
+
+class _Used(Exception):
+    """A stand-in was used while an exception was being made."""
+
+
+_decode_parts: Final = json.Decoder(_Parts | None).decode
+
+
+# --- storing --------------------------------------------------------------------------------------------
+
+
+def stored_error(error: BaseException, depth: int = 0) -> Raised:
+    """Return what is stored about an exception."""
+    name, message, trace = described(error)
+    return Raised(
+        name,
+        message,
+        "" if depth else trace,
+        tuple((kind.__module__, kind.__qualname__) for kind in type(error).__mro__),
+        members=tuple(stored_error(it, max(1, depth)) for it in _members_of(error)),
+        parts=Raw(encode(_parts_of(error, message, depth))),
+    )
+
+
+def _members_of(error: BaseException) -> list[BaseException]:
+    if not isinstance(error, BaseExceptionGroup):
+        return []
+    leaves = leaves_of(error)
+    if len(leaves) <= MEMBERS_MAX:
+        return list(error.exceptions)
+    firsts = {type(it): it for it in reversed(leaves)}
+    return sorted(leaves, key=lambda it: firsts[type(it)] is not it)[:MEMBERS_MAX]
+
+
+def _parts_of(error: BaseException, message: str, depth: int) -> _Parts:
+    room_bytes = PARTS_BYTES_MAX // 3**depth
+
+    def part_of(value: object) -> _Part:
+        nonlocal room_bytes
+        part = _part_of(value, depth)
+        if len(encode(part)) > min(room_bytes, PART_BYTES_MAX):
+            part = _Part(shape=Raw(encode(lost_value(value, "it is too large"))))
+        room_bytes -= len(encode(part))
+        return part
+
+    args = tuple(map(part_of, _arguments_of(error)[:FIELDS_MAX]))
+    attributes = {name: part_of(value) for name, value in _attributes_of(error).items()}
+    text = _text_of(error)
+    is_message = text is None or text == message
+    return _Parts(args, attributes, None if is_message else (text or "")[:PART_BYTES_MAX])
+
+
+def _arguments_of(error: BaseException) -> tuple[Any, ...]:
+    if isinstance(error, BaseExceptionGroup):
+        return (error.message,)
+    if _is_validation_error(type(error)):
+        details: Any = error
+        return details.title, json.decode(details.json(include_url=False))
+    return error.args
+
+
+def _is_validation_error(kind: type) -> bool:
+    return (kind.__module__, kind.__qualname__) == _VALIDATION_ERROR
+
+
+def _attributes_of(error: BaseException) -> dict[str, object]:
+    """Return the attributes, also those in slots, such as the `filename` of an OSError."""
+    found = {name: value for name, value in vars(error).items() if not name.startswith("__")}
+    slots = (
+        name
+        for kind in type(error).__mro__
+        for name, member in vars(kind).items()
+        if isinstance(member, MemberDescriptorType | GetSetDescriptorType)
+    )
+    for name in () if _is_validation_error(type(error)) else slots:
+        is_attribute = not name.startswith("__") and name not in _NOT_ATTRIBUTES
+        if is_attribute and (value := getattr(error, name, None)) is not None:
+            found[name] = value
+    if error.__cause__ is not None:
+        found[_CAUSE] = error.__cause__
+    return found
+
+
+def _part_of(value: object, depth: int) -> _Part:
+    if isinstance(value, Exception) and depth < DEPTH_MAX:
+        return _Part(error=stored_error(value, depth + 1))
+    try:
+        return _Part(*stored_value(value))
+    except Unstorable as error:
+        text = _text_of(value)
+        is_short = text is not None and len(text) <= FIELD_CHARACTERS_MAX
+        shape = Raw(encode(lost_value(value, str(error))))
+        return _Part(Raw(encode(_small_fields_of(value))), shape, text=text if is_short else None)
+
+
+def _small_fields_of(value: object) -> dict[str, object]:
+    """Collections and most texts stay out, since headers and settings may have secrets."""
+    fields: dict[str, object] = {}
+    for name, field in getattr(value, "__dict__", {}).items():
+        is_short_text = name in _TEXT_FIELDS and type(field) is str and len(field) <= FIELD_CHARACTERS_MAX
+        is_small = is_short_text or field is None or type(field) in (int, bool)
+        if is_small and not name.startswith("_") and len(fields) < FIELDS_MAX:
+            fields[name] = safe_text(field) if is_short_text else field
+    return fields
+
+
+def _text_of(value: object) -> str | None:
+    try:
+        return safe_text(str(value))
+    except Exception:  # the program's `__str__` may raise anything
+        return None
+
+
+def what_is_not_kept(raised: Raised) -> str:
+    """Say what later passes lack of a stored exception. It is empty if they get all."""
+    if raised.classes and not can_be_revived(raised):
+        return "cannot make that exception again"
+    parts = _decode_parts(raised.parts) or _Parts()
+    named = {f"args[{index}]": part for index, part in enumerate(parts.args)} | parts.attributes
+    shapes = {name: decode_shape(part.shape) for name, part in named.items() if name != _CAUSE}
+    lost = [f"`{name.lstrip('_')}`" for name, shape in shapes.items() if shape is not None and shape.lost]
+    return f"get only the text and the numbers of its {' and '.join(lost)}" if lost else ""
+
+
+# --- reviving -------------------------------------------------------------------------------------------
+
+
+def revived(raised: Raised, step: str, refuse: Refuse) -> Exception:
+    """Make an exception like a stored one, without its `__init__`. Raises LookupError and TypeError."""
+    is_finished = False
+
+    def refuse_when_finished(reason: str) -> NoReturn:
+        if not is_finished:
+            raise _Used
+        refuse(reason)
+
+    try:
+        error = _revived(raised, f"the exception of step {step!r}", refuse_when_finished)
+    except _Used:
+        raise TypeError(f"{raised.type} cannot be made from what is stored") from None
+    is_finished = True
+    error.__notes__ = [f"An earlier pass has stored this failure:\n{raised.traceback}"]
+    return error
+
+
+def can_be_revived(raised: Raised) -> bool:
+    """Whether `revived` can make an exception in this process."""
+
+    def refuse(_reason: str) -> NoReturn:
+        raise _Used
+
+    try:
+        _revived(raised, "", refuse)
+    except Exception:  # the program's classes may raise anything
+        return False
+    return True
+
+
+def _revived(raised: Raised, what: str, refuse: Refuse) -> Exception:
+    if (parts := _decode_parts(raised.parts)) is None:  # a released SDK has stored only plain JSON
+        args = json.decode(raised.args)
+        attributes = json.decode(raised.attributes)
+    else:
+        args = [_value_of(part, f"`args[{at}]` of {what}", refuse) for at, part in enumerate(parts.args)]
+        attributes = {
+            name: _value_of(part, f"`{name.lstrip('_')}` of {what}", refuse)
+            for name, part in parts.attributes.items()
+        }
+    if raised.members:
+        args = [args[0], [_revived(member, what, refuse) for member in raised.members]]
+
+    kind = _class_of(raised)
+    if _is_validation_error(kind):
+        return _validation_error(kind, *args)
+    error = _instance_of(kind, args, attributes)
+    if parts is None:
+        return error
+    text = raised.message if parts.text is None else parts.text
+    if (_text_of(error) or "")[:PART_BYTES_MAX] == text:
+        return error
+    # Its `__str__` needs something that is not stored.
+    members = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__str__": lambda _: text}
+    return _instance_of(type(kind.__name__, (kind,), members | {_STAND_IN: True}), args, attributes)
+
+
+def _instance_of(kind: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
+    error = kind.__new__(kind, *args)
+    error.args = tuple(args)
+    for name, value in attributes.items():
+        slot = getattr(kind, name, None)
+        if isinstance(slot, MemberDescriptorType | GetSetDescriptorType):
+            with suppress(AttributeError, TypeError):  # it is read-only, or takes no stand-in
+                slot.__set__(error, value)
+        else:
+            vars(error)[name] = value
+    return error
+
+
+def _value_of(part: _Part, what: str, refuse: Refuse) -> Any:
+    shape = decode_shape(part.shape)
+    if shape is not None and shape.lost:
+        fields = json.decode(part.value)
+        return stand_in(what, shape.lost, refuse, class_name=shape.type, fields=fields, text=part.text)
+    try:
+        return restored_value(part.value, shape) if part.error is None else _revived(part.error, what, refuse)
+    except Exception as error:  # the program's classes may raise anything, and the body may never need it
+        return stand_in(what, str(error), refuse, text=None if part.error is None else part.error.message)
+
+
+def _subclasses(base: type[Exception] = Exception) -> Iterator[type[Exception]]:
+    yield base
+    for each in reversed(type.__subclasses__(base)):  # of two with one name, the one that was defined last
+        if _STAND_IN not in vars(each):
+            yield from _subclasses(each)
+
+
+def _class_of(raised: Raised) -> type[Exception]:
+    """The body cannot name a class whose module is not imported, so the nearest base stands for that."""
+    module, name = next(each for each in raised.classes if each[0] in sys.modules)
+    with suppress(ClassMissing):
+        kind = class_named(f"{module}:{name}")
+        if issubclass(kind, Exception):
+            return kind
+    for kind in _subclasses():
+        if (kind.__module__, kind.__qualname__) == (module, name):
+            return kind
+    raise ClassMissing(f"there is no class {module}.{name}")
+
+
+def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> Exception:
+    """Pydantic's exception can only be made by its own function, from the types of its errors."""
+    custom_error = sys.modules["pydantic_core"].PydanticCustomError
+    details = []
+    for each in errors:
+        detail = {"type": each["type"], "loc": tuple(each["loc"]), "input": each.get("input")}
+        detail |= {"ctx": each["ctx"]} if "ctx" in each else {}
+        try:
+            is_same = kind.from_exception_data(title, [detail]).errors()[0]["msg"] == each["msg"]
+        except (KeyError, TypeError):
+            is_same = False
+        details.append(detail if is_same else detail | {"type": custom_error(each["type"], each["msg"])})
+    error: Exception = kind.from_exception_data(title, details)
+    return error
+
+
+def without_parts(raised: Raised) -> Raised:
+    """Return as much of an exception as people need to see."""
+    return replace(raised, classes=(), members=(), parts=NULL)

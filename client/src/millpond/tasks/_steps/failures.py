@@ -1,0 +1,129 @@
+"""Decides when the failure of a step is final: once the body has caught it and gone on (rule J11).
+
+A failure is *held* at first. A later pass gets it too, but if the attempt ends with an error, the step runs
+again. Before any new call, all failures that the body may have seen become final, since that call may undo
+something because of them. In doubt a failure is final, which can cost a retry but never a wrong result.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.passes import Pass
+from millpond.tasks._raised import leaves_of
+from millpond.tasks._steps.errors import what_is_not_kept
+
+WARNINGS_MAX: Final = 1000
+"""How many warnings a process remembers, so that it gives each only once."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class _Raised(NamedTuple):
+    error: BaseException
+    turn: int
+    branch: object
+
+
+FindUnseen = Callable[[list[object]], Iterable[BaseException]]
+"""Given the branches in which failures were raised, returns exceptions that no code has got yet."""
+
+
+class Failures:
+    """The failures that one pass has given to its body. It can be used in any thread."""
+
+    def __init__(self, rules: Pass, task: str) -> None:
+        self._rules = rules
+        self._task = task
+        self._lock = threading.Lock()
+        self._held: dict[str, _Raised] = {}
+        self._cancellations: dict[str, Entry] = {}
+        """They are stored only when they become final. Until then, a function's own outcome counts."""
+        self._final: list[BaseException] = []
+
+    @property
+    def has_open(self) -> bool:
+        return bool(self._held or self._cancellations)
+
+    def note(self, entry: Entry, error: BaseException, branch: object) -> None:
+        """Note that a call raises this exception."""
+        with self._lock:
+            if entry.state == "held":
+                self._held[entry.name] = _Raised(error, entry.turn, branch)
+            else:
+                self._final.append(error)
+
+    def note_cancellation(self, entry: Entry) -> None:
+        with self._lock:
+            self._cancellations[entry.name] = entry
+
+    def held_names(self) -> list[str]:
+        return list(self._held)
+
+    def bind(self, names: Iterable[str], find_unseen: FindUnseen) -> None:
+        """Make final these failures, except those that no code has got, and all cancellations."""
+        with self._lock:
+            held = {name: self._held[name] for name in names if name in self._held}
+            unseen = _with_causes(find_unseen([it.branch for it in held.values()])) if held else set()
+            final = {name for name, it in held.items() if id(leaves_of(it.error)[0]) not in unseen}
+            # A cancellation is only repeated if the failure that may have caused it is.
+            latest = max((entry.turn for entry in self._cancellations.values()), default=0)
+            final |= {name for name, it in self._held.items() if it.turn < latest}
+
+            for name in final:
+                self._final.append(self._held.pop(name).error)
+                self._warn_of_losses(name)
+            self._rules.bind(sorted(final))
+            for entry in self._cancellations.values():
+                self._rules.add(entry)
+            self._cancellations.clear()
+
+    def _warn_of_losses(self, name: str) -> None:
+        entry = self._rules.failures.get(name)
+        if entry is not None and entry.error is not None and (lost := what_is_not_kept(entry.error)):
+            _warn_once(self._task, entry.error.type, lost)
+
+    def has_ended_body(self, error: BaseException) -> bool:
+        """Whether the exception that has left the body is, or has, the failure of a step."""
+        known = {id(leaf) for leaf in _leaves([*(it.error for it in self._held.values()), *self._final])}
+        return not known.isdisjoint(_with_causes([error]))
+
+    def is_final(self, error: BaseException) -> bool:
+        """Whether another attempt would end with this exception too."""
+        final = {id(leaf) for leaf in _leaves(self._final)}
+        return all(id(leaf) in final for leaf in leaves_of(error))
+
+    def fails_at_once(self, error: BaseException) -> None:
+        """Note that another attempt would get this exception too, although a retry by hand may not."""
+        with self._lock:
+            self._final.append(error)
+
+
+def _leaves(errors: Iterable[BaseException]) -> Iterator[BaseException]:
+    return (leaf for error in errors for leaf in leaves_of(error))
+
+
+def _with_causes(errors: Iterable[BaseException]) -> set[int]:
+    """Return the ids of exceptions, of the members of their groups, and of their causes."""
+    found: set[int] = set()
+    left = list(errors)
+    while left:
+        for error in leaves_of(left.pop()):
+            if id(error) not in found and error.__cause__ is not None:
+                left.append(error.__cause__)
+            found.add(id(error))
+    return found
+
+
+@lru_cache(maxsize=WARNINGS_MAX)
+def _warn_once(task: str, kind: str, lost: str) -> None:
+    what = (
+        "task %s has caught the %s of a step. Later passes %s, and a job that needs that stops. "
+        "Read it in the step's function, and raise an exception of your own"
+    )
+    _log.warning(what, task, kind, lost)

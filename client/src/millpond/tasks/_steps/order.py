@@ -1,0 +1,64 @@
+"""Numbers the outcomes of a job in the order in which its body gets them (rule J11)."""
+
+from __future__ import annotations
+
+import threading
+from heapq import heapify, heappop, heappush
+
+from millpond._core.tasks.journal import Journal
+
+
+class Order:
+    """The turns of one pass. It can be used in any thread."""
+
+    def __init__(self, journal: Journal) -> None:
+        entries = journal.steps.values()
+        self._lock = threading.Lock()
+        self._undelivered = {entry.turn for entry in entries if entry.turn}
+        self._lowest = list(self._undelivered)
+        """A heap of the undelivered turns, and of some that were delivered since."""
+        heapify(self._lowest)
+        self._claimed: set[int] = set()
+        """The undelivered turns whose calls are under way."""
+        self._latest = max(self._undelivered, default=0)
+        self.delivered = 0
+        """The latest turn that the body has got."""
+        self.confirmed = max((entry.after for entry in (*entries, *journal.waits.values())), default=0)
+        """An earlier pass has gone on from the outcomes up to this turn."""
+
+    def claim_next(self) -> int:
+        """Return the turn of a new outcome."""
+        with self._lock:
+            self._latest += 1
+            self._undelivered.add(self._latest)
+            self._claimed.add(self._latest)
+            heappush(self._lowest, self._latest)
+            return self._latest
+
+    def claim(self, turn: int) -> None:
+        """Note that the call of a stored outcome is under way."""
+        with self._lock:
+            if turn in self._undelivered:
+                self._claimed.add(turn)
+
+    def is_claimed(self, turn: int) -> bool:
+        return turn in self._claimed
+
+    def deliver(self, turn: int) -> None:
+        with self._lock:
+            self.delivered = max(self.delivered, turn)
+        self.skip(turn)
+
+    def skip(self, turn: int) -> None:
+        """Note that later outcomes need not wait for this one."""
+        with self._lock:
+            self._undelivered.discard(turn)
+            self._claimed.discard(turn)
+
+    @property
+    def next(self) -> int | None:
+        """The lowest turn that the body has not got."""
+        with self._lock:
+            while self._lowest and self._lowest[0] not in self._undelivered:
+                heappop(self._lowest)
+            return self._lowest[0] if self._lowest else None

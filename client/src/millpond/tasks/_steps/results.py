@@ -1,0 +1,101 @@
+"""Turns the outcome of a call into what the body gets: a value, or an exception.
+
+The first pass gets its value from the stored form too, so that all passes get the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
+
+from millpond._core.tasks.journal import Entry
+from millpond._core.typed_json import Json
+from millpond.tasks._raised import JobCancelled, SignalTimeout
+from millpond.tasks._steps.call import Outcome, StepCall
+from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
+from millpond.tasks._steps.errors import revived
+from millpond.tasks._steps.stand_ins import stand_in
+from millpond.tasks._steps.stepper import Stop
+from millpond.tasks._steps.values import ClassMissing, converter_of, decode_shape, restored_value
+
+T = TypeVar("T")
+
+
+def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
+    """Raise the exception of a call that has failed."""
+    entry, error = outcome
+    if (raised := entry.error) is None:
+        return
+    stepper = call.stepper
+    error = error or _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
+    if isinstance(error, JobCancelled):
+        stepper.undoing.note_told(entry.turn, call.branch.task)
+    elif entry.kind == "jobs":  # its timeout stays over, however often the job is attempted
+        stepper.failures.fails_at_once(error)
+    _raise(call, entry, error)
+
+
+def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
+    call.stepper.failures.note(entry, error, call.branch.task)
+    raise error
+
+
+def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
+    try:
+        return decode()
+    except Exception as error:  # the validators of the program's models may raise anything
+        call.stepper.end_unfit(call.name, error)
+
+
+def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:
+    """Return the result of a function, or a stand-in for one that cannot be had."""
+    raise_if_failed(call, outcome)
+    stepper, entry, what = call.stepper, outcome.entry, f"the result of step {call.name!r}"
+
+    def restored() -> Any:
+        shape = decode_shape(entry.shape)
+        if shape is not None and shape.lost:
+            return stand_in(what, shape.lost, stepper.refuse, class_name=shape.type)
+        try:
+            return restored_value(entry.value, shape, converter)
+        except ClassMissing as error:
+            return stand_in(what, str(error), stepper.refuse)
+
+    return _decoded(call, restored)
+
+
+def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
+    """Return the value of a signal or of a message, as the type `kind`."""
+    raise_if_failed(call, outcome)
+    entry = outcome.entry
+    if entry.state == "timed_out":
+        what = f"the signal {call.name!r}" if entry.kind == "signal" else f"a message for {call.name!r}"
+        _raise(call, entry, SignalTimeout(f"{what} has not come in time"))
+    try:
+        converter = converter_of(kind)
+    except TypeError as error:
+        call.stepper.end(Stop("fail", TypeError(f"the result of step {call.name!r}: {error}")))
+    sent = call.stepper.rules.journal.signals[call.name] if entry.kind == "signal" else entry
+    return _decoded(call, lambda: converter.decode(bytes(sent.value)))
+
+
+def of_children(
+    call: StepCall, outcome: Outcome, children: Children, find: FindTask, collects: bool
+) -> list[Any]:
+    """Return the results of children in the order of their calls."""
+    if not has_failed_child(outcome.entry):
+        raise_if_failed(call, outcome)
+    ends = children.ends()
+    failed = next((child for child in ends if child.error is not None), None)
+    if failed is not None and (not collects or outcome.entry.error is not None):
+        error = failure_of(failed)
+        call.stepper.failures.fails_at_once(error)  # the child has had its own retries
+        _raise(call, outcome.entry, error)
+
+    def result_of(child: Entry) -> Any:
+        if child.error is not None:
+            return failure_of(child)
+        task = find(child.task)
+        return (converter_of(Any) if task is None else task.signature.result).decode(bytes(child.value))
+
+    return _decoded(call, lambda: [result_of(child) for child in ends])

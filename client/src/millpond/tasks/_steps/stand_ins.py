@@ -1,0 +1,63 @@
+"""What a body gets in place of a value that is not stored. Any use of it stops the job, and says why.
+
+So a step may return anything as long as the body ignores it, and no body goes on with a wrong value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+from millpond.tasks._steps.values import ClassMissing, class_named
+
+Refuse = Callable[[str], NoReturn]
+"""Ends the pass. It gets a sentence that says what was used."""
+
+_BINARY: Final = "add sub mul matmul truediv floordiv mod divmod pow and or xor lshift rshift".split()
+_USES: Final = (
+    *"eq ne lt le gt ge hash bool int float complex index round neg pos abs invert bytes fspath".split(),
+    *"len iter next reversed contains getitem setitem delitem setattr delattr call".split(),
+    *"enter exit aenter aexit aiter anext await".split(),
+    *_BINARY,
+    *(f"r{name}" for name in _BINARY),
+)
+"""Python looks for these methods in an object's class, and not with `__getattribute__`."""
+
+
+def stand_in(
+    what: str,
+    reason: str,
+    refuse: Refuse,
+    *,
+    class_name: str = "",
+    fields: Mapping[str, Any] | None = None,
+    text: str | None = None,
+) -> Any:
+    """Return the stand-in for `what`. It has these `fields` and this `text`, and passes for an instance of
+    its value's class.
+    """
+    known = dict(fields or {})
+
+    def use(*_given: object, **_named: object) -> NoReturn:
+        refuse(f"the job uses {what}, which is not stored: {reason}")
+
+    def attribute(self: object, name: str) -> Any:
+        if name == "__class__":
+            with suppress(ClassMissing):
+                return class_named(class_name)
+            return type(self)
+        if name in known:
+            return known[name]
+        if name.startswith("__"):  # debuggers and error trackers look for such names in all variables
+            raise AttributeError(name)
+        use()
+
+    def as_text(_self: object, form: str = "") -> str:
+        return use() if text is None else format(text, form)
+
+    members: dict[str, Any] = {f"__{name}__": use for name in _USES}
+    members |= {"__getattribute__": attribute, "__str__": as_text, "__format__": as_text}
+    members["__repr__"] = lambda _self: f"<{what}, which is not stored>"
+    # Functions that are written in C refuse it with the name of its class.
+    return type(what, (), members)()

@@ -1,0 +1,180 @@
+"""Decides when the tasks of a job that wait in steps end their pass.
+
+While other branches run steps, a wait goes on within the pass, and ends on time. When none does, the pass
+ends. A branch that is busy outside steps gets some time first. Nobody can tell whether it is the reader of a
+connection, or is about to ask for the job's signal. So it is cut off, and the job gets further passes at
+growing intervals and with growing patience. No attempt fails for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from millpond.tasks._raised import Suspended
+from millpond.tasks._steps import timers
+from millpond.tasks._steps.activity import Activity
+from millpond.tasks._steps.branches import Busy, busy_branches
+from millpond.tasks._steps.stepper import Stepper
+from millpond.tasks._steps.turns import StartHelper, let_others_run
+
+BRANCH_SECONDS: Final = 10.0
+"""How long a pass that has got further waits for a branch that runs the program's own code outside steps."""
+LIBRARY_SECONDS: Final = 0.2
+"""How long it waits for any other, such as the reader of a connection."""
+PATIENCE_SHARE: Final = 0.1
+"""Later passes wait for this share of the time that the job has waited."""
+LOOK_AGAIN_MS: Final = 5000
+LOOK_AGAIN_FACTOR: Final = 3
+"""A pass that cuts off a branch is followed after this many times the wait so far, or the time above."""
+NEWS_SECONDS: Final = 1.0
+"""How often a pass that goes on asks the job's owner for signals, messages and children."""
+POLL_SECONDS: Final = 0.01
+
+_log: Final = logging.getLogger("millpond")
+
+
+async def until_idle(activity: Activity, seconds: float | None = None) -> None:
+    """Wait until no call is active, or for this time."""
+    loop, idle = asyncio.get_running_loop(), asyncio.Event()
+
+    def on_idle() -> None:
+        with suppress(RuntimeError):  # a thread has outlived the loop
+            loop.call_soon_threadsafe(idle.set)
+
+    timer = None if seconds is None else loop.call_later(seconds, idle.set)
+    try:
+        with activity.listening(on_idle):
+            await idle.wait()
+    finally:
+        if timer is not None:
+            timer.cancel()
+
+
+class Suspension:
+    """The waiting calls of one pass on one event loop."""
+
+    def __init__(self, job: object, stepper: Stepper, start: StartHelper) -> None:
+        self._job = job
+        self._stepper = stepper
+        self._start = start
+        self._waiting: dict[asyncio.Future[None], str | None] = {}
+        """The name of each wait. None stands for a call that gives way to another pass."""
+        self._tasks: dict[str, asyncio.Task[Any]] = {}
+        self._helper: asyncio.Task[None] | None = None
+        self._asked_at = time.monotonic()
+
+    async def wait(self, name: str, task: asyncio.Task[Any]) -> None:
+        """Return when a wait is worth another look. Raises Suspended."""
+        self._tasks[name] = task
+        try:
+            await self._park(name)
+        finally:
+            del self._tasks[name]
+
+    async def give_way(self) -> None:
+        """Raise Suspended when no other call is active."""
+        await self._park(None)
+
+    async def _park(self, name: str | None) -> None:
+        if self._stepper.has_ended:
+            self._stepper.raise_suspended()
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[future] = name
+        if self._helper is None or self._helper.done():
+            self._helper = self._start(self._watch())
+        try:
+            with self._stepper.activity.waiting():
+                await future
+        finally:
+            del self._waiting[future]
+        if self._stepper.has_ended:
+            self._stepper.raise_suspended()
+
+    async def _watch(self) -> None:
+        try:
+            with suppress(Suspended):
+                await self._watch_until_idle()
+        finally:  # each call then sees that the pass has ended
+            for future in self._waiting:
+                if not future.done():
+                    future.set_result(None)
+
+    async def _watch_until_idle(self) -> None:
+        stepper, activity = self._stepper, self._stepper.activity
+        changes, quiet_since = -1, 0.0
+        while True:
+            await let_others_run()
+            if not self._waiting or stepper.has_ended:
+                return
+            if self._wake_those_that_may_be_over():
+                continue
+            if activity.active:
+                await self._keep_up(shows_waits=True)
+                await until_idle(activity, self._seconds_to_next_look())
+                continue
+            if None in self._waiting.values():
+                stepper.suspend(look_again_ms=0)
+
+            if changes != activity.changes:
+                changes, quiet_since = activity.changes, time.monotonic()
+            busy = await busy_branches(self._job, stepper.surroundings.package)
+            if activity.active or changes != activity.changes or not self._waiting:
+                continue
+            self._suspend_unless_patient(busy, time.monotonic() - quiet_since)
+            await self._keep_up(shows_waits=False)
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _wake_those_that_may_be_over(self) -> bool:
+        rules, now_ms = self._stepper.rules, self._stepper.now_ms()
+        has_woken = False
+        for future, name in self._waiting.items():
+            if name is not None and not future.done() and rules.may_be_over(name, now_ms):
+                future.set_result(None)
+                has_woken = True
+        return has_woken
+
+    def _seconds_to_next_look(self) -> float:
+        now_ms = self._stepper.now_ms()
+        ends = [(it.wake_ms - now_ms) / 1000 for it in list(self._stepper.rules.waits.values()) if it.wake_ms]
+        return max(POLL_SECONDS, min([NEWS_SECONDS, *ends]))
+
+    async def _keep_up(self, *, shows_waits: bool) -> None:
+        """Learn what has happened to the job. `shows_waits`: first store the starts of waits at once."""
+        rules = self._stepper.rules
+        has_new_wait = shows_waits and any(entry.state == "waiting" for entry in rules.pending[:])
+        if has_new_wait or time.monotonic() - self._asked_at >= NEWS_SECONDS:
+            await self._stepper.aask(rules.refresh)
+            self._asked_at = time.monotonic()
+
+    def _suspend_unless_patient(self, busy: Busy, quiet_s: float) -> None:
+        stepper = self._stepper
+        awaits_people = any(it.kind in ("signal", "message") for it in list(stepper.rules.waits.values()))
+        # A task at a lock may wait for a branch that sleeps, and then has its turn in the next pass.
+        branch = busy.any if awaits_people else busy.beside_locks
+        if branch is None:
+            self._warn_of_timers()
+            stepper.suspend()
+        if stepper.surroundings.is_worker_stopping():
+            stepper.suspend(look_again_ms=0)
+
+        waited_ms = stepper.rules.waited_ms(stepper.now_ms())
+        patience_s = BRANCH_SECONDS if busy.of_program is not None and stepper.has_news else LIBRARY_SECONDS
+        if stepper.session.has_real_time:
+            patience_s = max(patience_s, PATIENCE_SHARE * waited_ms / 1000)
+        if quiet_s >= stepper.patience_s(patience_s):
+            if busy.of_program is not None and stepper.has_news:
+                what = "job %s cuts off a branch that is busy outside steps: %s"
+                _log.warning(what, stepper.call.id, busy.of_program)
+            self._warn_of_timers()
+            stepper.suspend(max(LOOK_AGAIN_MS, LOOK_AGAIN_FACTOR * waited_ms))
+
+    def _warn_of_timers(self) -> None:
+        for name, task in self._tasks.items() if self._stepper.has_news else ():
+            if timers.has_running_timer(task):
+                what = "job %s waits in step %r within asyncio's timeout, which ends with the pass"
+                _log.warning(what, self._stepper.call.id, name)
+                return

@@ -1,0 +1,136 @@
+"""A call of a step in a thread. Implements `call.Branch` with methods that block.
+
+Threads run in no order that could be repeated, so each gets its outcome as soon as that is there.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from typing import Any, Final, TypeVar
+
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.journal import Cancellation, Entry
+from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._steps.call import Function, Ran
+from millpond.tasks._steps.stepper import Stepper
+
+T = TypeVar("T")
+
+QUIET_SECONDS: Final = 0.05
+"""A thread that has to wait ends the pass when no other thread has begun a step for this long."""
+LOOK_SECONDS: Final = 1.0
+"""How often it asks the job's owner for news while other threads keep the pass going."""
+
+
+def blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Run the coroutine of a call whose branch is a `ThreadBranch`."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a thread blocks, and never suspends")
+
+
+def run_plain(function: Function, step: RunningStep) -> Ran:
+    """Call a plain function in this thread. Nothing interrupts it, so its timeout only tells it to stop."""
+    token = running_step.set(step)
+    step.start_clock(function.timeout_s)
+    try:
+        return Ran(function.run())
+    except BaseException as error:  # the call decides what it means
+        return Ran(error=error)
+    finally:
+        step.stop_clock()
+        running_step.reset(token)
+
+
+class ThreadBranch:
+    """One call in the current thread."""
+
+    task = None
+
+    def __init__(self, stepper: Stepper) -> None:
+        self._stepper = stepper
+        if threading.get_ident() != stepper.surroundings.body_thread:
+            stepper.has_threads = True
+
+    async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+        return self._stepper.ask(work)
+
+    async def run(self, function: Function, step: RunningStep) -> Ran:
+        return run_plain(function, step)
+
+    def raise_cancellation(self) -> None:
+        pass  # nothing cancels a thread
+
+    def is_cancellation(self, _error: BaseException) -> bool:
+        return False
+
+    async def let_failures_spread(self) -> None:
+        pass  # nobody can tell when a thread has got an exception
+
+    def unseen_errors(self, _branches: list[object]) -> Iterable[BaseException]:
+        return ()
+
+    @asynccontextmanager
+    async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:
+        yield turn
+
+    @asynccontextmanager
+    async def new_turn(self, _at_ms: int, *, overlaps: bool) -> AsyncIterator[int]:
+        with self._stepper.settling:  # so that two threads do not take the same message
+            yield self._stepper.order.claim_next()
+
+    async def until_worth_a_look(self, name: str) -> None:
+        stepper = self._stepper
+        if not self._may_block():
+            stepper.suspend()
+        patience_s = QUIET_SECONDS
+        if stepper.call.has_threads:  # an earlier pass has ended too soon for one of them
+            patience_s = stepper.patience_s(max(patience_s, stepper.rules.waited_ms(stepper.now_ms()) / 1000))
+        self._block(patience_s, lambda: stepper.rules.may_be_over(name, stepper.now_ms()))
+
+    async def give_way(self) -> None:
+        if self._may_block():
+            self._block(0.0, lambda: False, look_again_ms=0)
+        self._stepper.suspend(look_again_ms=0)
+
+    def _may_block(self) -> bool:
+        """Whether other threads may go on meanwhile. The thread of an event loop must not block."""
+        asyncio = sys.modules.get("asyncio")
+        has_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - documented
+        return self._stepper.has_threads and not has_loop
+
+    def _block(
+        self, patience_s: float, is_over: Callable[[], bool], look_again_ms: int | None = None
+    ) -> None:
+        stepper, activity = self._stepper, self._stepper.activity
+        changes = -1
+        quiet_since = looked_at = time.monotonic()
+        with activity.waiting():
+            while not is_over():
+                now = time.monotonic()
+                if stepper.has_ended:
+                    stepper.raise_suspended()
+                if activity.active or changes != activity.changes:
+                    changes, quiet_since = activity.changes, now
+                elif now - quiet_since >= patience_s:
+                    stepper.suspend(look_again_ms)
+                if now - looked_at >= LOOK_SECONDS:
+                    stepper.ask(stepper.rules.refresh)
+                    looked_at = time.monotonic()
+                time.sleep(QUIET_SECONDS / 5)
+
+    async def describe_cancellation(self) -> Cancellation:
+        raise AssertionError("nothing cancels a thread")
+
+    async def turn_of_cancellation(self, _turn: int) -> None:
+        raise AssertionError("nothing cancels a thread")
+
+    async def repeat_cancellation(self, _entry: Entry) -> None:
+        pass  # the step was called in a coroutine then

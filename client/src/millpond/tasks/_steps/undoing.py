@@ -1,0 +1,45 @@
+"""Decides which calls of a job that is cancelled gracefully raise JobCancelled (rule J13).
+
+The first call does, and so does every call that was under way then. Each other asyncio task that had called
+a step before gets it at its next call. All further calls undo steps, and run as usual.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import WeakSet
+
+from millpond.tasks._raised import JobCancelled, leaves_of
+
+
+class Undoing:
+    """Which branches of one pass have been told of the job's cancellation."""
+
+    def __init__(self, body_task: object) -> None:
+        self._body_task = body_task
+        self._told_turn: int | None = None
+        """The turn of the first JobCancelled."""
+        self._untold = WeakSet[Any]()
+
+    @property
+    def has_told(self) -> bool:
+        return self._told_turn is not None
+
+    def note_call(self, task: object) -> None:
+        """Note a call in this asyncio task, or with None in a thread."""
+        if not self.has_told and task is not None and task is not self._body_task:
+            self._untold.add(task)
+
+    def note_told(self, turn: int, task: object) -> None:
+        self._told_turn = min(turn, self._told_turn or turn)
+        if task is not None:
+            self._untold.discard(task)
+
+    def must_tell(self, after: int, task: object, handled: BaseException | None) -> bool:
+        """`after`: the latest turn that the body had got when the call began, maybe in an earlier pass.
+        `handled`: the exception in whose `except` block the call is made.
+        """
+        if self._told_turn is None or after < self._told_turn:
+            return True
+        has_caught = handled is not None and any(isinstance(it, JobCancelled) for it in leaves_of(handled))
+        return task is not None and task in self._untold and not has_caught
