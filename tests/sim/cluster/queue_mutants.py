@@ -57,11 +57,11 @@ def _gives_back_at_once(self: Any, worker: str, _now: float) -> None:
     self.leave(worker, 0)
 
 
-def _counts_what_is_given_back(self: Any, records: Any, tried: Any) -> None:
-    _give_back(self, records, tried._replace(failures=tried.failures + 1))
+def _counts_what_is_given_back(self: Any, records: Any, tried: Any, due_ms: int) -> Any:
+    return _released(self, records, tried._replace(failures=tried.failures + 1), due_ms)
 
 
-_give_back: Final[Callable[..., None]] = Outcomes.give_back
+_released: Final[Callable[..., Any]] = Outcomes._released
 
 
 def _settles_one_more(self: Any, records: Any, **how: Any) -> None:
@@ -147,7 +147,7 @@ MUTANTS: Final = (
     _mutant(
         "what is given back counts as a failure (rule Q4)",
         Outcomes,
-        "give_back",
+        "_released",
         _counts_what_is_given_back,
         ("charged",),
         story=leaders_die,
