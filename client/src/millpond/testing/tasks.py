@@ -371,6 +371,7 @@ class _MemorySession(Session):
             running = asyncio.Task(body.run_async(task, job, call.arguments))
             if (await asyncio.wait([running], timeout=task.settings.time_limit))[0]:
                 return running.result()
+            job.is_stopped = True
             running.cancel()
             return body.time_limit_ending(task)._replace(started_ms=(await running).started_ms)
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Literal, TypeAlias
 
 from msgspec import Raw, Struct, json
+from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, encode
 from millpond.wire.errors import InvalidRequest
@@ -90,7 +91,9 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     cancellation: Cancellation | None = None
     """Such a failure replaces an outcome that was stored, and that the body has never got."""
     has_result: bool = False
-    """For a `held` timeout: the function has returned `value`, which counts unless the body goes on."""
+    """For a held timeout or cancellation: the function has returned `value`, which counts unless the body
+    goes on.
+    """
     tries: int = 0
     """For a function: how many of its tries have failed. For children: the job's number of retries by hand
     when they were last started.
@@ -106,6 +109,16 @@ class Entry(Struct, frozen=True, omit_defaults=True):
 
 
 decode_slot: Final = json.Decoder(list[Entry]).decode
+
+
+def final_of(held: Entry) -> Entry:
+    """Return a held failure as an outcome."""
+    return replace(held, state="failed", value=NULL, shape=NULL, has_result=False)
+
+
+def result_of(held: Entry) -> Entry:
+    """Return the outcome of a function that has returned too late, if the body has not gone on from that."""
+    return replace(held, state="done", error=None, cancellation=None, has_result=False)
 
 
 def journal_too_large() -> InvalidRequest:

@@ -22,8 +22,10 @@ from millpond._core.tasks.journal import (
     Journal,
     Kind,
     digest_of,
+    final_of,
     first_slot_of,
     journal_too_large,
+    result_of,
 )
 from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
 from millpond._core.tasks.released.journals import close_signal, fence_released_pass, import_journal
@@ -247,13 +249,13 @@ class Pass:
         """Make these failures final, since the body has gone on from them."""
         for name in names:
             if (held := self.failures.get(name)) is not None:
-                self.add(replace(held, state="failed", value=NULL, shape=NULL, has_result=False))
+                self.add(final_of(held))
 
     def end_failures(self) -> None:
         """Note that the attempt has ended. The steps whose failures are not final run again in the next."""
         for held in list(self.failures.values()):
             if held.has_result:
-                self.add(replace(held, state="done", error=None, has_result=False))
+                self.add(result_of(held))
             else:
                 self.add(replace(held, state="tried", turn=0))
 

@@ -78,13 +78,13 @@ def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
 
 def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
     busy = Busy()
-    awaited = {future for task in branches for future in _awaited_by(task)}
+    awaited = {future for task in branches for future in awaited_by(task)}
     for task in branches:
         frames = _frames_of(task)
         places = {frame.f_code.co_qualname for frame in frames}
         waiter = getattr(task, "_fut_waiter", None)
         is_blocked = waiter is not None and not waiter.done()
-        if is_blocked and (places & _JOINS or all(it.done() or it in branches for it in _awaited_by(task))):
+        if is_blocked and (places & _JOINS or all(it.done() or it in branches for it in awaited_by(task))):
             continue
 
         own = [frame for frame in frames if _is_of_program(frame, package)]
@@ -104,9 +104,14 @@ def _is_of_program(frame: FrameType, package: str) -> bool:
 
 def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
     """Return the exceptions of ended branches that nobody has got yet, as in a `gather` that returns them."""
-    futures = [*failed, *(it for task in _branches_of([job])[id(job)] for it in _awaited_by(task))]
+    futures = [*failed, *(it for task in tasks_of(job) for it in awaited_by(task))]
     unseen = [it for it in futures if it.done() and getattr(it, "_log_traceback", False)]
     return [error for it in unseen if (error := getattr(it, "_exception", None)) is not None]
+
+
+def tasks_of(job: object) -> set[asyncio.Task[Any]]:
+    """Return the branches of a job on the running loop."""
+    return _branches_of([job])[id(job)]
 
 
 def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
@@ -132,7 +137,7 @@ def _frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
     return frames
 
 
-def _awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
+def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
     """Yield the futures behind the `gather`, `wait` or `wait_for` at which a task is."""
     left = [getattr(task, "_fut_waiter", None)]
     for frame in _frames_of(task)[-1:]:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -23,7 +22,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import VALUE_BYTES_MAX, encode
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised
+from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised, result_of
 from millpond._core.typed_json import Json
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
@@ -77,6 +76,10 @@ class Branch(Protocol):
     async def run(self, function: Function, step: RunningStep) -> Ran:
         """Run a function to its end, as `ask` does a rule. A coroutine gets the cancellation itself."""
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether a cancellation is kept."""
+
     def raise_cancellation(self) -> None:
         """Raise the cancellation that was kept, if any."""
 
@@ -125,6 +128,8 @@ class StepCall:
         self._started_ms = stepper.now_ms()
         self._turn = 0
         """The turn that this call has claimed, and not delivered."""
+        self._unseen_result: StoredValue | None = None
+        """What a function has returned after its call was cancelled."""
         self._had_company = stepper.activity.open > 0
         self._number = stepper.activity.begun + 1
 
@@ -162,9 +167,7 @@ class StepCall:
         self._turn = known.turn
         self.stepper.order.claim(known.turn)
         if known.cancellation is not None:
-            await self.branch.repeat_cancellation(known)
-            self.stepper.check()
-            self.stepper.end_unfit(self.name, "the step was cancelled, and now nothing cancels it")
+            return await self._repeat_cancellation(known)
         try:
             self.branch.raise_cancellation()
             return await self._deliver(Outcome(known))
@@ -172,6 +175,20 @@ class StepCall:
             if self.branch.is_cancellation(error):
                 await self._after_cancelled_repeat(known)
             raise
+
+    async def _repeat_cancellation(self, known: Entry) -> Outcome:
+        stepper = self.stepper
+        try:
+            await self.branch.repeat_cancellation(known)
+        except BaseException:  # the cancellation, which is final once the body goes on
+            if known.state == "held":
+                stepper.failures.note_cancellation(known)
+            raise
+        stepper.check()
+        if not known.has_result:
+            stepper.end_unfit(self.name, "the step was cancelled, and now nothing cancels it")
+        self._rules.add(result := result_of(known))
+        return Outcome(result)
 
     async def _after_cancelled_repeat(self, known: Entry) -> None:
         # The body gets a wait's outcome before that is stored, and a function's result after.
@@ -222,19 +239,28 @@ class StepCall:
     def _entry(self, state: Any, **facts: Any) -> Entry:
         return Entry(self.name, state, self.stepper.now_ms(), self._kind, self._started_ms, **facts)
 
+    @property
+    def _is_cancelled_by_body(self) -> bool:
+        """A cancellation that follows from the end of the pass is no outcome."""
+        return not (self.stepper.has_ended or self.stepper.surroundings.is_cancelled())
+
     async def _note_cancellation(self) -> None:
-        """Cancellations that follow from the end of the pass are no outcomes."""
         stepper, unseen_turn = self.stepper, self._turn
-        if stepper.has_ended:
+        if not self._is_cancelled_by_body:
+            if self._unseen_result is not None:
+                await self._store_result(self._unseen_result)
             return
         self._rules.waits.pop(self.name, None)
         error = Raised("CancelledError", "the body has cancelled this call")
-        entry = self._stamped(self._entry("failed", error=error))
+        entry = self._stamped(self._entry("held", error=error))
+        entry = replace(entry, cancellation=await self.branch.describe_cancellation())
+        if self._unseen_result is not None:
+            self._rules.add(replace(entry, has_result=True, **self._unseen_result._asdict()))
         # It is noted before the other turn is given up, so that no later call is stored without it.
-        after_ms = round(1000 * (time.monotonic() - stepper.began_at))
-        cancellation = replace(await self.branch.describe_cancellation(), after_ms=after_ms)
-        stepper.failures.note_cancellation(replace(entry, cancellation=cancellation))
+        stepper.failures.note_cancellation(entry)
         stepper.order.skip(unseen_turn)
+        if self._unseen_result is not None:
+            await self.branch.ask(self._rules.flush)
         await self.branch.turn_of_cancellation(entry.turn)
         stepper.order.deliver(entry.turn)
 
@@ -365,11 +391,18 @@ class StepCall:
             return StoredValue(Raw(b"null"), Raw(encode(lost_value(result, str(error)))))
         return stored
 
-    async def _succeed(self, stored: StoredValue) -> Outcome:
+    async def _store_result(self, stored: StoredValue) -> Entry:
         entry = self._stamped(self._entry("done", **stored._asdict()))
         self._rules.add(entry)
         await self.branch.ask(self._rules.flush)
         self.stepper.has_advanced = True
+        return entry
+
+    async def _succeed(self, stored: StoredValue) -> Outcome:
+        if self.branch.is_cancelled:
+            self._unseen_result = stored
+            self.branch.raise_cancellation()
+        entry = await self._store_result(stored)
         self.branch.raise_cancellation()
         first = self._rules.journal.steps[self.name]  # an earlier delivery may have been quicker
         return await self._deliver(Outcome(replace(first, turn=entry.turn, overlaps=entry.overlaps)))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from contextvars import Context, copy_context
@@ -20,7 +19,7 @@ from millpond.tasks._steps.call import Function, Ran, step_timeout
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.suspension import Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
-from millpond.tasks._steps.turns import Turns, let_others_run
+from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
 
 T = TypeVar("T")
 
@@ -38,9 +37,11 @@ class OnLoop:
 
     def __init__(self, job: object, stepper: Stepper) -> None:
         self.job = job
+        self.began_at = loop_time()
         self.tasks = Tasks("steps")
         self.turns = Turns(job, stepper, self._start_helper)
         self.suspension = Suspension(job, stepper, self._start_helper)
+        self.timers = timers.Timers(job)
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.callers: set[asyncio.Task[Any]] = set()
         """The tasks that run a step's function."""
@@ -94,6 +95,10 @@ class TaskBranch:
     def raise_cancellation(self) -> None:
         if self._cancellation is not None:
             raise self._cancellation
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self._cancellation is not None
 
     def is_cancellation(self, error: BaseException) -> bool:
         return isinstance(error, asyncio.CancelledError)
@@ -182,14 +187,14 @@ class TaskBranch:
 
     # --- cancellations ----------------------------------------------------------------------------------
 
-    def _timers(self) -> Awaitable[dict[str, asyncio.Timeout]]:
-        body = self._stepper.surroundings.body_task
-        return self._to_its_end(timers.around(self.task, body if isinstance(body, asyncio.Task) else None))
+    def _timers(self) -> Awaitable[dict[str, timers.Timer]]:
+        return self._to_its_end(self._on_loop.timers.around(self.task))
 
     async def describe_cancellation(self) -> Cancellation:
         is_from_function = not self.task.cancelling()
+        after_ms = round(1000 * (loop_time() - self._on_loop.began_at))
         expired = tuple(name for name, timer in (await self._timers()).items() if timer.expired())
-        return Cancellation(timers=expired, is_from_function=is_from_function)
+        return Cancellation(after_ms, expired, is_from_function)
 
     async def turn_of_cancellation(self, turn: int) -> None:
         await self._to_its_end(self._on_loop.turns.enter(turn))
@@ -205,8 +210,8 @@ class TaskBranch:
                 self._cancellation = self._cancellation or asyncio.CancelledError()
             if self._cancellation is None:
                 timers.expire(await self._timers(), cancellation.timers)
-            until = time.monotonic() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
-            while self._cancellation is None and not stepper.has_ended and time.monotonic() < until:  # noqa: ASYNC110 - any thread may end the pass
+            until = loop_time() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
+            while self._cancellation is None and not stepper.has_ended and loop_time() < until:  # noqa: ASYNC110 - any thread may end the pass
                 await asyncio.sleep(POLL_SECONDS)
             self.raise_cancellation()
         finally:

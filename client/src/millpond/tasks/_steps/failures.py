@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.journal import Entry, final_of
 from millpond._core.tasks.passes import Pass
 from millpond.tasks._raised import leaves_of
 from millpond.tasks._steps.errors import what_is_not_kept
@@ -43,7 +43,7 @@ class Failures:
         self._lock = threading.Lock()
         self._held: dict[str, _Raised] = {}
         self._cancellations: dict[str, Entry] = {}
-        """They are stored only when they become final. Until then, a function's own outcome counts."""
+        """Unless its function has returned a result, one is stored only when it becomes final."""
         self._final: list[BaseException] = []
 
     @property
@@ -80,7 +80,7 @@ class Failures:
                 self._warn_of_losses(name)
             self._rules.bind(sorted(final))
             for entry in self._cancellations.values():
-                self._rules.add(entry)
+                self._rules.add(final_of(entry))
             self._cancellations.clear()
 
     def _warn_of_losses(self, name: str) -> None:

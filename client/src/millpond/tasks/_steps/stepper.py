@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
@@ -93,7 +92,6 @@ class Stepper:
         self.undoing = Undoing(surroundings.body_task)
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
-        self.began_at = time.monotonic()
         self.stop: Stop | None = None
         self.is_over = False
         """Whether the body has ended. Branches that it has left behind begin no step."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import suppress
 from typing import Any, Final
 
@@ -19,7 +18,7 @@ from millpond.tasks._steps import timers
 from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.branches import Busy, busy_branches
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.turns import StartHelper, let_others_run
+from millpond.tasks._steps.turns import StartHelper, let_others_run, loop_time
 
 BRANCH_SECONDS: Final = 10.0
 """How long a pass that has got further waits for a branch that runs the program's own code outside steps."""
@@ -65,7 +64,7 @@ class Suspension:
         """The name of each wait. None stands for a call that gives way to another pass."""
         self._tasks: dict[str, asyncio.Task[Any]] = {}
         self._helper: asyncio.Task[None] | None = None
-        self._asked_at = time.monotonic()
+        self._asked_at = loop_time()
 
     async def wait(self, name: str, task: asyncio.Task[Any]) -> None:
         """Return when a wait is worth another look. Raises Suspended."""
@@ -77,15 +76,17 @@ class Suspension:
 
     async def give_way(self) -> None:
         """Raise Suspended when no other call is active."""
-        await self._park(None)
+        while True:
+            await self._park(None)
 
     async def _park(self, name: str | None) -> None:
         if self._stepper.has_ended:
             self._stepper.raise_suspended()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[future] = name
-        if self._helper is None or self._helper.done():
+        if self._helper is None:
             self._helper = self._start(self._watch())
+            self._helper.add_done_callback(self._wake_all)
         try:
             with self._stepper.activity.waiting():
                 await future
@@ -95,13 +96,15 @@ class Suspension:
             self._stepper.raise_suspended()
 
     async def _watch(self) -> None:
-        try:
-            with suppress(Suspended):
-                await self._watch_until_idle()
-        finally:  # each call then sees that the pass has ended
-            for future in self._waiting:
-                if not future.done():
-                    future.set_result(None)
+        with suppress(Suspended):
+            await self._watch_until_idle()
+
+    def _wake_all(self, _helper: object) -> None:
+        """Each call then sees that the pass has ended, or else waits again."""
+        self._helper = None
+        for future in self._waiting:
+            if not future.done():
+                future.set_result(None)
 
     async def _watch_until_idle(self) -> None:
         stepper, activity = self._stepper, self._stepper.activity
@@ -120,11 +123,11 @@ class Suspension:
                 stepper.suspend(look_again_ms=0)
 
             if changes != activity.changes:
-                changes, quiet_since = activity.changes, time.monotonic()
+                changes, quiet_since = activity.changes, loop_time()
             busy = await busy_branches(self._job, stepper.surroundings.package)
             if activity.active or changes != activity.changes or not self._waiting:
                 continue
-            self._suspend_unless_patient(busy, time.monotonic() - quiet_since)
+            self._suspend_unless_patient(busy, loop_time() - quiet_since)
             await self._keep_up(shows_waits=False)
             await asyncio.sleep(POLL_SECONDS)
 
@@ -146,9 +149,9 @@ class Suspension:
         """Learn what has happened to the job. `shows_waits`: first store the starts of waits at once."""
         rules = self._stepper.rules
         has_new_wait = shows_waits and any(entry.state == "waiting" for entry in rules.pending[:])
-        if has_new_wait or time.monotonic() - self._asked_at >= NEWS_SECONDS:
+        if has_new_wait or loop_time() - self._asked_at >= NEWS_SECONDS:
             await self._stepper.aask(rules.refresh)
-            self._asked_at = time.monotonic()
+            self._asked_at = loop_time()
 
     def _suspend_unless_patient(self, busy: Busy, quiet_s: float) -> None:
         stepper = self._stepper

@@ -5,6 +5,7 @@ Threads run in no order that could be repeated, so each gets its outcome as soon
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 import time
@@ -22,6 +23,8 @@ T = TypeVar("T")
 
 QUIET_SECONDS: Final = 0.05
 """A thread that has to wait ends the pass when no other thread has begun a step for this long."""
+SECONDS_IN_TESTS: Final = 1.0
+"""The most that it waits for them where the job's waits take no time."""
 LOOK_SECONDS: Final = 1.0
 """How often it asks the job's owner for news while other threads keep the pass going."""
 
@@ -53,6 +56,7 @@ class ThreadBranch:
     """One call in the current thread."""
 
     task = None
+    is_cancelled = False
 
     def __init__(self, stepper: Stepper) -> None:
         self._stepper = stepper
@@ -92,7 +96,9 @@ class ThreadBranch:
             stepper.suspend()
         patience_s = QUIET_SECONDS
         if stepper.call.has_threads:  # an earlier pass has ended too soon for one of them
-            patience_s = stepper.patience_s(max(patience_s, stepper.rules.waited_ms(stepper.now_ms()) / 1000))
+            waited_s = stepper.rules.waited_ms(stepper.now_ms()) / 1000
+            longest_s = math.inf if stepper.session.has_real_time else SECONDS_IN_TESTS
+            patience_s = stepper.patience_s(min(max(patience_s, waited_s), longest_s))
         self._block(patience_s, lambda: stepper.rules.may_be_over(name, stepper.now_ms()))
 
     async def give_way(self) -> None:

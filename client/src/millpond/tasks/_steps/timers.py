@@ -1,6 +1,6 @@
-"""Finds the `asyncio.timeout` blocks that a task is in, by looking into its frames.
+"""Finds the timeouts of asyncio that a task is in, by looking into its frames and those of its parents.
 
-A later pass lets the same block expire at once that has cancelled a step before. If that block is not found,
+A later pass lets the same timeout expire at once that has cancelled a step before. If that one is not found,
 the pass waits until it expires by itself.
 """
 
@@ -12,26 +12,63 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from types import MethodType
-from typing import Any
+from typing import Any, Protocol
+
+from millpond.tasks._steps.branches import awaited_by, tasks_of
+
+Task = asyncio.Task[Any]
 
 
-def around(
-    task: asyncio.Task[Any], body: asyncio.Task[Any] | None
-) -> asyncio.Future[dict[str, asyncio.Timeout]]:
-    """Name the timeouts of a task and of the body's own. Their frames can only be read while they wait."""
-    found: asyncio.Future[dict[str, asyncio.Timeout]] = task.get_loop().create_future()
+class Timer(Protocol):
+    """The part of `asyncio.Timeout` that a pass needs."""
 
-    def look() -> None:
-        timers = dict(_named_timers(task))
-        if body is not None and body is not task and body.get_loop() is task.get_loop():
-            timers |= {f"body/{name}": timer for name, timer in _named_timers(body)}
-        found.set_result(timers)
+    def expired(self) -> bool: ...
 
-    task.get_loop().call_soon(look)
-    return found
+    def reschedule(self, when: float) -> None: ...
 
 
-def expire(timers: dict[str, asyncio.Timeout], names: Iterable[str]) -> None:
+class _OldWaitFor:
+    """`asyncio.wait_for` of Python 3.11, which has no `Timeout`. Its timer ends this future."""
+
+    def __init__(self, waiter: asyncio.Future[None]) -> None:
+        self._waiter = waiter
+
+    def expired(self) -> bool:
+        return self._waiter.done() and not self._waiter.cancelled()
+
+    def reschedule(self, _when: float) -> None:
+        if not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+class Timers:
+    """Finds the timeouts of one job on one loop. Frames can only be read while their tasks wait."""
+
+    def __init__(self, job: object) -> None:
+        self._job = job
+        self._asked: list[tuple[Task, asyncio.Future[dict[str, Timer]]]] = []
+
+    def around(self, task: Task) -> asyncio.Future[dict[str, Timer]]:
+        """Name the timeouts that can cancel a task. Tasks that ask together share one search."""
+        loop = task.get_loop()
+        if not self._asked:
+            loop.call_soon(self._answer)
+        self._asked.append((task, found := loop.create_future()))
+        return found
+
+    def _answer(self) -> None:
+        asked, self._asked = self._asked, []
+        parents = {child: task for task in tasks_of(self._job) for child in _children_of(task)}
+        for task, found in asked:
+            line: list[Task] = [task]
+            while line[-1] in parents and parents[line[-1]] not in line:
+                line.append(parents[line[-1]])
+            found.set_result(
+                {f"{up}/{name}": it for up, each in enumerate(line) for name, it in _timers_of(each)}
+            )
+
+
+def expire(timers: dict[str, Timer], names: Iterable[str]) -> None:
     """Let these timeouts expire now."""
     for name in names:
         if name in timers:
@@ -39,21 +76,51 @@ def expire(timers: dict[str, asyncio.Timeout], names: Iterable[str]) -> None:
                 timers[name].reschedule(asyncio.get_running_loop().time())
 
 
-def has_running_timer(task: asyncio.Task[Any]) -> bool:
+def has_running_timer(task: Task) -> bool:
     """Whether a task that waits is in a block whose time is running."""
-    return any(timer.when() is not None and "[active]" in repr(timer) for _, timer in _named_timers(task))
+    blocks = (timer for _, timer in _timers_of(task) if isinstance(timer, asyncio.Timeout))
+    return any(timer.when() is not None and "[active]" in repr(timer) for timer in blocks)
 
 
-def _named_timers(task: asyncio.Task[Any]) -> Iterator[tuple[str, asyncio.Timeout]]:
+def _coroutines_of(task: Task) -> Iterator[Any]:
+    coroutine: Any = task.get_coro()
+    while getattr(coroutine, "cr_frame", None) is not None:
+        yield coroutine
+        coroutine = coroutine.cr_await
+
+
+def _held_by(coroutine: Any) -> Iterator[object]:
+    """Yield a coroutine's variables and context managers, of which a block may hold only a method."""
+    return (it.__self__ if type(it) is MethodType else it for it in gc.get_referents(coroutine))
+
+
+def _variables_of_old_wait_for(coroutine: Any) -> dict[str, Any]:
+    is_wait_for = coroutine.cr_code is asyncio.wait_for.__code__
+    return (
+        dict(coroutine.cr_frame.f_locals) if is_wait_for and "waiter" in coroutine.cr_code.co_varnames else {}
+    )
+
+
+def _children_of(task: Task) -> Iterator[object]:
+    """Yield the tasks to which a cancellation of this one may spread."""
+    yield from awaited_by(task)
+    for coroutine in _coroutines_of(task):
+        yield _variables_of_old_wait_for(coroutine).get("fut")
+        for held in _held_by(coroutine):
+            if type(held) is asyncio.TaskGroup and getattr(held, "_parent_task", None) is task:
+                yield from getattr(held, "_tasks", ())
+
+
+def _timers_of(task: Task) -> Iterator[tuple[str, Timer]]:
     """A timeout is named by its function, and by its place among those of that function."""
     counts = Counter[str]()
-    seen: set[int] = set()
-    coroutine: Any = task.get_coro()
-    while (code := getattr(coroutine, "cr_code", None)) is not None:
-        for held in gc.get_referents(coroutine):  # a `with` block holds its manager, or a method of that
-            timer = held.__self__ if type(held) is MethodType else held
-            if type(timer) is asyncio.Timeout and id(timer) not in seen:
-                seen.add(id(timer))
-                counts[code.co_qualname] += 1
-                yield f"{code.co_qualname}/{counts[code.co_qualname]}", timer
-        coroutine = coroutine.cr_await
+    seen: list[Timer] = []
+    for coroutine in _coroutines_of(task):
+        timers: list[Any] = [it for it in _held_by(coroutine) if type(it) is asyncio.Timeout]
+        if (waiter := _variables_of_old_wait_for(coroutine).get("waiter")) is not None:
+            timers.append(_OldWaitFor(waiter))
+        for timer in timers:
+            if timer not in seen:
+                seen.append(timer)
+                counts[name := coroutine.cr_code.co_qualname] += 1
+                yield f"{name}/{counts[name]}", timer

@@ -7,7 +7,6 @@ through here alike, so the same branch wins a race in each.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Coroutine
 from heapq import heappop, heappush
 from itertools import count
@@ -25,6 +24,11 @@ have removed its step.
 POLL_SECONDS: Final = 0.01
 
 StartHelper = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+
+def loop_time() -> float:
+    """Return the seconds by the running loop's clock, which timeouts follow too."""
+    return asyncio.get_running_loop().time()
 
 
 async def let_others_run() -> None:
@@ -69,9 +73,22 @@ class Turns:
             return future
         heappush(self._waiters, _Waiter(is_new, rank, next(self._numbers), future))
         self._changed.set()
-        if self._helper is None or self._helper.done():
-            self._helper = self._start(self._hand_out())
+        self._keep_helper()
         return future
+
+    def _keep_helper(self) -> None:
+        if self._helper is None:
+            self._helper = self._start(self._hand_out())
+            self._helper.add_done_callback(self._after_helper)
+
+    def _after_helper(self, helper: asyncio.Task[None]) -> None:
+        """The order no longer matters when the pass has ended, or when its loop cancels all tasks."""
+        self._helper = None
+        if self._waiters and not (self._stepper.has_ended or helper.cancelled() or helper.exception()):
+            self._keep_helper()
+            return
+        while self._waiters:
+            self._hand_over(heappop(self._waiters))
 
     async def take(self, rank: int, *, is_new: bool = False) -> int:
         """Wait for a turn, or for the next new one after a wait that has ended at this time."""
@@ -95,15 +112,11 @@ class Turns:
             waiter.future.set_result(self._stepper.order.claim_next() if waiter.is_new else waiter.rank)
 
     async def _hand_out(self) -> None:
-        try:
-            while self._waiters and not self._stepper.has_ended:
-                while self._is_held and not self._stepper.has_ended:
-                    await self._until_changed()
-                await let_others_run()
-                if await self._is_first_due():
-                    self._hand_over(heappop(self._waiters))
-        finally:  # the order no longer matters
-            while self._waiters:
+        while self._waiters and not self._stepper.has_ended:
+            while self._is_held and not self._stepper.has_ended:
+                await self._until_changed()
+            await let_others_run()
+            if await self._is_first_due():
                 self._hand_over(heappop(self._waiters))
 
     async def _is_first_due(self) -> bool:
@@ -112,13 +125,13 @@ class Turns:
         first = self._waiters[0]
         if first.future.done():
             return True
-        until = time.monotonic() + GAP_SECONDS
+        until = loop_time() + GAP_SECONDS
         has_busy_branch = True
         while (earlier := order.next) is not None and (first.is_new or earlier < first.rank):
             if order.is_claimed(earlier):  # its result is being stored
                 await self._until_changed()
                 return False
-            if has_busy_branch and time.monotonic() < until:
+            if has_busy_branch and loop_time() < until:
                 has_busy_branch = (
                     await busy_branches(self._job, stepper.surroundings.package)
                 ).any is not None

@@ -141,12 +141,13 @@ def cancel(change: Change, command: Cancel) -> Answer:
 
 
 def _undoes_steps(status: Status) -> bool:
-    """Whether a cancellation gives this unfinished job a further pass (rule J13)."""
-    return owned_of(status).is_graceful and status.phase != "failing" and status.cancel_ms is None
+    """Whether this unfinished job ends as cancelled only through a further pass (rule J13)."""
+    return owned_of(status).is_graceful and status.cancel_ms is None
 
 
 def _undoing(change: Change, status: Status) -> Status:
-    if owned_of(status).undoing:
+    has_failed = status.phase == "failing"  # it stays so, since "cancelled" would say that it was undone
+    if has_failed or owned_of(status).undoing:
         return status
     steps = Steps.of(change, status)
     steps.head.wakes += 1  # so that the waits of a running pass look again
