@@ -261,7 +261,7 @@ address: ## set the public address: URL=https://HOST/OWNER/NAME, and IMAGE=REGIS
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
 	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
-	for simulation in sim 'sim TASKS=1' sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-forgetful sim-tasks fuzz; do \
+	for simulation in sim 'sim TASKS=1' sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-forgetful sim-tasks sim-bodies 'sim-bodies WILD=1' fuzz; do \
 		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
 	try search-tests FIRST=$$first; \
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
@@ -287,6 +287,9 @@ sim-forgetful: $(VENV)/.installed-dev ## SEEDS=n runs from FIRST on, in which an
 
 sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
 	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+sim-bodies: $(VENV)/.installed-dev ## likewise of generated bodies with steps, with crashes and without; WILD=1 for any timing
+	$(BIN)/python -m tests.sim.bodies $(if $(WILD),--wild) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on
 	$(BIN)/python -m tests.sim.raft --seeds $(SEEDS) --first $(FIRST)

@@ -1,0 +1,53 @@
+"""Generated bodies see the same with crashes as without, and each planted bug is found (rule J11)."""
+
+from __future__ import annotations
+
+import pytest
+
+from millpond._core.tasks import children
+from millpond._core.tasks.passes import Pass
+from millpond.tasks._steps import children as matching
+from millpond.tasks._steps import failures, values
+from millpond.tasks._steps.call import StepCall
+from tests.sim.bodies.judge import report_of
+from tests.sim.tasks.mutants import Mutant
+
+pytestmark = [pytest.mark.simulated, pytest.mark.interpreter]
+
+BUGS = {
+    "a value loses its type": (
+        values._has_lost_type,
+        "return not isinstance",
+        "return False and not isinstance",
+    ),
+    "children go by position": (
+        matching.Children.match,
+        "stored_digests(journal, name, waiting.index)",
+        "None",
+    ),
+    "a cancellation is not stored": (failures.Failures.bind, "self._rules.add(final_of(entry))", "pass"),
+    "outcomes come in any order": (StepCall._deliver, "if entry.turn:", "if False:"),
+    "a choice is stored after its effect": (StepCall._prepare, "if rules.has_unstored_choice:", "if False:"),
+    "a failure that nobody has got is forgotten": (
+        Pass.add,
+        "self.pending.append(entry)",
+        "entry.state == 'held' or self.pending.append(entry)",
+    ),
+    "a late child counts as in time": (children.outcome_of, "if done.until_ms is not None:", "if False:"),
+}
+
+
+@pytest.mark.parametrize("is_calm", [True, False])
+@pytest.mark.parametrize("first", [0, 30])
+def test_a_body_sees_what_it_would_see_in_one_run(first, is_calm):
+    reports = (report_of(seed, is_calm=is_calm) for seed in range(first, first + 30))
+    assert [report[:2] for report in reports if report.broken] == []
+
+
+@pytest.mark.planted
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_found(name):
+    with Mutant("", *BUGS[name]).planted():
+        assert any(
+            report_of(seed, is_calm=is_calm).broken for seed in range(300) for is_calm in (True, False)
+        )

@@ -1,0 +1,196 @@
+"""Makes the body of a job from a seed.
+
+In a *calm* body, no crash can change what happens, since it takes no time: rivals end at fixed moments, and a
+timeout is far from the length of its steps. So its result can be compared with that of another run. A *wild*
+body has timeouts at any moment and anything in a race, and only has to agree with itself.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from datetime import date, datetime
+from decimal import Decimal
+from random import Random
+from typing import Any, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclass(frozen=True)
+class Receipt:
+    cents: Decimal
+    notes: Any = None
+
+
+class Declined(Exception):
+    def __init__(self, code, *, owed):
+        super().__init__(f"declined with {code}")
+        self.owed = owed
+
+
+VALUES = (
+    None,
+    7,
+    "text",
+    [1.5, {"a": True}],
+    Decimal("25"),
+    {7: 15},
+    (1, b"\x00"),
+    frozenset({3}),
+    datetime(2027, 7, 1, tzinfo=ZoneInfo("Europe/Berlin")),
+    [UUID(int=1), Colour.RED],
+    Receipt(Decimal("4.90"), (date(2027, 1, 2),)),
+)
+ERRORS = (
+    lambda: ValueError("wrong"),
+    lambda: KeyError((1, Decimal(2))),
+    lambda: FileNotFoundError(2, "No such file", "a.txt"),
+    lambda: TimeoutError("of the function"),
+    lambda: Declined(51, owed=Decimal("4.90")),
+    lambda: ExceptionGroup("both", [OSError(5, "broken"), Declined(1, owed=None)]),
+)
+TIMEOUT_SECONDS = 5.0
+RETRY_SECONDS = (3.0, 3.0)
+
+
+class Node(NamedTuple):
+    """`kind` names a method of the interpreter, and `parts` are sequences of nodes."""
+
+    kind: str
+    name: str
+    parts: tuple[tuple[Node, ...], ...] = ()
+    seconds: float = 0.0
+    choice: Any = None
+    how: str = ""
+
+
+class Body(NamedTuple):
+    nodes: tuple[Node, ...]
+    is_async: bool
+    is_calm: bool
+
+
+class _Generator:
+    def __init__(self, random, *, is_calm, has_new_calls):
+        self.random = random
+        self.is_calm = is_calm
+        self.has_new_calls = has_new_calls
+        self._nodes = 0
+        self._nodes_max = random.choice([5, 10, 10, 30])
+
+    def node(self, kind, **fields):
+        self._nodes += 1
+        return Node(kind, f"{kind} {self._nodes}", **fields)
+
+    def seconds(self, most=4.0):
+        return round(self.random.uniform(0.1, most), 3)
+
+    def some(self, make, least=1, most=3):
+        return tuple(make() for _ in range(self.random.randint(least, most)))
+
+    def step(self, *, may_fail=True, seconds=None, hows=("coroutine", "thread")):
+        fails = may_fail and self.random.random() < 0.25
+        choice = ("error", self.random.randrange(len(ERRORS)))
+        if not fails:
+            choice = ("value", self.random.randrange(len(VALUES)))
+        if seconds is None:
+            seconds = (
+                self.seconds() if self.is_calm or self.random.random() < 0.6 else self.random.choice([0, 1])
+            )
+        return self.node("step", seconds=seconds, choice=choice, how=self.random.choice(hows))
+
+    def wait(self):
+        kinds = ["sleep", "signal", "children"]
+        kinds += ["message", "retried", "limited", "collect", "late_child"] * self.has_new_calls
+        kind = self.random.choice(kinds)
+        if kind in ("signal", "message"):
+            how = self.random.choice(["early", "asked", "never"])
+            return self.node(kind, seconds=self.seconds(), how=how)
+        if kind in ("children", "collect"):
+            return self.node(kind, choice=self.random.choices(range(8), k=self.random.randint(0, 4)))
+        return self.node(kind, seconds=self.seconds(), choice=self.random.random() < 0.5)
+
+    def caught(self, parts, handler):
+        return self.node("attempt", parts=(parts, handler), choice=self.random.random() < 0.1)
+
+    # --- coroutines -------------------------------------------------------------------------------------
+
+    def sequence(self, depth, *, may_wait=True):
+        return self.some(lambda: self.any_node(depth, may_wait=may_wait))
+
+    def any_node(self, depth, *, may_wait):
+        draw = self.random.random()
+        if depth == 0 or draw < 0.3 or self._nodes > self._nodes_max:
+            return self.wait() if may_wait and self.random.random() < 0.4 else self.step()
+        inner = lambda: self.sequence(depth - 1, may_wait=may_wait)  # noqa: E731 - it is used in many places
+        rival = (lambda: self.rival(may_wait=may_wait)) if self.is_calm else inner
+        if draw < 0.5:
+            return self.caught(inner(), inner())
+        if draw < 0.62:
+            return self.node("gather", parts=self.some(inner, 2))
+        if draw < 0.75:
+            return self.caught((self.timeout(depth),), inner())
+        kinds = ["race", "group", "in_order", *["first_error"] * (not self.is_calm)]
+        node = self.node(
+            self.random.choice(kinds), parts=self.some(rival, 2), choice=self.random.random() < 0.5
+        )
+        return self.caught((node,), inner()) if self.random.random() < 0.7 else node
+
+    def rival(self, *, may_wait):
+        """A branch of a calm body whose end has to be at the same moment in every run."""
+
+        def one():
+            if may_wait and self.random.random() < 0.3:
+                return self.node("sleep", seconds=self.seconds())
+            return self.step() if self.random.random() < 0.8 else self.caught((self.step(),), (self.step(),))
+
+        return self.some(one)
+
+    def timeout(self, depth):
+        how = self.random.choice(["timeout", "timeout", "wait_for"])
+        if not self.is_calm:  # the manual says not to wait in such a block
+            seconds = self.random.choice([1.0, self.seconds(6.0)])
+            return self.node(
+                "timeout", parts=(self.sequence(depth - 1, may_wait=False),), seconds=seconds, how=how
+            )
+        steps = self.some(lambda: self.step(seconds=self.seconds(0.5)), 0)
+        if self.random.random() < 0.7:
+            steps += (self.step(may_fail=False, seconds=-2 * TIMEOUT_SECONDS),)
+        return self.node("timeout", parts=(steps,), seconds=TIMEOUT_SECONDS, how=how)
+
+    # --- plain functions --------------------------------------------------------------------------------
+
+    def plain_sequence(self, depth, *, is_in_thread=False):
+        def one():
+            draw = self.random.random()
+            inner = lambda: self.plain_sequence(depth - 1, is_in_thread=is_in_thread)  # noqa: E731 - as above
+            if depth and draw < 0.3:
+                return self.caught(inner(), inner())
+            if depth and draw < 0.45 and not is_in_thread:
+                threads = self.some(lambda: self.plain_sequence(depth - 1, is_in_thread=True), 2)
+                return self.node("threads", parts=threads)
+            wait = self.wait() if draw > (0.95 if is_in_thread else 0.7) else None
+            return wait if wait and wait.kind != "limited" else self.step(seconds=0, hows=("thread",))
+
+        return self.some(one)
+
+
+def body_of(seed, *, is_calm=True, has_new_calls=True):
+    """`has_new_calls`: also use the calls that the last release lacks."""
+    random = Random(seed)
+    generator = _Generator(random, is_calm=is_calm, has_new_calls=has_new_calls)
+    is_async = not is_calm or random.random() < 0.8
+    nodes = generator.sequence(3) if is_async else generator.plain_sequence(3)
+    if random.random() < 0.8:  # most bodies go on after an error, so that later passes have to repeat it
+        last = generator.step(may_fail=False, seconds=0, hows=("thread",))
+        nodes = (
+            generator.caught(nodes, ())._replace(choice=False),
+            generator.node("sleep", seconds=1.0),
+            last,
+        )
+    return Body(nodes, is_async, is_calm)

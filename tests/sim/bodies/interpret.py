@@ -1,0 +1,223 @@
+"""Runs a generated body, as a person would have written it.
+
+Each branch keeps a *view*: what it has seen at each node. A step's function gets the view of its branch, as a
+real one gets arguments that follow from earlier outcomes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from contextvars import copy_context
+
+from millpond.tasks import JobFailed
+from tests.sim.bodies.generate import ERRORS, RETRY_SECONDS, TIMEOUT_SECONDS, VALUES
+
+WAIT_SECONDS = 10.0
+
+
+def seen_of(error):
+    """Return what a body can read of an exception."""
+    if isinstance(error, BaseExceptionGroup):
+        return sorted(str(seen_of(it)) for it in error.exceptions)
+    if isinstance(error, JobFailed):
+        return "JobFailed", error.message
+    is_of_millpond = type(error).__name__ == "SignalTimeout" or "step" in str(error)
+    details = (error.args, getattr(error, "owed", None), getattr(error, "filename", None))
+    return type(error).__name__, "" if is_of_millpond else repr(details)
+
+
+class Interpreter:
+    """One pass. In a plain function, its coroutines never suspend."""
+
+    def __init__(self, job, outside, *, is_async):
+        """`outside`: the effects and the other programs, which outlast a pass."""
+        self.job = job
+        self.outside = outside
+        self.is_async = is_async
+        self.timeouts = 0
+
+    async def run(self, nodes, view):
+        for node in nodes:
+            await getattr(self, node.kind)(node, view)
+        return view
+
+    def see(self, view, name, what):
+        view[name] = repr(what)
+        self.outside.note_seen(name, view[name])
+
+    async def call(self, node, view, names, *args, options=None, **kwargs):
+        """Make one call of `current()`, given the name of its plain form and that of its twin."""
+        job = self.job.using(**options) if options else self.job
+        try:
+            result = getattr(job, names[self.is_async])(node.name, *args, **kwargs)
+            result = await result if self.is_async else result
+        except Exception as error:  # the body sees it, and it is raised again
+            self.see(view, node.name, seen_of(error))
+            raise
+        return result
+
+    # --- steps and waits --------------------------------------------------------------------------------
+
+    async def step(self, node, view, options=None, outcome=None):
+        def returned():
+            kind, index = node.choice
+            if kind == "error":
+                error = ERRORS[index]()
+                raise error
+            return VALUES[index]
+
+        function = self.outside.function_of(node, dict(view), outcome or returned)
+        self.see(view, node.name, await self.call(node, view, ("step", "astep"), function, options=options))
+
+    async def retried(self, node, view):
+        """Its service is down for a moment, or for good."""
+
+        def outcome():
+            if not node.choice or self.outside.seconds_since_first(node.name) < RETRY_SECONDS[0] / 2:
+                raise ConnectionError("down")
+            return "up"
+
+        await self.step(node._replace(seconds=0, how="thread"), view, {"retries": RETRY_SECONDS}, outcome)
+
+    async def limited(self, node, view):
+        seconds = -2 * TIMEOUT_SECONDS if node.choice else node.seconds
+        await self.step(
+            node._replace(seconds=seconds, how="coroutine"), view, {"timeout": TIMEOUT_SECONDS}, int
+        )
+
+    async def sleep(self, node, view):
+        await self.call(node, view, ("sleep", "asleep"), node.seconds)
+        self.outside.note_end()
+
+    async def _ask(self, node, view):
+        if node.how == "asked":
+            asking = node._replace(name=f"ask for {node.name}", seconds=0, how="thread")
+            await self.step(asking, view, outcome=lambda: self.outside.answer_later(node))
+
+    async def signal(self, node, view):
+        await self._ask(node, view)
+        self.see(view, node.name, await self.call(node, view, ("wait", "await_signal"), timeout=WAIT_SECONDS))
+
+    async def message(self, node, view):
+        await self._ask(node, view)
+        names = "receive_message", "areceive_message"
+        self.see(view, node.name, await self.call(node, view, names, channel=node.name, timeout=WAIT_SECONDS))
+
+    async def children(self, node, view, **options):
+        """Their order differs between passes, as that of a set does."""
+        numbers = self.outside.shuffled(node.choice)
+        calls = [self.outside.child(number) for number in numbers]
+        results = await self.call(node, view, ("call_many", "acall_many"), calls, **options)
+        pairs = zip(numbers, results, strict=True)
+        self.see(
+            view,
+            node.name,
+            sorted((at, seen_of(it) if isinstance(it, Exception) else it) for at, it in pairs),
+        )
+
+    async def collect(self, node, view):
+        await self.children(node, view, errors="collect")
+
+    async def late_child(self, node, view):
+        call = self.outside.child(1, seconds=1000 if node.choice else 0)
+        self.see(
+            view, node.name, await self.call(node, view, ("call", "acall"), call, options={"timeout": 500})
+        )
+
+    # --- control ----------------------------------------------------------------------------------------
+
+    async def attempt(self, node, view):
+        try:
+            await self.run(node.parts[0], view)
+        except Exception as error:  # as the manual advises for undoing steps
+            self.see(view, node.name, seen_of(error))
+            await self.run(node.parts[1], view)
+            if node.choice:
+                raise
+        else:
+            self.see(view, node.name, "no error")
+
+    async def timeout(self, node, view):
+        """What the block has seen before it was cancelled counts too."""
+        self.timeouts += 1
+        block = self.run(node.parts[0], view)
+        async with nullcontext() if node.how == "wait_for" else asyncio.timeout(node.seconds):
+            await (asyncio.wait_for(block, node.seconds) if node.how == "wait_for" else block)
+
+    def _join(self, node, view, outcomes):
+        for outcome in outcomes:
+            view.update(outcome if isinstance(outcome, dict) else {})
+        errors = [it for it in outcomes if isinstance(it, BaseException)]
+        if suspension := next((it for it in errors if not isinstance(it, Exception)), None):
+            raise suspension
+        self.see(view, node.name, [seen_of(it) for it in errors])
+
+    def _branches(self, node, view):
+        return [self.run(part, dict(view)) for part in node.parts]
+
+    async def gather(self, node, view):
+        self._join(node, view, await asyncio.gather(*self._branches(node, view), return_exceptions=True))
+
+    async def first_error(self, node, view):
+        """The other branches go on after an error."""
+        self._join(node, view, await asyncio.gather(*self._branches(node, view)))
+
+    async def group(self, node, view):
+        """Before Python 3.13, a group that has failed can spoil an `asyncio.timeout` of its task."""
+        block = self._group(node, view)
+        await (asyncio.create_task(block) if self.timeouts else block)
+
+    async def _group(self, node, view):
+        with self.outside.rivalry():
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(branch) for branch in self._branches(node, view)]
+        self._join(node, view, [task.result() for task in tasks])
+
+    async def race(self, node, view):
+        tasks = [asyncio.create_task(branch) for branch in self._branches(node, view)]
+        with self.outside.rivalry():
+            try:
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                    task.add_done_callback(lambda it: it.cancelled() or it.exception())
+            if node.choice:  # many bodies forget this
+                await asyncio.wait(tasks)
+        winner = min(done, key=tasks.index)
+        view.update(winner.result())
+        self.see(view, node.name, tasks.index(winner))
+
+    async def in_order(self, node, view):
+        """Each branch notes its end in one list."""
+        ends = []
+
+        async def branch(index, part):
+            try:
+                own = await self.run(part, dict(view))
+            except Exception:  # it only counts as an end
+                own = {}
+            ends.append(index)
+            return own
+
+        with self.outside.rivalry():
+            outcomes = await asyncio.gather(*(branch(*each) for each in enumerate(node.parts)))
+        for own in outcomes:
+            view.update(own)
+        self.see(view, node.name, ends)
+
+    async def threads(self, node, view):
+        with ThreadPoolExecutor(len(node.parts)) as pool:
+            futures = [pool.submit(copy_context().run, at_once, it) for it in self._branches(node, view)]
+        self._join(node, view, [future.exception() or future.result() for future in futures])
+
+
+def at_once(coroutine):
+    """Run a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    raise AssertionError("it has suspended")

@@ -1,0 +1,97 @@
+"""Runs one generated body as plain Python, straight through as a job, and with crashes, and compares all."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import closing, contextmanager
+from random import Random
+from typing import NamedTuple
+
+from tests.sim.bodies.generate import body_of
+from tests.sim.bodies.interpret import Interpreter, seen_of
+from tests.sim.bodies.outside import Outside, VirtualLoop
+from tests.sim.bodies.plain import PlainJob
+from tests.sim.bodies.world import World, nodes_in
+
+RESULT = "a job has the result of one uninterrupted run"
+EFFECTS = "a job has the effects of one uninterrupted run"
+ENDS = "a job ends"
+NEVER_STOPS = "a body that follows the manual never stops"
+
+
+class Report(NamedTuple):
+    seed: int
+    broken: tuple
+    """The promise and what was seen; empty if the runs were clean."""
+    counts: Counter
+
+
+@contextmanager
+def _surroundings(seed):
+    logging.disable(logging.CRITICAL)
+    try:
+        with closing(VirtualLoop()) as loop:
+            loop.set_exception_handler(lambda *_: None)  # bodies leave branches behind
+            yield Outside(loop, Random(seed))
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+def _as_plain_python(body, seed):
+    with _surroundings(seed) as outside:
+        outside.child = lambda number, seconds=0: (number, seconds)
+        signals = {node.name: node for node in nodes_in(body.nodes)}
+        job = PlainJob(outside.loop, signals, is_async=body.is_async)
+
+        async def play():
+            try:
+                return [
+                    "returned",
+                    await Interpreter(job, outside, is_async=body.is_async).run(body.nodes, {}),
+                ]
+            except Exception as error:  # it is the body's result
+                return ["raised", repr(seen_of(error))]
+            finally:
+                await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+
+        return outside.loop.run_until_complete(play()), outside
+
+
+def _difference(expected, found):
+    if isinstance(expected[1], dict) and isinstance(found[1], dict):
+        return sorted(expected[1].items() ^ found[1].items())[:4]
+    return expected, found
+
+
+def _judge(body, seed, faults, expected, counts):
+    with _surroundings(seed) as outside:
+        world = World(body, outside, faults)
+        info = outside.loop.run_until_complete(world.play())
+    counts.update({"passes": world.passes, "crashes": world.crashes})
+    if outside.breaches:
+        return outside.breaches[0]
+    if not info.is_final:
+        return ENDS, info.why
+    if info.errors:
+        counts["jobs that stopped"] += 1
+        return NEVER_STOPS, info.errors[0].message, info.errors[0].traceback[-600:]
+    if expected is None:
+        return ()
+    if info.result != expected[0]:
+        return RESULT, _difference(expected[0], info.result)
+    return (EFFECTS, outside.effects ^ expected[1]) if outside.effects != expected[1] else ()
+
+
+def report_of(seed, *, is_calm=True, has_new_calls=True):
+    body, counts, expected = body_of(seed, is_calm=is_calm, has_new_calls=has_new_calls), Counter(), None
+    counts["coroutines" if body.is_async else "plain functions"] += 1
+    if is_calm:
+        result, outside = _as_plain_python(body, seed)
+        counts["with a tie" if outside.has_tie else "compared"] += 1
+        expected = None if outside.has_tie else (result, outside.effects)
+    for faults in ("none", "stores") if is_calm else ("any",):
+        if broken := _judge(body, seed, faults, expected, counts):
+            return Report(seed, (*broken, f"with the faults {faults!r}"), counts)
+    return Report(seed, (), counts)

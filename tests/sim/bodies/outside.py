@@ -1,0 +1,155 @@
+"""What lies outside a body and outlasts its passes: the clock, the effects of its steps, and its helpers."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from contextvars import ContextVar
+from heapq import heappop, heappush
+from itertools import count
+
+TIE_SECONDS = 0.06
+"""Rivals that end within this time may win in either order."""
+
+_ends = ContextVar("ends", default=None)
+
+
+class _Selector:
+    def __init__(self, loop):
+        self._loop = loop
+
+    def select(self, timeout):
+        assert timeout is not None, "nothing is left that could happen"
+        self._loop.now += timeout
+        return []
+
+
+class VirtualLoop(asyncio.BaseEventLoop):
+    """Its clock jumps to the next timer. A function for a thread runs at once, and says how long it takes."""
+
+    def __init__(self):
+        super().__init__()
+        self._selector = _Selector(self)
+        self.now = 0.0
+        self.thread_seconds = 0.0
+        self.threads = set()
+
+    def time(self):
+        return self.now
+
+    def _process_events(self, _events):
+        pass
+
+    def _write_to_self(self):
+        pass
+
+    def run_in_executor(self, _executor, function, *args):
+        future, self.thread_seconds = self.create_future(), 0.0
+        try:
+            result = function(*args)
+            end = lambda: future.done() or future.set_result(result)  # noqa: E731 - one of two
+        except Exception as raised:  # the future gets it
+            end = lambda error=raised: future.done() or future.set_exception(error)  # noqa: E731 - as above
+        self.threads.add(future)
+        future.add_done_callback(self.threads.discard)
+        self.call_later(self.thread_seconds, end)
+        return future
+
+
+class Differs(Exception):
+    """Its arguments are the broken promise, and what was seen."""
+
+
+SAME = "a body sees the same in every pass, once a function has run because of it"
+ONCE = "a function does not run again once the body has gone on from its outcome"
+
+
+class Outside:
+    """The surroundings of one run of a body."""
+
+    def __init__(self, loop, random):
+        self.loop = loop
+        self.random = random
+        self.effects = set()
+        """The names of the functions that have begun."""
+        self.breaches = []
+        self.has_tie = False
+        self.has_fresh_outcome = False
+        """Whether a function has ended since the last crash."""
+        self.is_alive = lambda: True
+        """Whether the calling pass has not crashed."""
+        self.answers = []
+        self.child = None
+        self._first_starts = {}
+        self._relied_on = {}
+        self._numbers = count()
+
+    def seconds_since_first(self, name):
+        return self.loop.now - self._first_starts[name]
+
+    def shuffled(self, items):
+        return self.random.sample(items, len(items))
+
+    def answer_later(self, node):
+        heappush(
+            self.answers,
+            (self._first_starts[f"ask for {node.name}"] + node.seconds, next(self._numbers), node),
+        )
+
+    def due_answers(self):
+        while self.answers and self.answers[0][0] <= self.loop.now:
+            yield heappop(self.answers)[2]
+
+    # --- effects ----------------------------------------------------------------------------------------
+
+    def note_seen(self, name, seen):
+        if self.is_alive() and self._relied_on.get(name, seen) != seen:
+            self.breaches.append((SAME, name, self._relied_on[name], seen))
+
+    def _begin(self, node, view):
+        """Returns for how long the function has yet to run. A negative length begins anew at each start."""
+        if not self.is_alive():
+            return 0
+        if node.name in self._relied_on:
+            self.breaches.append((ONCE, node.name))
+        for name, seen in view.items():
+            self.note_seen(name, seen)
+        self._relied_on |= view
+        self.effects.add(node.name)
+        self._first_starts.setdefault(node.name, self.loop.now)
+        return (
+            -node.seconds if node.seconds < 0 else max(0, node.seconds - self.seconds_since_first(node.name))
+        )
+
+    def function_of(self, node, view, outcome):
+        def end(after_s=0.0):
+            self.note_end(after_s)
+            self.has_fresh_outcome = True
+            return outcome()
+
+        async def coroutine():
+            await asyncio.sleep(self._begin(node, view))
+            return end()
+
+        def plain():
+            self.loop.thread_seconds = seconds = self._begin(node, view)
+            return end(seconds)
+
+        return coroutine if node.how == "coroutine" else plain
+
+    # --- ties -------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def rivalry(self):
+        """Surround branches whose order matters."""
+        token = _ends.set([])
+        try:
+            yield
+        finally:
+            _ends.reset(token)
+
+    def note_end(self, after_s=0.0):
+        if (ends := _ends.get()) is not None:
+            at = self.loop.now + after_s
+            self.has_tie |= any(abs(at - other) < TIE_SECONDS for other in ends)
+            ends.append(at)

@@ -1,0 +1,230 @@
+"""Runs a body as a job in memory, with the real SDK, and crashes its passes.
+
+It uses only what the last release has too, so that it can show that release's faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from contextvars import ContextVar
+
+from millpond._core.tasks.attempts import Ending
+from millpond.errors import InvalidRequest
+from millpond.tasks import App, current
+from millpond.tasks.app import apps
+from millpond.testing import tasks as in_memory
+from tests.sim.bodies.interpret import Interpreter, at_once, seen_of
+from tests.sim.bodies.plain import result_of_child
+
+EPOCH_MS = 1_800_000_000_000
+CRASHES_MAX = 200
+SECONDS_MAX = 20_000
+"""By then, a job has ended or is stuck."""
+
+_pass = ContextVar("the pass", default=None)
+
+
+class Dead(BaseException):
+    """Ends whatever a pass still does after its crash."""
+
+
+class _Clock:
+    def __init__(self, loop):
+        self._loop = loop
+
+    @property
+    def now_ms(self):
+        return EPOCH_MS + int(self._loop.now * 1000 + 0.001)
+
+
+class _Pass:
+    def __init__(self):
+        self.is_dead = False
+        self.is_stopping = False
+
+
+def nodes_in(nodes):
+    for node in nodes:
+        yield node
+        for part in node.parts:
+            yield from nodes_in(part)
+
+
+class World:
+    """`faults` is "none", "stores" for a crash after each stored outcome, or "any" for crashes and deploys at
+    random moments too.
+    """
+
+    def __init__(self, body, outside, faults):
+        self.body, self.outside, self.faults = body, outside, faults
+        self.loop, self.random = outside.loop, outside.random
+        self.passes = self.crashes = 0
+        self._own = self._worker = None
+        self.app = App("generated")
+        apps.discard(self.app)
+        self._task = self._declare()
+        outside.is_alive = lambda: (it := _pass.get()) is None or not it.is_dead
+
+    def _declare(self):
+        @self.app.task(name="child", retries=0)
+        def child(number: int, seconds: float = 0) -> str:
+            if seconds:
+                current().sleep("work", seconds)
+            return result_of_child(number)
+
+        async def coroutine() -> list:
+            try:
+                view = await Interpreter(current(), self.outside, is_async=self.body.is_async).run(
+                    self.body.nodes, {}
+                )
+            except Exception as error:  # it is the body's result
+                return ["raised", repr(seen_of(error))]
+            return ["returned", view]
+
+        def plain() -> list:
+            return at_once(coroutine())
+
+        self.outside.child = child.later
+        options = {"name": "body", "retries": [0] * 3, "time_limit": None}
+        return self.app.task(**options)(coroutine if self.body.is_async else plain)
+
+    # --- crashes ----------------------------------------------------------------------------------------
+
+    def _crash(self, own):
+        if own.is_dead or self.crashes >= CRASHES_MAX:
+            return
+        own.is_dead = True
+        self.crashes += 1
+        self.outside.has_fresh_outcome = False
+        if self.body.is_async:
+            self.loop.call_soon(self._kill, own)
+
+    def _kill(self, own):
+        """The process is gone, so its tasks and threads end at once."""
+        if own is not self._own:
+            return
+        for thread in list(self.loop.threads):
+            thread.done() or thread.set_exception(Dead())
+        for task in self._tasks_of_pass():
+            task.cancel()
+        if self._tasks_of_pass():
+            self.loop.call_soon(self._kill, own)
+
+    def _tasks_of_pass(self):
+        return asyncio.all_tasks(self.loop) - {self._worker}
+
+    def _before_call(self):
+        own = _pass.get() or (
+            self._own if asyncio.current_task(self.loop) not in (None, self._worker) else None
+        )
+        if own is not None and own.is_dead:
+            raise Dead
+        return own, self.app.session.port.owner.keys.version if hasattr(
+            self.app.session.port, "owner"
+        ) else None
+
+    def _after_call(self, own, version):
+        port = self.app.session.port
+        has_written = version is None or version != port.owner.keys.version
+        has_stored = own is not None and has_written and self.outside.has_fresh_outcome
+        if has_stored and self.random.random() < {"none": 0, "stores": 1, "any": 0.3}[self.faults]:
+            self._crash(own)
+        if own is not None and own.is_dead:
+            raise Dead
+
+    def _patches(self, session):
+        call, run = session.call, session._run
+
+        def crashing_call(work, **options):
+            before = self._before_call()
+            result = call(work, **options)
+            self._after_call(*before)
+            return result
+
+        async def crashing_acall(work, **options):
+            await asyncio.sleep(self.random.choice([0, 0.0001, 0.001]))
+            before = self._before_call()
+            result = await in_memory._awaited(work(session.jobs))
+            if not self.body.is_calm:
+                await asyncio.sleep(self.random.choice([0, 0.001, 0.3]))
+            self._after_call(*before)
+            return result
+
+        async def crashing_run(task, job, given):
+            if task is not self._task:
+                return await run(task, job, given)
+            self.passes += 1
+            self._own = own = _Pass()
+            if self.faults == "any":
+                self._plan_fault(own, job)
+            token = _pass.set(own)
+            try:
+                ending = await run(task, job, given)
+            except (Dead, asyncio.CancelledError):
+                assert own.is_dead
+            finally:
+                _pass.reset(token)
+            has_crashed, own.is_dead = own.is_dead, True
+            self._kill(own)  # also the branches that a body has left behind
+            while self._tasks_of_pass():
+                await asyncio.sleep(0)
+            self._own = None
+            return Ending("snooze") if has_crashed else ending
+
+        return {"call": crashing_call, "acall": crashing_acall, "_run": crashing_run}
+
+    def _plan_fault(self, own, job):
+        draw, after_s = self.random.random(), self.random.choice([0.0005, 1.0, self.random.uniform(0, 8)])
+        if draw < 0.3:
+            self.loop.call_later(after_s, self._crash, own)
+        elif draw < 0.5 and hasattr(job, "_place"):
+            job._place(lambda: own.is_stopping, None)
+            self.loop.call_later(after_s, setattr, own, "is_stopping", True)
+
+    # --- the run ----------------------------------------------------------------------------------------
+
+    def _answer(self, job, node):
+        with suppress(InvalidRequest):  # it has come too late
+            if node.kind == "signal":
+                job.signal(node.name, node.name)
+            else:
+                job.send_message(node.name, node.name, idempotency_key="once")
+
+    async def _work(self, fixture, job):
+        """Run the jobs that are due. People answer meanwhile too."""
+
+        def answer():
+            nonlocal timer
+            for node in self.outside.due_answers():
+                self._answer(job, node)
+            timer = self.loop.call_later(0.5, answer)
+
+        timer = None
+        answer()
+        try:
+            await fixture.adrain()
+        finally:
+            timer.cancel()
+
+    async def play(self):
+        """Return the description of the job when it has ended, or is stuck."""
+        self._worker = asyncio.current_task()
+        with in_memory.TasksInMemory() as fixture:
+            fixture._clock = _Clock(self.loop)
+            session = self.app.session
+            for name, replacement in self._patches(session).items():
+                setattr(session, name, replacement)
+            job = self._task.enqueue()
+            for node in nodes_in(self.body.nodes):
+                if node.how == "early":
+                    self._answer(job, node)
+            while self.loop.now < SECONDS_MAX:
+                await self._work(fixture, job)
+                if (info := job.info()).is_final:
+                    return info
+                timers = [at for at, *_ in self.outside.answers[:1]]
+                if (timer_ms := session.port.next_timer_ms()) is not None:
+                    timers.append((timer_ms - EPOCH_MS) / 1000)
+                await asyncio.sleep(max(0.001, min(timers, default=SECONDS_MAX) - self.loop.now))
+            return job.info()
