@@ -1,11 +1,11 @@
-"""The simulation of tasks is clean, repeats itself, and finds each planted bug (rules J1 to J7)."""
+"""The simulation of tasks is clean, repeats itself, and finds each planted bug (rules J1 to J14)."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import steps, troubles
-from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS, TROUBLE_MUTANTS
+from tests.sim.tasks import steps, troubles, workflows
+from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS, TROUBLE_MUTANTS, WORKFLOW_MUTANTS
 from tests.sim.tasks.run import run
 
 pytestmark = pytest.mark.simulated
@@ -38,9 +38,16 @@ def test_jobs_with_steps_survive_failures_cancels_retries_and_purges():
     assert [(seed, broken) for seed in range(80) if (broken := troubles.report_of(seed).broken)] == []
 
 
-@pytest.mark.parametrize("name", STEP_MUTANTS | TROUBLE_MUTANTS)
+def test_channels_new_runs_and_graceful_cancellations_survive_all_that():
+    assert [(seed, broken) for seed in range(60) if (broken := workflows.report_of(seed).broken)] == []
+
+
+STORIES = {steps: STEP_MUTANTS, troubles: TROUBLE_MUTANTS, workflows: WORKFLOW_MUTANTS}
+
+
+@pytest.mark.parametrize("name", [name for mutants in STORIES.values() for name in mutants])
 @pytest.mark.planted
 def test_a_planted_bug_in_steps_breaks_its_invariant(name):
-    story, mutant = steps if name in STEP_MUTANTS else troubles, (STEP_MUTANTS | TROUBLE_MUTANTS)[name]
+    story, mutant = next((story, mutants[name]) for story, mutants in STORIES.items() if name in mutants)
     with mutant.planted():
         assert any(story.report_of(seed).broken[:1] == (mutant.invariant,) for seed in range(600))

@@ -7,7 +7,7 @@ import multiprocessing
 import sys
 from collections import Counter
 
-from tests.sim.tasks import steps, troubles
+from tests.sim.tasks import steps, troubles, workflows
 from tests.sim.tasks.run import run as run_rules
 from tests.support.history import NoHistory
 from tests.support.results import print_result
@@ -24,8 +24,10 @@ def main() -> int:
     parser.add_argument(
         "--troubles", action="store_true", help="the same, with failures, cancels and retries"
     )
+    parser.add_argument("--workflows", action="store_true", help="channels, new runs, graceful cancellations")
     options = parser.parse_args()
-    run = troubles.report_of if options.troubles else steps.report_of if options.steps else run_rules
+    stories = {steps: options.steps, troubles: options.troubles, workflows: options.workflows}
+    run = next((story.report_of for story, is_chosen in stories.items() if is_chosen), run_rules)
     if options.replay is not None:
         report = run(options.replay, trace := [])
         print(*trace, report.broken or "clean", sep="\n")

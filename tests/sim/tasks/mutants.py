@@ -9,10 +9,12 @@ from typing import NamedTuple
 
 from millpond._core.tasks import children, schedules, schemas, ticks
 from millpond._core.tasks.owner import batches, ending, overwriting, records, running, starting, unique
+from millpond._core.tasks.owner.channels import Channels
+from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
 from millpond.wire.job_index import JobIndex
-from tests.sim.tasks import judge, steps, troubles
+from tests.sim.tasks import judge, steps, troubles, workflows
 
 
 class Mutant(NamedTuple):
@@ -108,4 +110,21 @@ TROUBLE_MUTANTS = {
         "else save(change, replace(status, cancel_ms=1))",
     ),
     "children outlive a cancelled job": Mutant(troubles.ORPHANS, ending.end, '== "cancelled"', "is None"),
+}
+WORKFLOW_MUTANTS = {
+    "a message that is sent again counts twice": Mutant(
+        workflows.MESSAGES, Channels.earlier_answer, "is None:", "is None or True:"
+    ),
+    "a new run takes a message again": Mutant(
+        workflows.MESSAGES, Steps._take, "Channels(self).take(entry.index)", "pass"
+    ),
+    "a new run misses a signal": Mutant(
+        workflows.KEPT, running.continue_as, "steps.begin_new_run(command.signals)", "steps.begin_new_run(())"
+    ),
+    "a graceful cancellation ends a job at once": Mutant(
+        workflows.UNDONE, ending._undoes_steps, "return owned_of(status).is_graceful", "return False"
+    ),
+    "a retry starts no child again": Mutant(
+        workflows.ENDS, starting.watch, "is_new_round and status.is_final and", "False and"
+    ),
 }

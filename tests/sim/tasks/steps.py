@@ -48,7 +48,9 @@ def the_app():
 
     def body(key: int = 0) -> None: ...
 
-    for name, options in {"plain": {}, "unique": {"unique": "{key}"}, "child": {}}.items():
+    unique = {"unique": "{key}"}
+    tasks = {"plain": {}, "unique": unique, "child": {}, "graceful": unique | {"graceful_cancel": True}}
+    for name, options in tasks.items():
         app.task(name=name, retries=[1] * 50, **options)(body)
     return app
 

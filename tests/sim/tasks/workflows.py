@@ -1,0 +1,185 @@
+"""Jobs that read a channel through several runs, while people cancel them and retry their children.
+
+The faults are those of `steps`. Each run charges, takes up to two messages, calls two children that may fail,
+and continues as a new run with the messages so far (rules J6 and J12 to J14).
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+
+from msgspec import Raw, json
+from msgspec.structs import replace
+
+from millpond._core.tasks.asking import read_journal
+from millpond._core.tasks.attempts import Ending, NextRun
+from millpond._core.tasks.call import encode
+from millpond._core.tasks.journal import Entry, Raised
+from millpond.errors import InvalidRequest, OperationTimeout
+from tests.sim.tasks import steps
+from tests.sim.tasks.judge import Broken, require
+from tests.sim.tasks.run import Report
+from tests.sim.tasks.steps import ENDS, FAULTS_MS, Stopped
+from tests.sim.tasks.world import Sleep, World
+
+MESSAGES = "each message is taken once, in order"
+KEPT = "a new run keeps the job's key and its unused signals"
+UNDONE = "a job that is cancelled gracefully undoes its steps"
+AGAIN = "a retry runs only the children without a result"
+ORPHANS = "an ended job leaves no child running"
+COUNT = 5
+
+
+class Cancelled(Exception):
+    pass
+
+
+class Run(steps.Run):
+    def __init__(self, world):
+        super().__init__(world)
+        self.released_until_ms, self.has_released = 0, False
+        self.cancelled, self.done_children = set(), set()
+
+    def _read_slots(self, job):
+        if (status := self.statuses.get(job)) is not None and status.call.task == "child":
+            require(status.phase == "done" or job not in self.done_children, AGAIN, job)
+            self.done_children |= {job} if status.phase == "done" else set()
+
+    # --- bodies -----------------------------------------------------------------------------------------
+
+    def child(self, _job):
+        fails = self.world.fault_rate and self.random.random() < 0.2
+        return Ending("fail", error=("Error", "", "")) if fails else Ending("done", b"1")
+
+    async def story(self, rules, patiently, lease, job):
+        port, heard = lease.process, json.decode(job.message.arguments).get("heard", [])
+
+        async def call(name, kind, rule, *given):
+            """Make one call of the body, as `StepCall` does."""
+            entry = rules.begin(name, kind)
+            if entry is None or not (entry.is_outcome or entry.state == "held"):
+                entry = None if rules.is_undoing and name != "refund" else await patiently(rule, name, *given)
+                if rules.is_undoing and name != "refund" and kind != "step":
+                    entry = Entry(name, "failed", port.now_ms(), kind, error=Raised("JobCancelled", ""))
+                if entry is None:
+                    raise Cancelled if kind == "step" else Stopped
+                rules.add(entry)
+            if entry.error is not None and entry.error.type == "JobCancelled":
+                raise Cancelled
+            return entry
+
+        async def compute(_jobs, name):
+            await Sleep(self.random.choice([10, 3000]))
+            return Entry(name, "done", port.now_ms(), value=Raw(b"1"))
+
+        try:
+            await call("charge", "step", compute)
+            await patiently(rules.flush)
+            for name in ("first", "second")[: COUNT - len(heard)]:
+                until_ms = port.now_ms() + self.random.choice([100, 5000])
+                if (entry := await call(name, "message", rules.receive, "chat", until_ms)).state == "done":
+                    heard.append(json.decode(entry.value))
+            children = [self.call(port, "child") for _ in range(2)]
+            if (await call("children", "jobs", rules.call, children)).error is not None:
+                return Ending("fail", error=("JobFailed", "", ""), started_ms=port.now_ms())
+            if len(heard) == COUNT:
+                await call("last", "signal", rules.wait, None)
+                return Ending("done", encode(heard))
+            if rules.is_undoing:
+                raise Cancelled
+        except Stopped:
+            return Ending("snooze", pause=rules.pause(port.now_ms()))
+        except Cancelled:
+            await call("refund", "step", compute)
+            return Ending("cancelled")
+        self.world.counts["new runs"] += 1
+        successor = replace(self.call(port, "graceful"), arguments=Raw(encode({"heard": heard})))
+        return Ending("snooze", next_run=NextRun(successor, rules.unused_signals, rules.seen_signals))
+
+    # --- people -----------------------------------------------------------------------------------------
+
+    async def order(self, key):
+        ids = []
+
+        async def enqueue(jobs):
+            ids.append((await jobs.enqueue(self.call(jobs.port, "graceful", key), is_named=False)).id)
+
+        async def send(jobs, number):
+            options = {"channel": "chat", "value": b"%d" % number, "idempotency_key": str(number)}
+            while True:
+                with suppress(InvalidRequest):  # the job has ended, and may be retried
+                    return await jobs.send_message(ids[0], request=jobs.port.new_id(), **options)
+                if ids[0] in self.cancelled:
+                    return None
+                await Sleep(3000)
+
+        async def signal(jobs):
+            while ids[0] not in self.cancelled:
+                with suppress(InvalidRequest):  # as above
+                    return await jobs.signal(ids[0], name="last", value=b"0")
+                await Sleep(3000)
+            return None
+
+        await self.insist(enqueue)
+        self.jobs.append(ids[0])
+        self.world.start(self.insist(signal), None, self.random.randrange(30_000))
+        if self.random.random() < 0.4:
+            self.world.start(self.insist(self.cancel, ids[0]), None, self.random.randrange(30_000))
+        for number in range(COUNT):
+            await Sleep(self.random.randrange(self.random.choice([10, 8000])))
+            await self.insist(send, number)
+
+    async def cancel(self, jobs, job):
+        self.cancelled.add(job)
+        self.world.counts[f"cancels that left a job {await jobs.cancel(job)}"] += 1
+
+    async def keep_retrying(self):
+        while True:
+            await Sleep(4000)
+            for job in self.jobs:
+                if job not in self.cancelled and self.statuses[job].phase == "failed":
+                    self.world.start(self.retry(person := self.process(), job), person)
+
+    async def retry(self, person, job):
+        with suppress(OperationTimeout, InvalidRequest):
+            await person.jobs.retry(job)
+            self.world.counts["retries of children"] += 1
+
+    # --- the verdict ------------------------------------------------------------------------------------
+
+    async def check(self):
+        for job in self.jobs:
+            status = self.statuses[job]
+            journal = await read_journal(self.world.port, status.call)
+            is_waiting_for_signal = status.call.pause is not None and status.call.pause.kind == "signal"
+            require(not is_waiting_for_signal, KEPT, job)
+            heard = json.decode(status.result if status.phase == "done" else status.call.arguments)
+            heard = heard if status.phase == "done" else heard.get("heard", [])
+            require(heard == [*range(len(heard))], MESSAGES, job, heard)
+            require(status.phase == "done" or (job in self.cancelled and status.is_final), ENDS, job, status)
+            if status.phase == "cancelled" and "charge" in journal.steps:
+                require("refund" in journal.steps, UNDONE, job)
+        # A caller that stalled can enqueue a further job, which gets no messages and calls children for ever.
+        old_ms = self.world.clock.now_ms - 60_000
+        children = [it for it in self.statuses.values() if it.call.task == "child"]
+        require(all(it.is_final for it in children if it.call.enqueued_ms < old_ms), ORPHANS)
+
+    def play(self):
+        world = self.world
+        for work in (self.hand_out(), self.keep_retrying(), self.order(0), self.order(1)):
+            world.start(work)
+        world.run(FAULTS_MS)
+        world.fault_rate = 0
+        world.run(300_000)
+        require(len({self.statuses[job].call.key for job in self.jobs}) == len(self.jobs), KEPT)
+        world.start(self.check())
+        world.run(1000)
+
+
+def report_of(seed, trace=None):
+    with closing(World(seed, trace)) as world:
+        try:
+            Run(world).play()
+        except Broken as broken:
+            return Report(seed, broken.args, world.counts)
+        return Report(seed, (), world.counts)
