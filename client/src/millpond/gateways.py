@@ -9,12 +9,16 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.queue_settings import QUEUE_SETTINGS
+from millpond._core.tasks.batches import find_batch, jobs_in
+from millpond._core.tasks.describing import described
+from millpond._core.tasks.status import JobInfo, View
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
@@ -53,12 +57,15 @@ from millpond.wire.batch import Producer as BatchProducer
 from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
 from millpond.wire.compression import Codec, compress
 from millpond.wire.credentials import without_secrets
-from millpond.wire.errors import MillpondError, NotLeader
+from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
 from millpond.wire.header import Attributes
 from millpond.wire.lz4_frames import measure_lz4
 from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.positions import CUT, positions_in
 from millpond.wire.record import Headers, TopicPartition
+
+if TYPE_CHECKING:
+    from millpond.tasks import TaskAdmin
 
 __all__ = [
     "BUILT_IN_TOPICS",
@@ -115,6 +122,7 @@ __all__ = [
     "group_delegate",
     "is_hole",
     "is_ordinary",
+    "jobs_of_batch",
     "measure_lz4",
     "position_epoch",
     "positions_in",
@@ -213,6 +221,26 @@ async def seek_with_epoch(
     """Continue at a stored position. If records before it were lost, the consumer warns and goes back."""
     await consumer.seek(*key, offset=offset)
     consumer._fetcher.seek(key, offset, leader_epoch=leader_epoch)  # noqa: SLF001 - as above
+
+
+async def jobs_of_batch(tasks: TaskAdmin, batch: str, start: int, end: int) -> tuple[dict[int, JobInfo], int]:
+    """Return the jobs of a batch of tasks by index, from `start` to before `end`, and the size of the batch.
+
+    Jobs that are not enqueued yet, or are no longer kept, are left out. Raises UnknownJob for the batch.
+    """
+    jobs = tasks._jobs  # noqa: SLF001 - applications have `App.batch`
+    record = await find_batch(jobs.port, batch)
+    indexes = range(start, min(end, record.size))
+
+    async def look(job: str) -> View | None:
+        with suppress(UnknownJob):
+            return await jobs.look(job, record.lane)
+        return None
+
+    found = await jobs.port.together([look(job) for job in await jobs_in(jobs.port, record, indexes)])
+    views = {index: view for index, view in zip(indexes, found, strict=True) if view is not None}
+    infos = await described(jobs.port, list(views.values()))
+    return dict(zip(views, infos, strict=True)), record.size
 
 
 def batch_writer(client: Client) -> BatchWriter:

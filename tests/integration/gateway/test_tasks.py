@@ -10,10 +10,10 @@ from urllib.parse import quote
 import pytest
 
 import millpond.sync
-from millpond.tasks import App, current
+from millpond.tasks import App, JobCancelled, current
 from millpond.testing import LocalCluster
 from tests.support.gateway import Gateway, rows, running
-from tests.support.waiting import block_until
+from tests.support.waiting import block_until, until
 
 
 @pytest.fixture
@@ -27,6 +27,25 @@ async def call(cluster, gateway: Gateway, name):
             b = current().wait("b", int) if a == -1 else b
             return a / b
 
+        @app.task(name="shop.chat", graceful_cancel=True)
+        def chat(turns: int) -> list[str]:
+            job = current()
+            try:
+                return [job.receive_message(f"turn {turn}", str, channel="chat") for turn in range(turns)]
+            except JobCancelled:
+                job.wait("undone")
+                raise
+
+        divisors = iter((0, 1))
+
+        @app.task(name="shop.report", retries=0)
+        def report(parts: int, characters: int = 0) -> None:
+            job = current()
+            job.using(retries=[0.001]).step("flaky", lambda: 1 / next(divisors))
+            job.call_many("parts", [divide.later(part) for part in range(parts)])
+            for step in ("first", "second", "third"):
+                job.step(step, lambda: "x" * characters)
+
         def send(method, path, body=None, **headers):
             return asyncio.to_thread(partial(gateway.call, method, f"/v1/apps/{name}{path}", body, **headers))
 
@@ -36,7 +55,7 @@ async def call(cluster, gateway: Gateway, name):
 
 async def test_a_job_is_enqueued_by_name_and_awaited(call, gateway, name):
     assert name in gateway.ok("GET", "/v1/apps")["apps"]
-    (task,) = (await call("GET", "/tasks")).json["tasks"]
+    (task,) = (await call("GET", "/tasks?search=divide")).json["tasks"]
     assert [(each["name"], each["is_required"]) for each in task["parameters"]] == [("a", True), ("b", False)]
     new = {"task": "shop.divide", "arguments": {"a": 6, "b": 4}}
     first, again = [(await call("POST", "/jobs", new, Idempotency_Key="order/17")).json for _ in range(2)]
@@ -111,6 +130,9 @@ def test_callers_have_their_own_rights_to_an_app():
         sender = partial(gateway.call, Authorization=f"Bearer {client.admin.create_token('sender')}")
         sent = [each("POST", f"{jobs}/first/signals", {"name": "go"}) for each in (other, viewer, sender)]
         assert [each.status for each in sent] == [403, 403, 200]
+        message = {"channel": "chat"}
+        sent = [each("POST", f"{jobs}/first/messages", message) for each in (other, viewer, sender)]
+        assert [each.status for each in sent] == [403, 403, 200]
         assert web("POST", f"{jobs}/first/cancel").json["state"] == "cancelled"
 
 
@@ -146,3 +168,79 @@ async def test_steps_are_shown_signalled_and_retried(call):
     assert (await call("POST", f"{path}/retry?from_step=b")).status == 200
     await call("POST", f"{path}/signals", {"name": "b", "value": 2})
     assert (await call("GET", f"{path}?wait=25")).json["state"] == "done"
+
+
+async def enqueued(call, task, **fields):
+    """Return the path of a new job."""
+    return "/jobs/" + (await call("POST", "/jobs", {"task": f"shop.{task}", **fields})).json["id"]
+
+
+async def waiting_in(call, path, step):
+    """Return a job once it waits in this step."""
+
+    async def look():
+        job = (await call("GET", path)).json
+        return job["step"] == step and job
+
+    return await until(look)
+
+
+async def test_messages_reach_their_channel_in_order_and_a_key_counts_once(call):
+    path = await enqueued(call, "chat", arguments={"turns": 3})
+
+    def send(value, channel="chat", **headers):
+        return call("POST", f"{path}/messages", {"channel": channel, "value": value}, **headers)
+
+    assert (await send("unread", channel="other")).json == {"is_new": True}
+    assert [(await send("a", Idempotency_Key="k")).json["is_new"] for _ in range(2)] == [True, False]
+    job = await waiting_in(call, path, "turn 1")
+    assert (job["state"], job["is_waiting"], job["waits_for"]) == ("scheduled", True, "message")
+    assert job["unread_messages"] == 1
+    assert [(it["kind"], it["channel"]) for it in job["steps"]] == 2 * [("message", "chat")]
+    assert "another value" in (await send("b", Idempotency_Key="k")).error["message"]
+    assert (await send("b", channel="")).status == 400
+    assert [(await send("b")).json["is_new"] for _ in range(2)] == [True, True]
+    assert (await call("GET", f"{path}?wait=25")).json["result"] == ["a", "b", "b"]
+    assert "too late" in (await send("c")).error["message"]
+    assert (await send("a", Idempotency_Key="k")).json == {"is_new": False}
+    assert (await call("POST", "/jobs/other/messages", {"channel": "chat"})).status == 404
+
+
+async def test_waiting_jobs_are_listed_counted_and_cancelled_apart_from_delayed_ones(call):
+    waiting = await enqueued(call, "chat", arguments={"turns": 1})
+    delayed = await enqueued(call, "chat", arguments={"turns": 1}, delay=3600)
+    await waiting_in(call, waiting, "turn 0")
+    for route in ("jobs", "search"):
+        for query, wanted in (("waiting=true", waiting), ("state=scheduled&waiting=false", delayed)):
+            found = (await call("GET", f"/{route}?{query}")).json["jobs"]
+            assert [f"/jobs/{job['id']}" for job in found] == [wanted]
+        assert (await call("GET", f"/{route}?state=done&waiting=true")).status == 400
+    counted = (await call("GET", "/counts")).json
+    assert (counted["counts"]["scheduled"], counted["waiting"]) == (2, 1)
+    assert (await call("GET", "/counts?task=divide")).json["waiting"] == 0
+
+    assert (await call("POST", "/bulk?action=retry&waiting=true")).status == 400
+    assert (await call("POST", "/bulk?action=cancel&waiting=true")).json["count"] == 1
+    await waiting_in(call, waiting, "undone")
+    assert (await call("GET", delayed)).json["state"] == "scheduled"
+    assert (await call("POST", f"{waiting}/cancel")).json["state"] == "scheduled"
+    assert (await call("POST", f"{waiting}/cancel?force=true")).json["state"] == "cancelled"
+
+
+async def test_a_job_shows_failed_tries_children_in_pages_and_large_results_on_request(call):
+    path = await enqueued(call, "report", arguments={"parts": 3, "characters": 400_000})
+    flaky, parts, large, *_ = (await call("GET", f"{path}?wait=25")).json["steps"]
+    (failed,) = flaky["failed_tries"]
+    assert failed["error"].startswith("ZeroDivisionError")
+    assert failed["started_at"] <= failed["finished_at"] <= flaky["finished_at"]
+    assert (large["result"], large["result_bytes"]) == (None, 400_002)
+    for query in ("all_results=true", "all_results=true&wait=25"):
+        large = (await call("GET", f"{path}?{query}")).json["steps"][2]
+        assert (len(large["result"]), large["result_bytes"]) == (400_000, None)
+
+    children = f"/batches/{parts['batch']}/jobs?limit=2"
+    first = (await call("GET", children)).json
+    second = (await call("GET", f"{children}&after={first['next']}")).json
+    assert [job["result"] for job in first["jobs"] + second["jobs"]] == [0, 1, 2]
+    assert (first["total"], second["next"]) == (3, None)
+    assert (await call("GET", "/batches/other/jobs")).status == 404

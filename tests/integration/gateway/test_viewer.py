@@ -47,6 +47,7 @@ BODIES = {
     "/v1/access/rules": RULE,
     "/v1/apps/{app}/bulk": {"action": "cancel", "state": "queued"},
     "/v1/apps/{app}/jobs": {"task": "mail"},
+    "/v1/apps/{app}/jobs/{job}/messages": {"channel": "chat"},
     "/v1/apps/{app}/jobs/{job}/signals": {"name": "approved"},
     "/v1/groups/{group}/members/{member}/commit": {"done": "x"},
     "/v1/groups/{group}/offsets": {"topic": "orders", "to": "end"},
@@ -68,7 +69,7 @@ SECRET = ("/v1/access/tokens", "/v1/access/users")
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
-    """A topic that a group has begun to read, a queue with a dead letter and a lease, and two jobs."""
+    """A topic that a group has begun to read, a queue with a dead letter and a lease, and three jobs."""
     with LocalCluster(config={"security.required": True}) as cluster, cluster.sync_client() as client:
         admin = client.admin
         admin.create_topic("orders", partitions=1)
@@ -89,6 +90,7 @@ def world(tmp_path_factory):
         with working(app):
             block_until(lambda: broken.info().state == "failed")
         mail.using(id="late").enqueue()
+        mail.using(id="later").enqueue_many([()])
         app.close()
         admin.add_viewer("viewer")
         (file := tmp_path_factory.mktemp("viewer") / "token").write_text(cluster.admin_token)

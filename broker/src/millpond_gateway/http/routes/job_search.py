@@ -18,7 +18,7 @@ from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, to_milliseconds
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
-from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, job_of, tasks_of
+from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, Waiting, job_of, tasks_of
 from millpond_gateway.http.steps import Affected, Counted, JsonField, Most, Needle, Reach, Scanned, Walk
 
 READ_EACH: Final = 1000
@@ -44,6 +44,7 @@ class JobFilter(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     text: Annotated[Needle, msgspec.Meta(description="In id, task, arguments or error, in any case.")] = ""
     field: JsonField = ""
     id: str | None = None
+    waiting: Waiting = None
     after: After = None
 
 
@@ -54,8 +55,8 @@ class JobSearch(JobFilter, kw_only=True, forbid_unknown_fields=True):
 
 
 class JobBulk(JobFilter, kw_only=True, forbid_unknown_fields=True):
-    """Which jobs, and what to do with them. It needs a `state` or an `id`. With `dry_run` they are only
-    counted.
+    """Which jobs, and what to do with them. It needs a `state`, an `id` or `waiting=true`. With `dry_run`
+    they are only counted.
     """
 
     action: Literal["retry", "cancel", "purge"] | None = None
@@ -114,7 +115,13 @@ def _matches(wanted: JobFilter, job: ScannedJob) -> bool:
         failure=wanted.failure,
         text=wanted.text,
         field=wanted.field,
+        waiting=wanted.waiting,
     ).matches(job.info)
+
+
+def _state_of(wanted: JobFilter) -> State | None:
+    """Return the state that a filter names or implies."""
+    return wanted.state or ("scheduled" if wanted.waiting else None)
 
 
 def _place(job: ScannedJob) -> Record[Any, Any] | int:
@@ -128,7 +135,9 @@ def _walk(
     async def scan(cursor: Cursor | None, each: int) -> Scan[ScannedJob | None]:
         if wanted.id is not None:
             return Scan([await tasks.locate(wanted.id)], lambda _: None)
-        return await tasks.scan(state=state, queue=wanted.queue, after=cursor, each=min(each, each_max))
+        return await tasks.scan(
+            state=state, queue=wanted.queue, after=cursor, each=min(each, each_max), waiting=wanted.waiting
+        )
 
     return Walk(scan, wanted.after)
 
@@ -157,7 +166,7 @@ async def job_failures(gateway: Gateway, call: Call) -> FailureGroups:
     wanted: JobFilter = call.query
     tally = Tally()
     with gateway.readers.count_reader():
-        walk = _walk(await tasks_of(gateway, call), wanted, wanted.state or "failed")
+        walk = _walk(await tasks_of(gateway, call), wanted, _state_of(wanted) or "failed")
         async for jobs in walk.all():
             for job in jobs:
                 if job is not None and _matches(wanted, job) and (kind := failure_kind(job.info)) is not None:
@@ -175,7 +184,8 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
     if wanted.action is None:
         raise InvalidRequest(reason="parameter 'action' is missing")
     states = APPLIES_TO[wanted.action]
-    if wanted.state not in states and (wanted.state is not None or wanted.id is None):
+    state = _state_of(wanted)
+    if state not in states and (state is not None or wanted.id is None):
         raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
     tasks, count, reach = await tasks_of(gateway, call), 0, Reach.of(wanted.counted)
 
@@ -188,7 +198,7 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
         is_quick = wanted.dry_run or wanted.state == "failed"
         are_waiting = wanted.action == "cancel" and wanted.state != "running"
         most, each = (CANCEL_MAX, READ_EACH // 2) if are_waiting else (CHANGE_MAX, 4 * CHANGE_MAX)
-        walk = _walk(tasks, wanted, wanted.state, READ_EACH if is_quick else each)
+        walk = _walk(tasks, wanted, state, READ_EACH if is_quick else each)
         async for step in walk.all():
             jobs = [job for job in step if job is not None and is_chosen(job)]
             if wanted.limit is not None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from millpond.errors import InvalidRequest, MillpondError
+from millpond.gateways import jobs_of_batch
 from millpond.tasks import JobInfo, State, StepInfo, TaskAdmin, failure_kind, list_apps
 from millpond_gateway.http.errors import encode
 from millpond_gateway.http.gateway import Gateway
@@ -29,6 +31,13 @@ POLL_SECONDS: Final = 1.0
 """How often a waiting request checks whether the gateway is stopping, or its caller has gone."""
 PAGE_BYTES_MAX: Final = 8 << 20
 """A page ends after the job with which it exceeds this."""
+MEMBERS_MAX: Final = 100
+"""The most jobs of a batch in a page. Each takes a call of its own."""
+
+Waiting = Annotated[
+    bool | None,
+    msgspec.Meta(description="Only the jobs that wait in a step or for their batch, or only the others."),
+]
 
 
 class Apps(msgspec.Struct, kw_only=True):
@@ -103,6 +112,7 @@ class FailedAttempt(msgspec.Struct, kw_only=True):
     traceback: str
     at: int | None
     worker: str
+    started_at: Annotated[int | None, msgspec.Meta(description="When the attempt began, if that is known.")]
 
 
 class JobProgress(msgspec.Struct, kw_only=True):
@@ -120,18 +130,33 @@ class JobEvent(msgspec.Struct, kw_only=True):
     what: str
 
 
+class FailedTry(msgspec.Struct, kw_only=True):
+    """A try of a step's function that has failed."""
+
+    started_at: int | None
+    finished_at: int | None
+    error: str
+
+
 class JobStep(msgspec.Struct, kw_only=True):
-    """A step of a job: a function's, a sleep, a wait for a signal, or a call of other jobs."""
+    """A step of a job: a function's, a sleep, a wait for a signal or a message, or a call of other jobs.
+    A function is `waiting` between two tries.
+    """
 
     name: str
-    kind: Annotated[str, msgspec.Meta(description="step, sleep, signal or jobs.")]
-    state: Annotated[str, msgspec.Meta(description="waiting, done, failed, timed_out or received.")]
+    kind: Annotated[str, msgspec.Meta(description="step, sleep, signal, message or jobs.")]
+    state: Annotated[
+        str, msgspec.Meta(description="waiting, done, failed, cancelled, timed_out or received.")
+    ]
     started_at: int | None
     finished_at: int | None
     until: int | None
     result: Any
     error: str | None
-    batch: str | None
+    batch: Annotated[str | None, msgspec.Meta(description="The batch of the jobs that it has called.")]
+    channel: Annotated[str | None, msgspec.Meta(description="The channel from which it takes a message.")]
+    result_bytes: Annotated[int | None, msgspec.Meta(description="The size of a result that was left out.")]
+    failed_tries: Annotated[list[FailedTry], msgspec.Meta(description="The last ten before the latest try.")]
 
 
 class Job(msgspec.Struct, kw_only=True):
@@ -159,6 +184,11 @@ class Job(msgspec.Struct, kw_only=True):
     waits_for: Annotated[str | None, msgspec.Meta(description="The same as a word, such as `worker`.")]
     timeline: list[JobEvent]
     steps: Annotated[list[JobStep], msgspec.Meta(description="Empty in lists.")]
+    is_waiting: Annotated[
+        bool, msgspec.Meta(description="Whether it is scheduled because it waits in a step or for its batch.")
+    ]
+    step: Annotated[str | None, msgspec.Meta(description="The step in which it waits.")]
+    unread_messages: Annotated[int, msgspec.Meta(description="In all its channels. 0 in lists.")]
 
 
 class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -167,6 +197,7 @@ class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     state: State | None = None
     task: str | None = None
     queue: str | None = None
+    waiting: Waiting = None
     limit: Count = 100
     after: After = None
 
@@ -175,6 +206,23 @@ class Jobs(msgspec.Struct, kw_only=True):
     """Jobs, the newest first."""
 
     jobs: list[Job]
+    next: Next = None
+
+
+class ListMembers(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Which part of a batch."""
+
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = MEMBERS_MAX
+    after: After = None
+
+
+class Members(msgspec.Struct, kw_only=True):
+    """Jobs of a batch, in the order of their calls. Those that are not enqueued yet, or are no longer kept,
+    are left out.
+    """
+
+    jobs: list[Job]
+    total: Annotated[int, msgspec.Meta(description="The size of the batch.")]
     next: Next = None
 
 
@@ -191,12 +239,24 @@ class JobCounts(msgspec.Struct, kw_only=True):
 
     counts: dict[str, int]
     complete: bool
+    waiting: Annotated[
+        int, msgspec.Meta(description="How many of the scheduled jobs wait in a step or for their batch.")
+    ]
 
 
 class ShowJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """How long to wait for the job to end."""
+    """How long to wait for the job to end. If its steps have stored over 1 MiB, their results over 1 kB are
+    left out, except with `all_results`.
+    """
 
     wait: Wait = 0
+    all_results: bool = False
+
+
+class CancelJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """With `force`, a job whose task has `graceful_cancel` ends without undoing its steps."""
+
+    force: bool = False
 
 
 class ChangedJob(msgspec.Struct, kw_only=True):
@@ -225,6 +285,19 @@ class SentSignal(msgspec.Struct, kw_only=True):
     counts: bool
 
 
+class NewChannelMessage(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A message, for a `receive_message` of the job on this channel."""
+
+    channel: str
+    value: Any = None
+
+
+class SentChannelMessage(msgspec.Struct, kw_only=True):
+    """`is_new` is false if the channel has had a message with this Idempotency-Key."""
+
+    is_new: bool
+
+
 class AppPath(msgspec.Struct):
     """The name of an app."""
 
@@ -235,6 +308,12 @@ class JobPath(AppPath):
     """The name of an app, and the id of a job."""
 
     job: str
+
+
+class BatchPath(AppPath):
+    """The name of an app, and the id of a batch."""
+
+    batch: str
 
 
 async def tasks_of(gateway: Gateway, call: Call) -> TaskAdmin:
@@ -292,40 +371,76 @@ async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
         queue=wanted.queue,
         limit=wanted.limit,
         before=None if wanted.after is None else decode_cursor(wanted.after, str),
+        waiting=wanted.waiting,
     )
-    jobs, size_bytes = list[Job](), 0
-    for info in found:
-        jobs.append(job_of(info))
-        if (size_bytes := size_bytes + len(encode(jobs[-1]))) > PAGE_BYTES_MAX:
-            break
+    jobs = _fitting_a_page(found)
     has_more = len(jobs) < len(found) or len(found) == wanted.limit
     return Jobs(jobs=jobs, next=encode_opaque(jobs[-1].id) if has_more else None)
+
+
+async def list_members(gateway: Gateway, call: Call) -> Members:
+    """List the jobs of a batch, such as the children of a step."""
+    wanted: ListMembers = call.query
+    start = 0 if wanted.after is None else max(0, decode_cursor(wanted.after, int))
+    end = start + wanted.limit
+    found, total = await jobs_of_batch(await tasks_of(gateway, call), call.path.batch, start, end)
+    jobs = _fitting_a_page(found.values())
+    if len(jobs) < len(found):
+        end = list(found)[len(jobs)]
+    return Members(jobs=jobs, total=total, next=encode_opaque(end) if end < total else None)
+
+
+def _fitting_a_page(infos: Iterable[JobInfo]) -> list[Job]:
+    jobs = list[Job]()
+    size_bytes = 0
+    for info in infos:
+        jobs.append(job_of(info))
+        size_bytes += len(encode(jobs[-1]))
+        if size_bytes > PAGE_BYTES_MAX:
+            break
+    return jobs
 
 
 async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
     """Count the jobs of an app by state."""
     tasks, limit = await tasks_of(gateway, call), call.query.limit or sys.maxsize
     counts, complete = await tasks.counts_within(limit, queue=call.query.queue, task=call.query.task)
-    return JobCounts(counts={str(state): count for state, count in counts.items()}, complete=complete)
+    waiting = await tasks.count_waiting(queue=call.query.queue, task=call.query.task)
+    return JobCounts(
+        counts={str(state): count for state, count in counts.items()},
+        complete=complete,
+        waiting=min(waiting, counts["scheduled"]),  # the two are not of one instant
+    )
 
 
 async def show_job(gateway: Gateway, call: Call) -> Job:
     """Show a job. With `wait`, answer when it has ended, or with its state at the end of that time."""
     tasks, loop = await tasks_of(gateway, call), asyncio.get_running_loop()
+    all_results = call.query.all_results
     if not call.query.wait:
-        return job_of(await tasks.info(call.path.job))
+        return job_of(await tasks.info(call.path.job, all_results=all_results))
     until = loop.time() + call.query.wait
+    lacks_reason = False
     while True:
         info = await tasks.wait(call.path.job, max(0.0, min(until - loop.time(), POLL_SECONDS)))
         if info.is_final or gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
-            return job_of(info)
+            break
         if loop.time() >= until:
-            return job_of(info if info.state == "running" else await tasks.info(call.path.job))
+            lacks_reason = info.state != "running"
+            break
+    lacks_results = all_results and any(step.result_bytes is not None for step in info.steps)
+    if lacks_reason or lacks_results:
+        info = await tasks.info(call.path.job, all_results=all_results)
+    return job_of(info)
 
 
 async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:
-    """Cancel a job. One that has not begun never does; a running one is told to stop."""
-    return ChangedJob(id=call.path.job, state=await (await tasks_of(gateway, call)).cancel(call.path.job))
+    """Cancel a job. One that has not begun never does; a running one is told to stop.
+
+    A job with `graceful_cancel` that has begun stays unfinished until it has undone its steps.
+    """
+    state = await (await tasks_of(gateway, call)).cancel(call.path.job, force=call.query.force)
+    return ChangedJob(id=call.path.job, state=state)
 
 
 async def retry_job(gateway: Gateway, call: Call) -> ChangedJob:
@@ -340,13 +455,32 @@ async def signal_job(gateway: Gateway, call: Call) -> SentSignal:
     return SentSignal(counts=await tasks.signal(call.path.job, call.body.name, call.body.value))
 
 
+async def message_job(gateway: Gateway, call: Call) -> SentChannelMessage:
+    """Add a message to a channel of a job with steps, which takes its messages in order, each once.
+
+    With an Idempotency-Key, the request can be repeated. The key counts for this job and channel.
+    """
+    new: NewChannelMessage = call.body
+    tasks = await tasks_of(gateway, call)
+    is_new = await tasks.send_message(call.path.job, new.channel, new.value, idempotency_key=call.key)
+    return SentChannelMessage(is_new=is_new)
+
+
 def _milliseconds(at: datetime | None) -> int | None:
     return None if at is None else round(1000 * at.timestamp())
 
 
 def _step_of(step: StepInfo) -> JobStep:
     times = {name: _milliseconds(getattr(step, name)) for name in ("started_at", "finished_at", "until")}
-    return msgspec.convert(vars(step) | times, JobStep)
+    tries = [
+        FailedTry(
+            started_at=_milliseconds(each.started_at),
+            finished_at=_milliseconds(each.finished_at),
+            error=each.error,
+        )
+        for each in step.failed_tries
+    ]
+    return msgspec.convert(vars(step) | times | {"failed_tries": tries}, JobStep)
 
 
 def job_of(info: JobInfo) -> Job:
@@ -360,6 +494,7 @@ def job_of(info: JobInfo) -> Job:
             traceback=each.traceback,
             at=_milliseconds(each.at),
             worker=each.worker,
+            started_at=_milliseconds(each.started_at),
         )
         for each in info.errors
     ]
@@ -386,6 +521,9 @@ def job_of(info: JobInfo) -> Job:
         waits_for=info.waits_for,
         timeline=[JobEvent(at=_milliseconds(each.at), what=each.what) for each in info.timeline],
         steps=[_step_of(each) for each in info.steps],
+        is_waiting=info.is_waiting,
+        step=info.step,
+        unread_messages=info.unread_messages,
     )
 
 
@@ -417,7 +555,14 @@ OPERATIONS = (
         path_types=AppPath,
     ),
     Operation(method="GET", path=_JOB, run=show_job, query=ShowJob, answer=Job, path_types=JobPath),
-    Operation(method="POST", path=f"{_JOB}/cancel", run=cancel_job, answer=ChangedJob, path_types=JobPath),
+    Operation(
+        method="POST",
+        path=f"{_JOB}/cancel",
+        run=cancel_job,
+        query=CancelJob,
+        answer=ChangedJob,
+        path_types=JobPath,
+    ),
     Operation(
         method="POST",
         path=f"{_JOB}/retry",
@@ -433,5 +578,22 @@ OPERATIONS = (
         body=NewSignal,
         answer=SentSignal,
         path_types=JobPath,
+    ),
+    Operation(
+        method="POST",
+        path=f"{_JOB}/messages",
+        run=message_job,
+        body=NewChannelMessage,
+        answer=SentChannelMessage,
+        takes_key=True,
+        path_types=JobPath,
+    ),
+    Operation(
+        method="GET",
+        path=f"{_APP}/batches/{{batch}}/jobs",
+        run=list_members,
+        query=ListMembers,
+        answer=Members,
+        path_types=BatchPath,
     ),
 )
