@@ -8,8 +8,10 @@ from contextlib import closing
 import pytest
 
 from millpond.cli.commands import tasks as command
-from millpond.tasks import STATES, App
+from millpond.tasks import STATES, App, JobCancelled, current
+from tests.integration.tasks.conftest import working
 from tests.support.cli import Cli
+from tests.support.waiting import block_until
 
 SHOP = """
 from pathlib import Path
@@ -172,3 +174,62 @@ def test_steps_are_shown_signalled_and_retried(cli: Cli, shop, name):
     job.cancel()
     assert cli.text("tasks", "retry", name, job.id, "--from-step", "approved") == f"{job.id} is queued\n"
     assert job.info().steps == ()
+
+
+@pytest.fixture
+def chat(cli: Cli, name):
+    """A task with a worker. It has a step that fails once, and waits for a signal when it is cancelled."""
+    with closing(App(name, bootstrap=cli.bootstrap, timeout=60)) as app:
+        divisors = iter((0, 1))
+
+        @app.task(name="shop.chat", graceful_cancel=True)
+        def chat(characters: int = 0) -> str:
+            job = current()
+            job.using(retries=[0.001]).step("flaky", lambda: 1 / next(divisors))
+            for part in range(3):
+                job.step(f"part {part}", lambda: "x" * characters)
+            try:
+                return job.receive_message("answer", str, channel="chat")
+            except JobCancelled:
+                job.wait("undone")
+                raise
+
+        with working(app):
+            yield chat
+
+
+def test_a_message_is_sent_once_and_a_job_shows_its_channels_and_failed_tries(cli: Cli, chat, name):
+    job = chat.enqueue(400_000)
+    block_until(lambda: job.info().step == "answer")
+    send = "tasks", "message", name, job.id, "--channel"
+    assert b"not JSON" in cli.run(*send, "chat", "--value", "yes", status=2).stderr
+    unread = *send, "other", "--idempotency-key", "k"
+    assert cli.text(*unread) == f"{job.id} has the message on the channel other\n"
+    assert cli.json(*unread) == [{"id": job.id, "channel": "other", "is_new": False}]
+    assert "another value" in cli.refusal(*unread, "--value", "1")
+
+    shown = cli.text("tasks", "show", name, job.id)
+    assert "waiting    in step 'answer'" in shown
+    assert "unread     1 message\n" in shown
+    assert "message on 'chat'" in shown
+    assert "(400,002 bytes left out; see --all-results)" in shown
+    assert "ZeroDivisionError" in shown.partition("failed tries of step 'flaky':")[2]
+    cli.text(*send, "chat", "--value", '"yes"')
+    (done,) = cli.json("tasks", "show", name, job.id, "--wait", "50", "--all-results")
+    assert (done["result"], len(done["steps"][1]["result"])) == ("yes", 400_000)
+
+
+def test_a_waiting_job_is_listed_apart_and_undoes_its_steps_unless_forced(cli: Cli, chat, name):
+    waiting, delayed = chat.enqueue(), chat.using(delay=3600).enqueue()
+    block_until(lambda: waiting.info().step == "answer")
+    for flag, wanted in (("--waiting", waiting), ("--no-waiting", delayed)):
+        assert [job["id"] for job in cli.json("tasks", "list", name, flag)] == [wanted.id]
+    lines = cli.text("tasks", "list", name).splitlines()
+    assert ["in step 'answer'" in line for line in lines] == [False, False, True]
+
+    assert b"for one job" in cli.run("tasks", "cancel", name, "--waiting", "--force", status=2).stderr
+    assert cli.text("tasks", "cancel", name, "--waiting") == "cancelled 1 job\n"
+    block_until(lambda: waiting.info().step == "undone")
+    assert b"still undoing its steps" in cli.run("tasks", "cancel", name, waiting.id).stderr
+    assert cli.text("tasks", "cancel", name, waiting.id, "--force") == f"{waiting.id} is cancelled\n"
+    assert delayed.info().state == "scheduled"

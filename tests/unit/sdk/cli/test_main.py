@@ -98,7 +98,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "gateway",
         "trace",
         "traces",
-        *(f"tasks {name}" for name in "run list show cancel retry signal purge-failed".split()),
+        *(f"tasks {name}" for name in "run list show cancel retry signal message purge-failed".split()),
         *("tasks schedules", "tasks schedule"),
         "scheduled list",
         "scheduled cancel",

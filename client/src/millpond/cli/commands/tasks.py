@@ -1,4 +1,4 @@
-"""`millpond tasks`: run an app's worker, and list, show, cancel, retry and purge its jobs."""
+"""`millpond tasks`: run an app's worker, and list, show, change and send values to its jobs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
@@ -144,6 +144,11 @@ def _app_and_id(
 
 
 _job: Final = click.argument("job", nargs=-1, required=True, metavar="[APP] ID", callback=_app_and_id)
+_waiting: Final = click.option(
+    "--waiting/--no-waiting",
+    default=None,
+    help="Only the jobs that wait in a step or for their batch, or only the others.",
+)
 
 
 @command.command("list")
@@ -151,14 +156,18 @@ _job: Final = click.argument("job", nargs=-1, required=True, metavar="[APP] ID",
 @click.option("--state", type=click.Choice(STATES), help="Only jobs in this state.")
 @click.option("--task", metavar="NAME", help="Only jobs of this task: its full name, or the last part.")
 @click.option("--queue", metavar="QUEUE", help="Only jobs of this queue.")
+@_waiting
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many.")
 @click.option("--before", metavar="ID", help="Only jobs that are older than this one: the next page.")
 @common
 def list_jobs(common: CommonOptions, app: str | None, **wanted: Any) -> None:
     """List the jobs of APP, the newest first. `ls` is short for it.
 
+    A scheduled job either waits for something, which the column WAITING names, or is only delayed.
+
     Examples:
       millpond tasks list shop --state failed --task thumbnail
+      millpond tasks list shop --waiting
       millpond tasks ls -o json | jq -r .id
     """
     jobs = _with_jobs(common, app, lambda tasks: tasks.jobs(**wanted))
@@ -166,11 +175,31 @@ def list_jobs(common: CommonOptions, app: str | None, **wanted: Any) -> None:
         for job in jobs:
             common.print_object(job.as_dict())
         return
-    rows = [
-        (job.id, job.task, job.queue, job.state, job.attempts, _time_text(job.enqueued_at), _last_error(job))
-        for job in jobs
-    ]
-    print_table("ID TASK QUEUE STATE ATTEMPTS ENQUEUED ERROR".split(), rows)
+    columns = "ID TASK QUEUE STATE ATTEMPTS ENQUEUED WAITING ERROR".split()
+    rows = [_job_row(job) for job in jobs]
+    if not any(job.is_waiting for job in jobs):
+        columns.remove("WAITING")
+    print_table(columns, [[row[column] for column in columns] for row in rows])
+
+
+def _job_row(job: JobInfo) -> dict[str, object]:
+    waiting = _waiting_text(job)
+    return {
+        "ID": job.id,
+        "TASK": job.task,
+        "QUEUE": job.queue,
+        "STATE": job.state,
+        "ATTEMPTS": job.attempts,
+        "ENQUEUED": _time_text(job.enqueued_at),
+        "WAITING": waiting and waiting[:ERROR_CHARACTERS_MAX],
+        "ERROR": _last_error(job),
+    }
+
+
+def _waiting_text(job: JobInfo) -> str | None:
+    if not job.is_waiting:
+        return None
+    return "for its batch" if job.step is None else f"in step '{job.step}'"
 
 
 def _time_text(at: datetime | None) -> str | None:
@@ -191,9 +220,12 @@ def _last_error(job: JobInfo) -> str:
     metavar="SECONDS",
     help="First wait up to this long for the job to end.",
 )
+@click.option("--all-results", is_flag=True, help="Read large results too, if the steps have over 1 MiB.")
 @common
-def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | None) -> None:
-    """Show a job: its state, why it waits, its arguments, result and time line, and its errors.
+def show(
+    common: CommonOptions, job: tuple[str | None, str], *, wait: float | None, all_results: bool
+) -> None:
+    """Show a job: its state, why it waits, its arguments, result, time line and steps, and its errors.
 
     Examples:
       millpond tasks show shop 18c5e0a3f2b7d4109a4c1e7f03b2d865
@@ -203,7 +235,9 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
 
     async def describe(tasks: JobCalls) -> JobInfo:
         ended = None if wait is None else await tasks.wait(name, wait)
-        return ended if ended is not None and ended.is_final else await tasks.info(name)
+        if ended is not None and ended.is_final and not all_results:
+            return ended
+        return await tasks.info(name, all_results=all_results)
 
     info = _with_jobs(common, app, describe)
     if common.as_objects:
@@ -217,7 +251,9 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
         "task": info.task,
         "queue": f"{info.queue}, priority {info.priority}",
         "state": info.state,
+        "waiting": _waiting_text(info),
         "why": info.why,
+        "unread": counted(info.unread_messages, "message") if info.unread_messages else None,
         "arguments": json.dumps(info.arguments, ensure_ascii=False),
         "result": json.dumps(info.result, ensure_ascii=False) if info.state == "done" else None,
         "progress": info.progress and _progress_text(info.progress),
@@ -237,19 +273,36 @@ def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | No
     for event in info.timeline:
         print(f"{_time_text(event.at)}  {printable(event.what)}")
     if info.steps:
-        print()
-        print_table("STEP KIND STATE OUTCOME".split(), [_step_row(step) for step in info.steps])
+        _print_steps(info.steps)
     for error in info.errors:
         print(f"\nattempt {error.attempt} failed at {_time_text(error.at)}:")
         for line in (error.traceback or f"{error.type}: {error.message}").splitlines():
             print(f"  {printable(line)}")
 
 
+def _print_steps(steps: Sequence[StepInfo]) -> None:
+    print()
+    print_table("STEP KIND STATE OUTCOME".split(), [_step_row(step) for step in steps])
+    for step in steps:
+        if step.failed_tries:
+            print(f"\nfailed tries of step '{printable(step.name)}':")
+        for each in step.failed_tries:
+            print(f"  {_time_text(each.finished_at)}  {printable(each.error)}")
+
+
 def _step_row(step: StepInfo) -> tuple[str, ...]:
-    outcome = step.error or ("" if step.result is None else json.dumps(step.result, ensure_ascii=False))
+    kind = step.kind if step.channel is None else f"{step.kind} on '{step.channel}'"
+    return step.name, kind, step.state, _outcome_text(step)[:ERROR_CHARACTERS_MAX]
+
+
+def _outcome_text(step: StepInfo) -> str:
     if step.state == "waiting" and step.until is not None:
-        outcome = f"until {_time_text(step.until)}"
-    return step.name, step.kind, step.state, outcome[:ERROR_CHARACTERS_MAX]
+        return f"{'next try at' if step.kind == 'step' else 'until'} {_time_text(step.until)}"
+    if step.result_bytes is not None:
+        return f"({step.result_bytes:,} bytes left out; see --all-results)"
+    if step.error:
+        return step.error
+    return "" if step.result is None else json.dumps(step.result, ensure_ascii=False)
 
 
 def _progress_text(progress: Progress) -> str:
@@ -277,8 +330,9 @@ def _change(
 ) -> str | None:
     """Change one job and return its state, or else all that the filters choose."""
     dry_run, step = options.pop("dry_run"), options.pop("from_step", None)
+    force = options.pop("force", False)
     filters = {name: value for name, value in options.items() if value is not None}
-    for name in (name for name, value in filters.items() if not value.strip()):
+    for name in (name for name, value in filters.items() if isinstance(value, str) and not value.strip()):
         raise click.UsageError(f"--{name} is empty")  # as from an unset variable; it would match all jobs
     if len(words) > (1 if filters else 2) or (not filters and (dry_run or not words)):
         raise click.UsageError(
@@ -286,13 +340,17 @@ def _change(
         )
     if filters and step is not None:
         raise click.UsageError("--from-step is for one job; give its id, and no filters")
+    if filters and force:
+        raise click.UsageError("--force is for one job; give its id, and no filters")
     if not filters:
         app, job = words[0] if len(words) == 2 else None, words[-1]
-        state = _with_jobs(
-            common,
-            app,
-            lambda tasks: tasks.retry(job, from_step=step) if action == "retry" else tasks.cancel(job),
-        )
+
+        async def change(tasks: JobCalls) -> str:
+            if action == "retry":
+                return await tasks.retry(job, from_step=step)
+            return await tasks.cancel(job, force=force)
+
+        state = _with_jobs(common, app, change)
         _print_state(common, job, state)
         return state
     from millpond.tasks import JobFilter  # noqa: PLC0415 - --help does not need it
@@ -308,20 +366,33 @@ def _change(
 
 
 @command.command("cancel")
+@click.option("--force", is_flag=True, help="End a job with graceful_cancel without undoing its steps.")
+@_waiting
 @_job_or_filters
 @common
 def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
     """Cancel a job, or all that match the filters. The status is 1 if the one job had ended in another way.
 
-    A job that has not begun never does. A running one is told to stop, and a thread may take a while. Filters
-    take the jobs that wait, unless --state says otherwise.
+    A job that has not begun never does. A running one is told to stop, and a thread may take a while. A job
+    with graceful_cancel first undoes its steps. Filters take the jobs that are scheduled, queued or retrying,
+    unless --state says otherwise.
 
     Examples:
       millpond tasks cancel shop order-17
       millpond tasks cancel shop --task newsletter --dry-run
     """
-    if _change(common, "cancel", words, options) in ("done", "failed", "expired"):
+    force = options["force"]
+    state = _change(common, "cancel", words, options)
+    if state in ("done", "failed", "expired"):
         raise click.ClickException(f"it is too late to cancel job {words[-1]!r}")
+    if state in (None, "cancelled") or common.as_objects:
+        return
+    if force:
+        say("it was told to stop, and is cancelled when it has")
+    elif state == "running":  # its state does not tell which of the two it does
+        say("it is cancelled when it has stopped, or with graceful_cancel when it has undone its steps")
+    else:
+        say("it is still undoing its steps, and is cancelled after that; --force ends it at once")
 
 
 @command.command("retry")
@@ -352,16 +423,48 @@ def send_signal(common: CommonOptions, job: tuple[str | None, str], name: str, v
     Examples:
       millpond tasks signal shop order-17 --name approved --value '"sales"'
     """
-    try:
-        given = json.loads(value)
-    except ValueError as error:
-        raise click.UsageError(f"--value is not JSON; put a text in double quotes: {error}") from None
+    given = _parsed_value(value)
     if not _with_jobs(common, job[0], lambda tasks: tasks.signal(job[1], name, given)):
         raise click.ClickException(f"the job already has a signal {name!r}, with another value")
     if common.as_objects:
         common.print_object({"id": job[1], "signal": name})
     else:
         print(f"{printable(job[1])} has the signal {printable(name)}")
+
+
+@command.command("message")
+@_job
+@click.option("--channel", required=True, help="The channel of the job's `receive_message`.")
+@click.option("--value", default="null", metavar="JSON", help="What that returns.")
+@click.option("--idempotency-key", metavar="KEY", help="The channel takes one message with this key.")
+@common
+def send_message(
+    common: CommonOptions, job: tuple[str | None, str], channel: str, value: str, idempotency_key: str | None
+) -> None:
+    """Add a message to a channel of a job with steps, which takes its messages in order, each once.
+
+    With --idempotency-key, the command can be repeated.
+
+    Examples:
+      millpond tasks message shop order-17 --channel chat --value '"yes"' --idempotency-key click-17
+    """
+    app, name = job
+    given = _parsed_value(value)
+    is_new = _with_jobs(
+        common, app, lambda tasks: tasks.send_message(name, channel, given, idempotency_key=idempotency_key)
+    )
+    if common.as_objects:
+        common.print_object({"id": name, "channel": channel, "is_new": is_new})
+    else:
+        has = "has" if is_new else "already had"
+        print(f"{printable(name)} {has} the message on the channel {printable(channel)}")
+
+
+def _parsed_value(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        raise click.UsageError(f"--value is not JSON; put a text in double quotes: {error}") from None
 
 
 @command.command("purge-failed")
