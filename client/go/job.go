@@ -24,8 +24,8 @@ type Job struct {
 // JobState says how far a job has got. The names are those of Python and HTTP.
 type JobState string
 
-// A job is also JobScheduled while it sleeps, or waits for a signal or for other jobs. The last four states
-// are final: only a retry or a redrive changes them.
+// A job is also JobScheduled while it sleeps, or waits for a signal, a message or other jobs. The last four
+// states are final: only a retry or a redrive changes them.
 const (
 	JobScheduled JobState = "scheduled"
 	JobQueued    JobState = "queued"
@@ -48,6 +48,10 @@ type JobInfo struct {
 	Errors   []JobError
 	// FinishedAt is zero until the job has ended.
 	EnqueuedAt, FinishedAt time.Time
+	// IsWaiting tells a scheduled job that waits in a step, or for its batch, from one that is only delayed.
+	// Step is the name of that step.
+	IsWaiting bool
+	Step      string
 }
 
 // JobError says why an attempt has failed. Type is the name of the exception's class.
@@ -72,6 +76,10 @@ func (j *Job) Info(ctx context.Context) (JobInfo, error) {
 		Arguments: status.Call.Arguments, Result: status.Result,
 		Attempts: view.attempts(), Errors: status.Errors,
 		EnqueuedAt: time.UnixMilli(status.Call.EnqueuedMs),
+		IsWaiting:  view.isWaiting(),
+	}
+	if info.IsWaiting && status.Call.Pause != nil {
+		info.Step = status.Call.Pause.Name
 	}
 	if status.isFinal() && status.FinishedMs != 0 {
 		info.FinishedAt = time.UnixMilli(status.FinishedMs)
@@ -87,6 +95,7 @@ func (j *Job) Info(ctx context.Context) (JobInfo, error) {
 // workers died, the type is "DeadLetter" and the message is the letter's reason.
 //
 // If [Debounce] has found a job that had begun, the result is that of the job which follows for the call.
+// The result of a job that has called `continue_as` is that of its last run.
 func (j *Job) Result(ctx context.Context, result any) error {
 	if j.isEdit {
 		successor, err := j.awaitSuccessor(ctx)

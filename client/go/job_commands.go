@@ -94,17 +94,26 @@ func (t *Tasks) namesPlainJob(ctx context.Context, call jobCall) (bool, error) {
 
 // Cancel cancels the job, and returns its state. A job that has not begun never does. A running one is told
 // to stop, and is [JobRunning] if it has not within a few seconds. A job that has ended keeps its state.
-func (j *Job) Cancel(ctx context.Context) (JobState, error) {
+//
+// A job with `graceful_cancel` that has begun stays unfinished until it has undone its steps. [Job.Result]
+// waits for that.
+func (j *Job) Cancel(ctx context.Context) (JobState, error) { return j.cancel(ctx, false) }
+
+// ForceCancel is like [Job.Cancel], but a job with `graceful_cancel` ends without undoing its steps, also if
+// it has begun to undo them.
+func (j *Job) ForceCancel(ctx context.Context) (JobState, error) { return j.cancel(ctx, true) }
+
+func (j *Job) cancel(ctx context.Context, force bool) (JobState, error) {
 	ctx, cancel := j.tasks.producer.client.limited(ctx)
 	defer cancel()
-	status, err := j.askToCancel(ctx)
+	status, err := j.askToCancel(ctx, force)
 	if err != nil {
 		return "", err
 	}
 	if status.Phase == phaseFailed {
 		view, err := j.look(ctx)
 		if err == nil && !view.status.isFinal() { // its dead letter was redriven, which the owner now knows
-			status, err = j.askToCancel(ctx)
+			status, err = j.askToCancel(ctx, force)
 		}
 		if err != nil {
 			return "", err
@@ -121,8 +130,8 @@ func (j *Job) Cancel(ctx context.Context) (JobState, error) {
 	return JobState(status.Phase), nil
 }
 
-func (j *Job) askToCancel(ctx context.Context) (*jobStatus, error) {
-	told, err := j.askAbout(ctx, command{Command: "cancel", Job: j.ID})
+func (j *Job) askToCancel(ctx context.Context, force bool) (*jobStatus, error) {
+	told, err := j.askAbout(ctx, command{Command: "cancel", Job: j.ID, Force: force})
 	if err != nil {
 		return nil, err
 	}
@@ -174,13 +183,9 @@ func (j *Job) Signal(ctx context.Context, name string, value any) (counts bool, 
 	if !isID(name) {
 		return false, notAnID("a signal's name", name)
 	}
-	encoded, err := encodeJSON(value)
+	encoded, err := encodeValue(fmt.Sprintf("signal %q", name), value)
 	if err != nil {
-		return false, errorf(ErrInvalidRequest, "the value of signal %q is not JSON", name).because(err)
-	}
-	if len(encoded) > argumentBytesMax {
-		const reason = "a signal of %d bytes; %d are allowed"
-		return false, errorf(ErrRecordTooLarge, reason, len(encoded), argumentBytesMax)
+		return false, err
 	}
 	ctx, cancel := j.tasks.producer.client.limited(ctx)
 	defer cancel()
@@ -192,6 +197,69 @@ func (j *Job) Signal(ctx context.Context, name string, value any) (counts bool, 
 		err = j.tasks.checkNoEarlierWorkers(ctx)
 	}
 	return told.Counts && err == nil, err
+}
+
+// A MessageOption says how [Job.SendMessage] sends.
+type MessageOption func(*messaging)
+
+type messaging struct{ idempotencyKey *string }
+
+// IdempotencyKey names a message with 1 to 200 printable characters. A job's channel takes one message with
+// this key, so the call can be repeated after [ErrOutcomeUnknown].
+func IdempotencyKey(key string) MessageOption { return func(m *messaging) { m.idempotencyKey = &key } }
+
+// SendMessage adds a value, as JSON, to a channel of the job, from which each `receive_message` takes the
+// next. It is on disk when this returns. It is not new if the channel has had its [IdempotencyKey] before.
+//
+// A job that has ended, has too many unread messages, or has had the key with another value gives
+// [ErrInvalidRequest].
+func (j *Job) SendMessage(
+	ctx context.Context,
+	channel string,
+	value any,
+	options ...MessageOption,
+) (isNew bool, err error) {
+	if !isID(channel) {
+		return false, notAnID("a channel's name", channel)
+	}
+	// All repeats of the command have this request's id, by which the owner stores the message once (rule J12).
+	order := command{Command: "message", Job: j.ID, Channel: channel, Request: newID()}
+	var chosen messaging
+	for _, option := range options {
+		option(&chosen)
+	}
+	if key := chosen.idempotencyKey; key != nil {
+		if !isID(*key) {
+			return false, notAnID("an idempotency key", *key)
+		}
+		order.IdempotencyKey = *key
+	}
+	if order.Value, err = encodeValue(fmt.Sprintf("a message on channel %q", channel), value); err != nil {
+		return false, err
+	}
+	ctx, cancel := j.tasks.producer.client.limited(ctx)
+	defer cancel()
+	told, err := j.askAbout(ctx, order)
+	if err != nil {
+		return false, err
+	}
+	if told.Answer != "delivered" {
+		return false, told.unexpected()
+	}
+	return told.IsNew, nil
+}
+
+// encodeValue returns the JSON of a signal or a message, which errors call `what`.
+func encodeValue(what string, value any) (json.RawMessage, error) {
+	encoded, err := encodeJSON(value)
+	if err != nil {
+		return nil, errorf(ErrInvalidRequest, "the value of %s is not JSON", what).because(err)
+	}
+	if len(encoded) > argumentBytesMax {
+		const reason = "the value of %s has %d bytes; %d are allowed"
+		return nil, errorf(ErrRecordTooLarge, reason, what, len(encoded), argumentBytesMax)
+	}
+	return encoded, nil
 }
 
 // checkNoEarlierWorkers returns an error while workers of an earlier SDK run. They do not see the signals that

@@ -46,9 +46,10 @@ type jobStatus struct {
 
 // ownedPart is what the leader of a job's partition, its owner, adds to the status. A plain job has none.
 type ownedPart struct {
-	Stage     string
-	EditMs    *int64 `json:"edit_ms"` // when the debounced call was made that waits for this job's end
-	Successor string // the job that this call has got
+	Stage       string
+	AwaitsBatch bool   `json:"awaits_batch"`
+	EditMs      *int64 `json:"edit_ms"` // when the debounced call was made that waits for this job's end
+	Successor   string // the job that this call has got
 }
 
 func newStatus(call jobCall) *jobStatus {
@@ -120,6 +121,13 @@ func (v jobView) state() JobState {
 		return JobScheduled
 	}
 	return JobQueued
+}
+
+// isWaiting says whether the job is scheduled because it waits in a step, or for its batch.
+func (v jobView) isWaiting() bool {
+	status := v.status
+	awaitsBatch := status.Phase == phaseHeld && (status.Owned == nil || status.Owned.AwaitsBatch)
+	return v.state() == JobScheduled && (status.Call.Pause != nil || awaitsBatch)
 }
 
 func (v jobView) attempts() int {

@@ -54,6 +54,8 @@ func TestJobsWithOwners(t *testing.T) {
 		"an id or a unique key finds the job, in Go and in Python":   testFinding,
 		"the last debounced call runs":                               testDebounce,
 		"a job is cancelled, retried and signalled by its id":        testChanging,
+		"messages come in order and once, through new runs":          testMessages,
+		"a cancelled job undoes its steps, unless that is forced":    testGracefulCancel,
 		"what cannot be done is refused":                             testRefusals,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -166,6 +168,63 @@ func testChanging(s *scene, tasks *Tasks) {
 	equal(s.T, must(failed.Info(s.ctx)).Attempts, 2)
 }
 
+func (s *scene) untilWaitingIn(job *Job, step string) {
+	s.Helper()
+	s.until(func() bool { return must(job.Info(s.ctx)).Step == step })
+}
+
+func testMessages(s *scene, tasks *Tasks) {
+	arguments := map[string]any{"turns": 4, "heard": nil}
+	job := must(tasks.Enqueue(s.ctx, "chat", arguments))
+	equal(s.T, must(job.SendMessage(s.ctx, "chat", "a", IdempotencyKey("k"))), true)
+	s.until(func() bool {
+		info := must(job.Info(s.ctx))
+		return info.IsWaiting && bytes.Contains(info.Arguments, []byte(`["a"]`))
+	})
+	equal(s.T, must(job.SendMessage(s.ctx, "chat", "a", IdempotencyKey("k"))), false)
+	s.is(errOf(job.SendMessage(s.ctx, "chat", "b", IdempotencyKey("k"))), ErrInvalidRequest)
+	inPython := s.office("print(office.app.job('" + job.ID + "').send_message('chat', 'a', idempotency_key='k'))")
+	equal(s.T, inPython, "False")
+
+	// This is what a lost answer leads to.
+	order := command{Command: "message", Job: job.ID, Channel: "chat", Value: []byte(`"b"`), Request: newID()}
+	for range 2 {
+		equal(s.T, must(job.askAbout(s.ctx, order)).IsNew, true)
+	}
+	for range 2 {
+		equal(s.T, must(tasks.Job(job.ID).SendMessage(s.ctx, "chat", "c")), true)
+	}
+	var heard []string
+	s.ok(job.Result(s.ctx, &heard))
+	equal(s.T, heard, []string{"a", "b", "c", "c"})
+	s.is(errOf(job.SendMessage(s.ctx, "chat", "late")), ErrInvalidRequest)
+
+	delayed := must(tasks.Enqueue(s.ctx, "chat", arguments, After(time.Hour)))
+	s.is(errOf(delayed.SendMessage(s.ctx, "", nil)), ErrInvalidRequest)
+	s.is(errOf(delayed.SendMessage(s.ctx, "chat", nil, IdempotencyKey(""))), ErrInvalidRequest)
+	s.is(errOf(delayed.SendMessage(s.ctx, "chat", func() {})), ErrInvalidRequest)
+	s.is(errOf(delayed.SendMessage(s.ctx, "chat", make([]byte, argumentBytesMax))), ErrRecordTooLarge)
+	equal(s.T, must(tasks.Job(delayed.ID).SendMessage(s.ctx, "chat", nil)), true)
+	info := must(delayed.Info(s.ctx))
+	equal(s.T, []any{info.State, info.IsWaiting}, []any{JobScheduled, false})
+}
+
+func testGracefulCancel(s *scene, tasks *Tasks) {
+	for _, isForced := range []bool{false, true} {
+		job := must(tasks.Enqueue(s.ctx, "chat", map[string]any{"turns": 1, "heard": nil}))
+		s.untilWaitingIn(job, "turn")
+		equal(s.T, must(job.Cancel(s.ctx)) != JobCancelled, true)
+		s.untilWaitingIn(job, "undone")
+		equal(s.T, must(job.Cancel(s.ctx)), JobScheduled)
+		if isForced {
+			equal(s.T, must(job.ForceCancel(s.ctx)), JobCancelled)
+		} else {
+			s.ok(errOf(job.Signal(s.ctx, "undone", nil)))
+		}
+		equal(s.T, asError(job.Result(s.ctx, nil)).Facts["state"], "cancelled")
+	}
+}
+
 func TestJobsThatNoWorkerTakes(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	tasks, queue := s.producer.Tasks(s.name), "tasks."+s.name+".queue-idle"
@@ -203,6 +262,7 @@ func testRefusals(s *scene, tasks *Tasks) {
 		s.is(errOf(job.Cancel(s.ctx)), ErrUnknownJob)
 		s.is(errOf(job.Retry(s.ctx)), ErrUnknownJob)
 		s.is(errOf(job.Signal(s.ctx, "approved", nil)), ErrUnknownJob)
+		s.is(errOf(job.SendMessage(s.ctx, "chat", nil)), ErrUnknownJob)
 	}
 	for _, options := range [][]SendOption{
 		{JobID("")}, {JobID("a\n")}, {Debounce(0)}, {Debounce(time.Second), After(time.Second)},
@@ -246,7 +306,12 @@ func TestASchemaOfALaterFormLeavesTheCheckToTheWorker(t *testing.T) {
 func TestOlderBrokersGetNoCommand(t *testing.T) {
 	c := &Client{ctx: t.Context(), timeout: tick}
 	c.view.Store(&view{featureLevel: jobsLevel - 1})
-	equal(t, errors.Is(c.awaitOwners(t.Context()), ErrUnsupportedFormat), true)
+	equal(t, errors.Is(c.awaitOwners(t.Context(), jobsLevel), ErrUnsupportedFormat), true)
+
+	c.view.Store(&view{featureLevel: stepsLevel - 1})
+	message, cancel := command{Command: "message"}, command{Command: "cancel", Force: true}
+	equal(t, errors.Is(c.awaitOwners(t.Context(), message.level()), ErrUnsupportedFormat), true)
+	equal(t, c.awaitOwners(t.Context(), cancel.level()), nil)
 }
 
 func TestAStateFollowsFromTheStatusAndTheMessage(t *testing.T) {

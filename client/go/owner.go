@@ -11,21 +11,37 @@ import (
 )
 
 // The leader of a job's partition in the app's state topic is its owner, and decides each change of the job
-// (rules J1 to J9). This file carries commands there. Each can be sent again: a repeat changes nothing more.
+// (rules J1 to J14). This file carries commands there. Each can be sent again: a repeat changes nothing more.
 
-const jobsLevel = 15 // from this feature level on, jobs have owners; older brokers never answer a command
+const (
+	jobsLevel  = 15 // from this feature level on, jobs have owners; older brokers never answer a command
+	stepsLevel = 17 // from this one on, owners know the command "message"
+)
 
 // command has the fields of all commands that this client sends.
 type command struct {
 	Command string `json:"command"`
 	Job     string `json:"job"`
 	// Call is the new job for "enqueue". For others, it is the message of a job that may have no status.
-	Call     json.RawMessage `json:"call,omitempty"`
-	Request  *jobRequest     `json:"request,omitempty"`  // "enqueue" and "retry"
-	Name     string          `json:"name,omitempty"`     // "signal"
-	Value    json.RawMessage `json:"value,omitempty"`    // "signal"
-	Stamp    *string         `json:"stamp,omitempty"`    // "report"
-	Sighting json.RawMessage `json:"sighting,omitempty"` // "report"
+	Call json.RawMessage `json:"call,omitempty"`
+	// Request is a *jobRequest for "enqueue" and "retry". For "message", it is only the id of the call.
+	Request        any             `json:"request,omitempty"`
+	Force          bool            `json:"force,omitempty"`           // "cancel"
+	Name           string          `json:"name,omitempty"`            // "signal"
+	Value          json.RawMessage `json:"value,omitempty"`           // "signal" and "message"
+	Channel        string          `json:"channel,omitempty"`         // "message"
+	IdempotencyKey string          `json:"idempotency_key,omitempty"` // "message"
+	Stamp          *string         `json:"stamp,omitempty"`           // "report"
+	Sighting       json.RawMessage `json:"sighting,omitempty"`        // "report"
+}
+
+// level returns the feature level that the command needs. Force needs none of its own: earlier owners ignore
+// it, and have no job that undoes its steps.
+func (c command) level() uint32 {
+	if c.Command == "message" {
+		return stepsLevel
+	}
+	return jobsLevel
 }
 
 // jobRequest is one call that wants a job to run.
@@ -39,7 +55,7 @@ type jobRequest struct {
 type answer struct {
 	Answer string
 	Job    string          // "accepted"
-	IsNew  bool            `json:"is_new"` // "accepted"
+	IsNew  bool            `json:"is_new"` // "accepted" and "delivered"
 	Status json.RawMessage // "described"
 	Counts bool            // "signalled"
 	// ReleasedCall is set if workers of an earlier SDK can run the signalled job.
@@ -74,7 +90,7 @@ func (t *Tasks) ask(ctx context.Context, order command) (answer, error) {
 	c := t.producer.client
 	id, err := c.partitionOfKey(ctx, t.prefix+"state", "job:"+order.Job)
 	if err == nil {
-		err = c.awaitOwners(ctx)
+		err = c.awaitOwners(ctx, order.level())
 	}
 	if err != nil {
 		return answer{}, err
@@ -136,11 +152,11 @@ func sendCommand(
 	}
 }
 
-// awaitOwners waits for the feature level, which rises some seconds after the last broker was upgraded.
-func (c *Client) awaitOwners(ctx context.Context) error {
+// awaitOwners waits for a feature level, which rises some seconds after the last broker was upgraded.
+func (c *Client) awaitOwners(ctx context.Context, level uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	for v := c.view.Load(); v.featureLevel < jobsLevel; v = c.view.Load() {
+	for v := c.view.Load(); v.featureLevel < level; v = c.view.Load() {
 		select {
 		case <-v.outdated:
 		case <-c.ctx.Done():

@@ -76,6 +76,7 @@ type jobCall struct {
 	// Only Python sets these.
 	Kind   string                   `json:"kind,omitempty"`
 	Member *struct{ Collects bool } `json:"member,omitempty"`
+	Pause  *struct{ Name string }   `json:"pause,omitempty"` // the step in which the job waits
 }
 
 // Tasks returns the tasks of the app with this name. Their jobs go through the producer.

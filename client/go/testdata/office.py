@@ -4,7 +4,7 @@
 from dataclasses import dataclass
 from typing import Any
 
-from millpond.tasks import App, current
+from millpond.tasks import App, JobCancelled, current
 
 app = App("office")
 
@@ -13,6 +13,20 @@ app = App("office")
 def approve() -> str:
     """Wait for a signal, and return its value."""
     return current().wait("approved", str)
+
+
+@app.task(graceful_cancel=True)
+def chat(turns: int, heard: list[str]) -> list[str]:
+    """Take one message in each run, and return them all. After a cancellation, wait for a signal."""
+    job = current()
+    try:
+        heard = [*heard, job.receive_message("turn", str, channel="chat")]
+    except JobCancelled:
+        job.wait("undone")
+        raise
+    if len(heard) < turns:
+        job.continue_as(chat.later(turns, heard))
+    return heard
 
 
 @app.task(retries=0)
