@@ -1,5 +1,5 @@
 """Takes the pictures of the console on a real cluster: a job with steps for the README, and for the manual
-the overview after a small shop's traffic.
+a whole run, and the overview after a small shop's traffic.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.gateway import Gateway, running
 from tests.support.waiting import block_until
 
 IMAGES = Path(__file__).parents[3] / "docs/images"
-DOWN_TO_THE_STEPS = {"x": 0, "y": 0, "width": 1280, "height": 420}
+DOWN_TO_THE_RUN = {"x": 0, "y": 0, "width": 1280, "height": 420}
 QUEUES = {"emails": "mailer", "thumbnails": "resizer", "invoices": "accounting"}
 
 
@@ -117,7 +117,46 @@ def take_job(cluster: LocalCluster, console: Console) -> None:
         page = console.open(f"/tasks/store/{job.id}")
         expect(page.locator("main")).to_contain_text("It waits for the signal 'approved'")
         expect(page.locator(".spinner")).to_have_count(0)
-        page.screenshot(path=IMAGES / "tasks.png", clip=DOWN_TO_THE_STEPS)
+        page.screenshot(path=IMAGES / "tasks.png", clip=DOWN_TO_THE_RUN)
+
+
+def take_run(cluster: LocalCluster, console: Console) -> None:
+    """A trip is paid at the second try, has three children book its parts, and waits for its customer."""
+    app = App("travel", bootstrap=cluster.bootstrap, token=cluster.admin_token)
+    outages = {"payment", "hotel"}
+
+    def ask(service: str, seconds: float) -> None:
+        time.sleep(seconds)
+        if service in outages:
+            outages.remove(service)
+            raise ConnectionError(f"the {service} service does not answer")
+
+    @app.task(name="travel.book", retries=[0.5])
+    def book(part: str) -> None:
+        current().step("reserve", ask, part, 0.1 * len(part))
+        current().step("confirm", ask, "mail", 0.3)
+
+    @app.task(name="travel.trip")
+    def trip() -> None:
+        job = current()
+        job.using(retries=[0.8]).step("charge", ask, "payment", 0.4)
+        job.call_many("book", [book.later(part) for part in ("flight", "hotel", "car")])
+        job.sleep("cool off", 1)
+        job.receive_message("ask the customer", str, channel="chat")
+        job.step("send tickets", ask, "mail", 0.5)
+
+    with closing(app), running_tasks(app):
+        job = trip.enqueue()
+        block_until(lambda: job.info().waits_for == "message")
+        time.sleep(1)  # the customer thinks
+        job.send_message("chat", "yes")
+        job.result()
+        page = console.open(f"/tasks/travel/{job.id}")
+        page.get_by_role("button", name="Open book").click()
+        page.locator(".run-row", has_text="hotel").get_by_role("button", name="Open travel.book").click()
+        expect(page.get_by_role("group", name="Run")).to_contain_text("confirm")
+        page.mouse.move(0, 0)
+        page.locator(".card:has(.run)").screenshot(path=IMAGES / "steps-run.png")
 
 
 def main() -> None:
@@ -131,6 +170,8 @@ def main() -> None:
             take_overview(cluster, gateway, console, options.seconds)
     with new_cluster() as (cluster, _, console):
         take_job(cluster, console)
+    with new_cluster() as (cluster, _, console):
+        take_run(cluster, console)
 
 
 if __name__ == "__main__":

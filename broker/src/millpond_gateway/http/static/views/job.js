@@ -1,9 +1,10 @@
-// One job: why it waits or has failed, its arguments and result, its time line, and its trace.
+// One job: why it waits or has failed, its run, its arguments and result, its time line, and its trace.
 import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Time, url, useData, useState, Value } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { capitalized, JobActions, progressOf, useMayChange } from "./jobs.js";
-import { State } from "./states.js";
-import { Steps } from "./steps.js";
+import { Run } from "./run.js";
+import { State, stateOf } from "./states.js";
+import { SendMessage, Steps } from "./steps.js";
 import { Trace } from "./trace.js";
 
 const EVENTS_MAX = 400; // a job can have thousands of steps
@@ -30,6 +31,7 @@ function factsOf(app, job) {
     ["Queue", html`<a href=${jobs({ queue: job.queue })}>${job.queue}</a>`],
     ["Priority", job.priority],
     ["Attempts", count(job.attempts)],
+    ["Unread messages", job.unread_messages > 0 && count(job.unread_messages)],
     ["Progress", progress && html`${progressOf(progress)} ${progress.of > 0 && html`<${Meter} value=${progress.done / progress.of} label="Progress" />`}`],
     ["Ran for", job.started_at && job.finished_at && duration((job.finished_at - job.started_at) / 1000)],
     ["Worker", job.worker || null],
@@ -56,7 +58,7 @@ function Timeline({ job }) {
   const now = Math.max(Date.now(), job.started_at ?? job.enqueued_at); // the browser's clock may be behind
   const present = job.finished_at ? [] : [{ at: now, what: job.state === "running" ? "still running" : "still waiting" }];
   const events = [...job.timeline.slice(-EVENTS_MAX), ...present].sort((one, other) => one.at - other.at);
-  const gap = (index) => index > 0 && events[index].at > events[index - 1].at && `after ${duration((events[index].at - events[index - 1].at) / 1000)}`;
+  const gap = (index) => index > 0 && events[index].at > events[index - 1].at && `+${duration((events[index].at - events[index - 1].at) / 1000)}`;
   return html`<ol class="timeline" aria-label="Time line">${events.map(({ at, what }, index) => html`
     <li class=${at > now && !job.finished_at ? "planned" : null}>${exactly(at)} <span>${capitalized(what)} <span class="quiet">${gap(index)}</span></span></li>`)}
   </ol>`;
@@ -79,6 +81,7 @@ function Details({ app, job }) {
       actions=${job.state === "failed" && html`<a href=${alike}>Show all like it</a>`}>
       ${job.errors.toReversed().map((error, at) => html`<${Attempt} key=${`${error.attempt} ${error.at}`} error=${error} isOpen=${at === 0 && job.state !== "done"} />`)}
     <//>`}
+    ${(job.steps.length > 0 || job.attempts > 0) && html`<${Run} key=${job.id} app=${app} job=${job} />`}
     ${job.steps.length > 0 && html`<${Steps} app=${app} job=${job} />`}
     <div class="columns">
       <${Card} title="Time line"><${Timeline} job=${job} /><//>
@@ -97,9 +100,10 @@ export function Job({ app, id }) {
     ${job.state === "failed" && job.failure && html`<${Bulk} path=${url`/v1/apps/${app}`} filter=${{ state: "failed", failure: job.failure }}
       action="retry" noun="job" label="Retry all like it" which=${[job.errors.at(-1)?.type, job.place].filter(Boolean).join(" at ")}
       allowed=${mayChange(job.queue)} primary />`}
+    <${SendMessage} app=${app} job=${job} />
     <${JobActions} app=${app} job=${job} />`;
   return html`<${Page} title=${job?.task ?? id} trail=${[["Tasks", href(["tasks"])], [app, href(["tasks", app])]]}
-    badges=${job && html`<${State} state=${job.state} />`} actions=${actions}>
+    badges=${job && html`<${State} state=${stateOf(job)} />`} actions=${actions}>
     <${Loaded} of=${result}>${(found) => html`<${Details} app=${app} job=${found} />`}<//>
   <//>`;
 }

@@ -1,17 +1,24 @@
 // The jobs of an app: a list for each state, and the buttons for one job or for a filter.
 import {
-  Action, api, Choice, count, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
+  Action, api, Choice, count, Dialog, Field, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
-import { State } from "./states.js";
+import { State, stateOf } from "./states.js";
 
 // What can be done with a job in each state.
 const ACTIONS = {
   scheduled: ["cancel"], queued: ["cancel"], running: ["cancel"], retrying: ["cancel"],
   done: [], failed: ["retry", "purge"], cancelled: ["retry"], expired: ["retry"],
 };
+// The lists by name, each with its filter. Scheduled jobs have two.
+const LISTS = {
+  all: { state: "" },
+  waiting: { state: "scheduled", waiting: "true" },
+  delayed: { state: "scheduled", waiting: "false" },
+  ...Object.fromEntries(Object.keys(ACTIONS).filter((state) => state !== "scheduled").map((state) => [state, { state }])),
+};
 const MESSAGES_MAX = 3000; // counting reads messages, so it estimates the rest after this many, and then repeats less often
-const FROM_CATALOGS = ["done", "cancelled"];
+const FROM_CATALOGS = ["waiting", "done", "cancelled"];
 
 const FIELDS = [
   ...["id", "task", "queue", "state", "arguments", "result", "worker"].map((name) => ({ name, of: (job) => job[name] })),
@@ -28,36 +35,44 @@ export function useMayChange(app) {
   return (queue) => may("write", "topic", `tasks.${app}.state`) && may("administer", "group", `tasks.${app}.queue-${queue || "default"}`);
 }
 
+function Cancel({ app, job, close }) {
+  const send = ({ force }) => api("POST", url`/v1/apps/${app}/jobs/${job.id}/cancel`, { query: { force: force && true } });
+  const done = ({ state }) => (ACTIONS[state].includes("cancel") ? "The job is cancelled once it has stopped, or has undone its steps." : `The job is ${state}.`);
+  return html`<${Dialog} title="Cancel 1 job?" label="Cancel 1 job" close=${close} danger explicit submit=${send} done=${done}>
+    <div class="question"><p class="reason">${job.task} ${job.id}</p><p>If it has not begun, it never will. If it is running, it is told to stop.</p></div>
+    <${Field} type="checkbox" name="force" label="Force" hint="A job with graceful_cancel then ends without undoing its steps." />
+  <//>`;
+}
+
 export function JobActions({ app, job, small }) {
   const allowed = useMayChange(app)(job.queue);
   const offers = (action) => allowed && ACTIONS[job.state].includes(action);
   const send = (action) => () => api("POST", url`/v1/apps/${app}/jobs/${job.id}/${action}`);
   const done = ({ state }) => `The job is ${state}.`;
-  const confirm = {
-    title: "Cancel 1 job?",
-    body: html`<p class="reason">${job.task} ${job.id}</p><p>If it has not begun, it never will. If it is running, it is told to stop.</p>`,
-    label: "Cancel 1 job",
-  };
   return html`<span class="actions">
     <${Action} label="Retry" small=${small} allowed=${offers("retry")} run=${send("retry")} done=${done} />
-    <${Action} label="Cancel job" small=${small} danger allowed=${offers("cancel")} run=${send("cancel")} done=${done} confirm=${confirm} />
+    <${Action} label="Cancel job" small=${small} danger allowed=${offers("cancel")} dialog=${(close) => html`<${Cancel} app=${app} job=${job} close=${close} />`} />
     <${Bulk} path=${url`/v1/apps/${app}`} filter=${{ state: job.state, id: job.id }} action="purge" noun="job"
       which=${`${job.task} ${job.id}`} small=${small} allowed=${offers("purge")} />
   </span>`;
 }
 
-function States({ app, state, filter }) {
+function States({ app, state, waiting, filter }) {
   const every = (found) => (found.complete ? 1 : 6) * REFRESH_MS;
-  const { counts, complete } = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, task: filter.task, limit: MESSAGES_MAX }, { every }).data ?? {};
-  return html`<nav class="pills" aria-label="States">${["", ...Object.keys(ACTIONS)].map((each) => html`
-    <a href=${href(["tasks", app], { tab: "jobs", ...filter, state: each })} aria-current=${each === state ? "true" : undefined}>
-      ${capitalized(each || "all")}${each && counts && html` <b>${count(counts[each])}${!complete && !FROM_CATALOGS.includes(each) && counts[each] > 0 && "+"}</b>`}
+  const counted = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, task: filter.task, limit: MESSAGES_MAX }, { every }).data;
+  const counts = counted && { ...counted.counts, waiting: counted.waiting, delayed: counted.counts.scheduled - counted.waiting };
+  const isEstimate = (name) => !counted.complete && !FROM_CATALOGS.includes(name) && counts[name] > 0;
+  const isCurrent = (list) => list.state === state && (waiting === undefined || list.waiting === waiting);
+  return html`<nav class="pills" aria-label="States">${Object.entries(LISTS).map(([name, list]) => html`
+    <a href=${href(["tasks", app], { tab: "jobs", ...filter, ...list })} aria-current=${isCurrent(list) ? "true" : undefined}>
+      ${capitalized(name)}${list.state && counts && html` <b>${count(counts[name])}${isEstimate(name) && "+"}</b>`}
     </a>`)}</nav>`;
 }
 
 function outcomeOf(job) {
   if (job.state === "done") return html`<${Preview} value=${job.result} />`;
   if (job.state === "running" && job.progress) return progressOf(job.progress);
+  if (job.is_waiting) return job.step === null ? "For its batch" : html`In its step <bdi>${job.step}</bdi>`;
   const error = job.errors.at(-1);
   return error && html`<${Preview} value=${`${error.type}: ${error.message}`} />`;
 }
@@ -68,12 +83,14 @@ export function Jobs({ app, tasks, queues }) {
   const [query] = useQuery();
   const allowed = useMayChange(app)(query.queue);
   const state = Object.hasOwn(ACTIONS, query.state) ? query.state : "";
+  const waiting = state === "scheduled" && ["true", "false"].includes(query.waiting) ? query.waiting : undefined;
+  const kind = { true: "waiting", false: "delayed" }[waiting] ?? state;
   const { task, queue, failure, field, "jobs.q": text } = query;
-  const [path, chosen] = [url`/v1/apps/${app}`, { state, task, queue, failure, field }];
+  const [path, chosen] = [url`/v1/apps/${app}`, { state, waiting, task, queue, failure, field }];
   const which = [task && `of the task ${task}`, queue && `in the queue ${queue}`, failure && "with this failure", field && `with the argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
   const columns = [
     { label: "Job", cell: (job) => html`<div class="cause"><a class="short" href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
-    { label: "State", cell: (job) => html`<${State} state=${job.state} />` },
+    { label: "State", cell: (job) => html`<${State} state=${stateOf(job)} />` },
     { label: "Arguments", wide: true, cell: (job) => html`<${Preview} value=${job.arguments} />` },
     { label: "Outcome", wide: true, cell: outcomeOf },
     { label: "Attempts", number: true, cell: (job) => count(job.attempts) },
@@ -86,10 +103,10 @@ export function Jobs({ app, tasks, queues }) {
     <${Choice} name="task" label="Task" options=${options("All tasks", tasks, task)} />
     <${Choice} name="queue" label="Queue" options=${options("All queues", queues, queue)} />
     ${(ACTIONS[state] ?? []).map((action) => html`<${Bulk} key=${action} path=${path} filter=${{ ...chosen, text }} action=${action} noun="job"
-      allowed=${allowed} label=${`${capitalized(action)} ${which.length ? "matching" : "all"}`} which=${[`All ${state} jobs`, ...which].join(" ") + "."} />`)}`;
+      allowed=${allowed} label=${`${capitalized(action)} ${which.length ? "matching" : "all"}`} which=${[`All ${kind} jobs`, ...which].join(" ") + "."} />`)}`;
   return html`
-    <${States} app=${app} state=${state} filter=${{ task, queue }} />
-    ${failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["tasks", app], { tab: "jobs", state })}>Show all</a><//>`}
+    <${States} app=${app} state=${state} waiting=${waiting} filter=${{ task, queue }} />
+    ${failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["tasks", app], { tab: "jobs", state, waiting })}>Show all</a><//>`}
     <${PagedList} name="jobs" path=${`${path}/search`} query=${chosen} items="jobs" filter="text" columns=${columns} download=${{ file: `${app}-jobs`, fields: FIELDS }}
-      rowKey=${(job) => job.id} tools=${tools} empty=${state ? `No job is ${state}.` : "There are no jobs."} />`;
+      rowKey=${(job) => job.id} tools=${tools} empty=${state ? `No job is ${kind}.` : "There are no jobs."} />`;
 }

@@ -13,5 +13,11 @@ export function State({ state }) {
   return html`<${Badge} tone=${tone}>${state}<//>`;
 }
 
+// A job's state as the console names it. For programs, both waiting and delayed jobs are scheduled.
+export function stateOf(job) {
+  if (job.state !== "scheduled") return job.state;
+  return job.is_waiting ? "waiting" : "delayed";
+}
+
 // A number that is coloured unless it is 0.
 export const alarming = (number, text, tone = "bad") => (number ? html`<${Badge} tone=${tone}>${text}<//>` : text);
