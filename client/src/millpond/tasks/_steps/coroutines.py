@@ -56,7 +56,7 @@ async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
     for task in list(on_loop.callers) if on_loop is not None and cancels else ():
         task.cancel()
     while stepper.activity.active:
-        await until_idle(stepper.activity)
+        await until_idle(stepper.activity, asyncio.Event())
     if on_loop is not None:
         await on_loop.tasks.stop()
 

@@ -36,18 +36,19 @@ POLL_SECONDS: Final = 0.01
 _log: Final = logging.getLogger("millpond")
 
 
-async def until_idle(activity: Activity, seconds: float | None = None) -> None:
-    """Wait until no call is active, or for this time."""
-    loop, idle = asyncio.get_running_loop(), asyncio.Event()
+async def until_idle(activity: Activity, over: asyncio.Event, seconds: float | None = None) -> None:
+    """Wait until no call is active, until somebody sets `over`, or for this time."""
+    loop = asyncio.get_running_loop()
 
     def on_idle() -> None:
         with suppress(RuntimeError):  # a thread has outlived the loop
-            loop.call_soon_threadsafe(idle.set)
+            loop.call_soon_threadsafe(over.set)
 
-    timer = None if seconds is None else loop.call_later(seconds, idle.set)
+    over.clear()
+    timer = None if seconds is None else loop.call_later(seconds, over.set)
     try:
         with activity.listening(on_idle):
-            await idle.wait()
+            await over.wait()
     finally:
         if timer is not None:
             timer.cancel()
@@ -64,6 +65,8 @@ class Suspension:
         """The name of each wait. None stands for a call that gives way to another pass."""
         self._tasks: dict[str, asyncio.Task[Any]] = {}
         self._helper: asyncio.Task[None] | None = None
+        self._has_new_wait = asyncio.Event()
+        """A new wait may end before the next look."""
         self._asked_at = loop_time()
 
     async def wait(self, name: str, task: asyncio.Task[Any]) -> None:
@@ -84,6 +87,7 @@ class Suspension:
             self._stepper.raise_suspended()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[future] = name
+        self._has_new_wait.set()
         if self._helper is None:
             self._helper = self._start(self._watch())
             self._helper.add_done_callback(self._wake_all)
@@ -117,7 +121,7 @@ class Suspension:
                 continue
             if activity.active:
                 await self._keep_up(shows_waits=True)
-                await until_idle(activity, self._seconds_to_next_look())
+                await until_idle(activity, self._has_new_wait, self._seconds_to_next_look())
                 continue
             if None in self._waiting.values():
                 stepper.suspend(look_again_ms=0)
