@@ -25,7 +25,7 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 
 pytestmark = pytest.mark.usefixtures("database", "cluster")
 
-EVERYWHERE = (note, tasks.note_in_coroutine, tasks.note_in_process, tasks.note_in_own_app)
+EVERYWHERE = (note, tasks.note_in_coroutine, tasks.note_in_step, tasks.note_in_process, tasks.note_in_own_app)
 
 
 @pytest.fixture(scope="class")
@@ -51,14 +51,14 @@ class TestTwoWorkers:
         def run_jobs():
             jobs = [task.enqueue("a") for task in EVERYWHERE for _ in range(4)]
             jobs += [task.using(outbox=connection).enqueue("a") for task in EVERYWHERE]
-            assert [job.result(WAIT_SECONDS) for job in jobs] == ["a"] * 20
+            assert [job.result(WAIT_SECONDS) for job in jobs] == ["a"] * 25
 
         run_jobs()
         connections.close_all()
         with database.stopped():
             block_until(lambda: "cannot use its outbox" in log())
         run_jobs()
-        assert len(notes()) == 40
+        assert len(notes()) == 50
 
     def test_coroutines_leave_no_connection_open(self, database, log):
         def count():

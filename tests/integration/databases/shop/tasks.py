@@ -30,6 +30,11 @@ async def note_in_coroutine(text: str) -> str:
     return (await Note.objects.acreate(text=text)).text
 
 
+@app.task(retries=0)
+async def note_in_step(text: str) -> str:
+    return await current().astep("note", lambda: Note.objects.create(text=text).text)
+
+
 @app.task(retries=0, run_in="process")
 def note_in_process(text: str) -> str:
     return Note.objects.create(text=text).text
