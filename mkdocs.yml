@@ -41,6 +41,7 @@ nav:
       - use/consuming.md
       - use/tasks.md
       - use/steps.md
+      - use/workflow-patterns.md
       - use/watching-tasks.md
       - use/work-queues.md
       - use/scheduling.md
@@ -94,6 +95,7 @@ nav:
           - reference/behaviour/producing.md
           - reference/behaviour/consuming.md
           - reference/behaviour/tasks.md
+          - reference/behaviour/steps.md
           - reference/behaviour/watching-tasks.md
           - reference/behaviour/work-queues.md
           - reference/behaviour/scheduling.md
