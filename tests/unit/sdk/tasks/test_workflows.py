@@ -125,6 +125,17 @@ def test_a_wrong_option_is_refused(app, options):
     wrong.enqueue().result()
 
 
+def test_a_step_whose_result_is_not_stored_says_so(app):
+    @app.task
+    def body() -> None:
+        current().step("object", object)
+
+    job = body.enqueue()
+    assert job.result() is None
+    (step,) = job.info().steps
+    assert (step.state, step.error) == ("done", "its result is not stored: object has no JSON form")
+
+
 def test_a_sleep_into_the_past_returns_at_once(app, millpond_tasks):
     job = app.task(lambda: current().sleep("late", timedelta(seconds=-5))).enqueue()
     assert [it.id for it in millpond_tasks.drain().done] == [job.id]
@@ -369,6 +380,7 @@ def test_a_cancelled_job_undoes_its_steps_wherever_it_is(app, millpond_tasks, tr
     job = trip.enqueue(how)
     millpond_tasks.drain()
     assert job.cancel() in ("queued", "scheduled")
+    assert job.info().why.startswith("It is cancelled, and undoes its steps. ")
     with pytest.raises(JobFailed, match="cancelled"):
         job.result(timeout=120)
     assert trip.events == ["charge", "refund"]

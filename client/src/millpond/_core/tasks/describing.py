@@ -50,7 +50,9 @@ async def with_reason(port: Port, view: View, *, all_results: bool = False) -> J
         except MillpondError as error:  # the rest of the answer still holds
             return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
         reason = queue_reason(view, outlook, port.now_ms())
-    return dataclasses.replace(info, waits_for=reason.waits_for, why=reason.why)
+    is_undoing = view.status.owned is not None and bool(view.status.owned.undoing)
+    why = f"It is cancelled, and undoes its steps. {reason.why}" if is_undoing else reason.why
+    return dataclasses.replace(info, waits_for=reason.waits_for, why=why)
 
 
 async def _released_workers_reason(port: Port, view: View) -> Reason | None:

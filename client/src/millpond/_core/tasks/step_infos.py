@@ -32,7 +32,7 @@ def _info_of(journal: Journal, entry: Entry) -> StepInfo:
         finished_at=None if is_waiting else time_of(entry.at_ms),
         until=None if entry.until_ms is None else time_of(entry.until_ms),
         result=result,
-        error=None if entry.error is None else _text_of(entry.error),
+        error=_why_lost(entry) if entry.error is None else _text_of(entry.error),
         batch=entry.batch or journal.waits.get(entry.name, entry).batch or None,
         channel=entry.channel or None,
         result_bytes=result_bytes,
@@ -54,6 +54,13 @@ def _result_of(journal: Journal, entry: Entry) -> tuple[Any, int | None]:
         return None, sum(int(bytes(it.value)) if it.shape == CUT else len(it.value) for it in parts)
     values = [json.decode(part.value) for part in parts]
     return values if entry.kind == "jobs" else values[0], None
+
+
+def _why_lost(entry: Entry) -> str | None:
+    """Say why the result of a function is not stored, if it is not."""
+    shape = None if entry.shape == CUT else json.decode(entry.shape)
+    reason = shape.get("lost") if isinstance(shape, dict) else None
+    return f"its result is not stored: {reason}" if reason else None
 
 
 def _try_of(entry: Entry) -> StepTry:
