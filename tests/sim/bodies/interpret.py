@@ -176,8 +176,8 @@ class Interpreter:
         self._join(node, view, [task.result() for task in tasks])
 
     async def race(self, node, view):
-        tasks = [asyncio.create_task(branch) for branch in self._branches(node, view)]
         with self.outside.rivalry():
+            tasks = [asyncio.create_task(branch) for branch in self._branches(node, view)]
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             finally:
