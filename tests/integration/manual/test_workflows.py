@@ -17,7 +17,8 @@ from millpond.testing import LocalCluster
 from tests.integration.manual.quickstart import ROOT, blocks
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-PROGRAMS = blocks((ROOT / "docs/use/steps.md").read_text(), "python")
+GUIDE = (ROOT / "docs/use/steps.md").read_text()
+PROGRAMS = blocks(GUIDE, "python")
 RECIPES = blocks((ROOT / "docs/use/workflow-patterns.md").read_text(), "py")
 
 # Each line that a program prints is an effect. A worker gets its signal right after its first effect.
@@ -88,6 +89,14 @@ def test_the_programs_of_the_guide_repeat_only_the_function_whose_worker_is_kill
     for deployment, (_, _, shown) in zip(deployments, PROGRAMS, strict=True):
         lines = shown.splitlines()
         assert deployment.effects() == [lines[0], *lines]
+
+
+@pytest.mark.parametrize(("program", "test"), [(0, 0), (1, 1)])
+def test_the_tests_of_the_guide_pass(millpond_tasks, program, test):
+    ((_, tests, _),) = blocks(GUIDE, "py")
+    names = {"__name__": "guide"}
+    exec(compile(PROGRAMS[program][1] + tests, "steps.md", "exec", dont_inherit=True), names)
+    [it for name, it in names.items() if name.startswith("test_")][test](millpond_tasks)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from millpond._core.tasks.status import (
     StepTry,
 )
 from millpond.tasks._failure import FailedAttempt
-from millpond.tasks._raised import JobCancelled, SignalTimeout
+from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._steps.api import StepCalls
 from millpond.tasks.admin import TaskAdmin, list_apps
@@ -51,6 +51,7 @@ __all__ = [
     "Fail",
     "FailedAttempt",
     "InvalidArguments",
+    "InvalidMessage",
     "Job",
     "JobCancelled",
     "JobError",

@@ -54,6 +54,12 @@ class SignalTimeout(TimeoutError):
     """Raised by `wait` and `receive_message` if nothing has come in time. Later passes raise it too."""
 
 
+class InvalidMessage(ValueError):
+    """Raised by `receive_message` if the next message is not of its type. That message is taken, so a further
+    call gets the one after it.
+    """
+
+
 class JobCancelled(Exception):
     """Raised by a wait or a step of a job with `graceful_cancel` that somebody has cancelled. The steps after
     it run as usual, and the job then ends as cancelled.

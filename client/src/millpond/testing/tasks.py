@@ -10,6 +10,7 @@ from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import count
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
@@ -42,10 +43,12 @@ from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import Session, Work
 from millpond.tasks.task import Task, declaration_of
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import InvalidRequest, OperationTimeout
 
 T = TypeVar("T")
 
+SKIPS_MAX: Final = 10_000
+"""How often `result()` moves the clock for one job. A run cannot have more sleeps."""
 WAIT_SECONDS: Final = 3600.0
 """How far `result()` without a timeout moves the clock before it raises."""
 ATTEMPTS_MAX: Final = 1_000_000
@@ -260,9 +263,13 @@ class _MemorySession(Session):
 
     async def skip_sleeps(self, jobs: Sequence[str]) -> int | None:
         patience_ms = round(1000 * WAIT_SECONDS)
-        until_ms = self.now_ms() + patience_ms
+        began_ms = self.now_ms()
+        until_ms = began_ms + patience_ms
         for job in jobs:
-            while True:
+            for skips in count():
+                if skips > SKIPS_MAX:
+                    what = f"job {job}, which has waited {SKIPS_MAX:,} times and may go on for ever,"
+                    raise OperationTimeout(what=what, timeout=(self.now_ms() - began_ms) / 1000)
                 await self.port.work(partial(self._has_ended, job))
                 status, next_ms = status_in(self.port.stored(JOB + job)), self.port.next_timer_ms()
                 if next_ms is None or (status.is_final if status else not self._has_message(job)):

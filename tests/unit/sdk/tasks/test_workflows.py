@@ -11,8 +11,18 @@ from datetime import timedelta
 import pytest
 
 from millpond._core.tasks.owner import channels, steps
-from millpond.errors import InvalidConfig, InvalidRequest
-from millpond.tasks import App, Fail, JobCancelled, JobFailed, SignalTimeout, Snooze, UnknownJob, current
+from millpond.errors import InvalidConfig, InvalidRequest, OperationTimeout
+from millpond.tasks import (
+    App,
+    Fail,
+    InvalidMessage,
+    JobCancelled,
+    JobFailed,
+    SignalTimeout,
+    Snooze,
+    UnknownJob,
+    current,
+)
 
 
 @pytest.fixture
@@ -296,6 +306,38 @@ def test_messages_come_once_and_in_order_and_a_timeout_takes_none(app, millpond_
         job.send_message("chat", "more")
     with pytest.raises(UnknownJob):
         app.job("nobody").send_message("chat")
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_a_message_of_another_type_does_not_block_its_channel(app, is_caught):
+    @app.task
+    def count() -> int:
+        with suppress(InvalidMessage if is_caught else KeyError):
+            return current().receive_message("first", int, channel="numbers")
+        current().sleep("another pass", 1)
+        return current().receive_message("second", int, channel="numbers")
+
+    job = count.enqueue()
+    job.send_message("numbers", "one")
+    job.send_message("numbers", 2)
+    if not is_caught:
+        with pytest.raises(JobFailed, match="channel 'numbers' is not of the type for 'first'"):
+            job.result()
+        assert (job.info().attempts, job.info().steps[0].result) == (1, "one")
+        job.retry(from_step="first")
+    assert job.result() == 2
+
+
+def test_the_fixture_does_not_wait_for_an_endless_job_for_ever(app, monkeypatch):
+    monkeypatch.setattr("millpond.testing.tasks.SKIPS_MAX", 5)
+
+    @app.task
+    def endless() -> None:
+        current().sleep("a day", 86_400)
+        current().continue_as(endless.later())
+
+    with pytest.raises(OperationTimeout, match="may go on for ever"):
+        endless.enqueue().result()
 
 
 def test_a_receiver_that_loses_a_race_takes_no_message(app, millpond_tasks):

@@ -32,7 +32,7 @@ def _info_of(journal: Journal, entry: Entry) -> StepInfo:
         finished_at=None if is_waiting else time_of(entry.at_ms),
         until=None if entry.until_ms is None else time_of(entry.until_ms),
         result=result,
-        error=_why_lost(entry) if entry.error is None else _text_of(entry.error),
+        error=_what_is_missing(journal, entry) if entry.error is None else _text_of(entry.error),
         batch=entry.batch or journal.waits.get(entry.name, entry).batch or None,
         channel=entry.channel or None,
         result_bytes=result_bytes,
@@ -56,8 +56,13 @@ def _result_of(journal: Journal, entry: Entry) -> tuple[Any, int | None]:
     return values if entry.kind == "jobs" else values[0], None
 
 
-def _why_lost(entry: Entry) -> str | None:
-    """Say why the result of a function is not stored, if it is not."""
+def _what_is_missing(journal: Journal, entry: Entry) -> str | None:
+    """Say why a step that has not failed lacks its result, or those of some children."""
+    if entry.kind == "jobs" and entry.state == "done":
+        children = journal.children.get(entry.name, {})
+        errors = [child.error for _, child in sorted(children.items()) if child.error is not None]
+        if errors:
+            return f"{len(errors)} of {len(children)} jobs have no result; the first: {_text_of(errors[0])}"
     shape = None if entry.shape == CUT else json.decode(entry.shape)
     reason = shape.get("lost") if isinstance(shape, dict) else None
     return f"its result is not stored: {reason}" if reason else None

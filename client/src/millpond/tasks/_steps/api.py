@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from millpond._core.durations import Duration, Retries, delay_ms, in_seconds, is_number
 from millpond._core.tasks.attempts import NextRun
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, checked_ms, encode
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry, Kind
 from millpond._core.timestamps import milliseconds
 from millpond.tasks._raised import running_step
@@ -249,11 +250,11 @@ class Steps(StepCalls):
     def receive_message(
         self, name: str, kind: Any = Any, /, *, channel: str, timeout: Until | None = None
     ) -> Any:
-        """Take the next message of a channel, as the type `kind`, when there is one. Raises SignalTimeout,
-        and then takes none. `areceive_message` is the twin for coroutines.
+        """Take the next message of a channel, as the type `kind`, when there is one. Raises InvalidMessage,
+        and SignalTimeout without taking one. `areceive_message` is the twin for coroutines.
         """
         call = self._in_thread(name, "message")
-        return results.of_sender(call, blocking(_receive(call, channel, timeout)), kind)
+        return results.of_sender(call, blocking(_receive(call, channel, kind, timeout)), kind)
 
     @overload
     async def areceive_message(
@@ -269,7 +270,7 @@ class Steps(StepCalls):
         self, name: str, kind: Any = Any, /, *, channel: str, timeout: Until | None = None
     ) -> Any:
         call = self._in_task(name, "message")
-        return results.of_sender(call, await _receive(call, channel, timeout), kind)
+        return results.of_sender(call, await _receive(call, channel, kind, timeout), kind)
 
     # --- new runs ---------------------------------------------------------------------------------------
 
@@ -336,16 +337,17 @@ def _wait(call: StepCall, timeout: Until | None) -> Coroutine[Any, Any, Outcome]
     return call.outcome(anew)
 
 
-def _receive(call: StepCall, channel: str, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
+def _receive(call: StepCall, channel: str, kind: Any, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
     try:
         check_name("a channel's name", channel)
     except InvalidRequest as error:
         call.stepper.end(Stop("fail", error))
 
+    async def look(until_ms: int | None, jobs: Jobs) -> Entry | None:
+        ended = await call.stepper.rules.receive(jobs, call.name, channel, until_ms)
+        return ended if ended is None else results.checked_message(ended, kind)
+
     def anew(waiting: Entry | None) -> Awaitable[Outcome]:
-        until_ms = _until_ms(call, timeout, waiting)
-        return call.wait(
-            partial(call.stepper.rules.receive, name=call.name, channel=channel, until_ms=until_ms)
-        )
+        return call.wait(partial(look, _until_ms(call, timeout, waiting)))
 
     return call.outcome(anew)

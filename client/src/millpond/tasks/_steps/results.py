@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
+from msgspec.structs import replace
+
 from millpond._core.tasks.journal import Entry
 from millpond._core.typed_json import Json
-from millpond.tasks._raised import JobCancelled, SignalTimeout
+from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
-from millpond.tasks._steps.errors import revived
+from millpond.tasks._steps.errors import revived, stored_error
 from millpond.tasks._steps.stand_ins import stand_in
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._steps.values import ClassMissing, converter_of, decode_shape, restored_value
@@ -62,6 +64,23 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
             return stand_in(what, str(error), stepper.refuse)
 
     return _decoded(call, restored)
+
+
+def checked_message(received: Entry, kind: Any) -> Entry:
+    """Give the end of a wait an error if its message is not of this type. The step still takes the message,
+    which would otherwise block its channel for ever.
+    """
+    try:
+        converter = converter_of(kind)
+    except TypeError:  # `of_sender` reports that
+        return received
+    try:
+        if received.state == "done":
+            converter.decode(bytes(received.value))
+    except Exception as error:  # the validators of the program's models may raise anything
+        reason = f"the message on the channel {received.channel!r} is not of the type for {received.name!r}"
+        return replace(received, error=stored_error(InvalidMessage(f"{reason}: {error}")))
+    return received
 
 
 def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
