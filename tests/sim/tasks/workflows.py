@@ -94,7 +94,8 @@ class Run(steps.Run):
             return Ending("cancelled")
         self.world.counts["new runs"] += 1
         successor = replace(self.call(port, "graceful"), arguments=Raw(encode({"heard": heard})))
-        return Ending("snooze", next_run=NextRun(successor, rules.unused_signals, rules.seen_signals))
+        next_run = NextRun(successor, rules.unused_signals, rules.seen_signals, is_graceful=True)
+        return Ending("snooze", next_run=next_run)
 
     # --- people -----------------------------------------------------------------------------------------
 
@@ -157,7 +158,8 @@ class Run(steps.Run):
             heard = heard if status.phase == "done" else heard.get("heard", [])
             require(heard == [*range(len(heard))], MESSAGES, job, heard)
             require(status.phase == "done" or (job in self.cancelled and status.is_final), ENDS, job, status)
-            if status.phase == "cancelled" and "charge" in journal.steps:
+            has_charged = "charge" in journal.steps or journal.generation > 0
+            if status.phase == "cancelled" and has_charged:
                 require("refund" in journal.steps, UNDONE, job)
         # A caller that stalled can enqueue a further job, which gets no messages and calls children for ever.
         old_ms = self.world.clock.now_ms - 60_000

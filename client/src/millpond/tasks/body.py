@@ -30,7 +30,7 @@ from millpond._runner.job import (
 )
 from millpond._runtime import process
 from millpond.tasks._raised import Snooze, Suspended, described
-from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop
+from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, running
@@ -147,7 +147,11 @@ class _Passing:
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if (steps := self._job.stepper) is None:
             return False
-        steps.leave(error)
+        try:
+            if steps.is_undone_by(error):
+                await let_branches_undo(steps)
+        finally:
+            steps.leave(error)
         if isinstance(error, GeneratorExit) or _is_interrupt(error):
             return False
         task = asyncio.current_task()

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from datetime import timedelta
 
+import anyio
 import pytest
 
 from millpond._core.tasks.owner import channels, steps
@@ -536,3 +537,164 @@ def test_lists_tell_jobs_that_wait_from_delayed_ones(app, millpond_tasks):
     assert asyncio.run(app.call_admin(lambda tasks: tasks.count_waiting())) == 1
     with pytest.raises(InvalidConfig, match="are scheduled"):
         app.jobs(state="done", waiting=True)
+
+
+# --- what runs beside a fallback, an undoing or a new run -----------------------------------------------
+
+
+def test_a_function_that_has_succeeded_late_gets_no_further_try(app):
+    ran = []
+
+    @app.task
+    def body() -> None:
+        with suppress(TimeoutError):
+            current().using(retries=[0, 0], timeout=0.01).step("slow", lambda: ran.append(time.sleep(0.02)))
+
+    body.enqueue().result()
+    assert len(ran) == 1
+
+
+@pytest.mark.parametrize("how", ["timeout", "cancellation"])
+def test_a_parent_undoes_nothing_until_its_child_has_stopped(app, millpond_tasks, how):
+    events = []
+
+    @app.task(graceful_cancel=True)
+    def child() -> None:
+        with suppress(JobCancelled):
+            current().wait("never")
+        current().sleep("slow to stop", 600)
+        current().step("last", events.append, "child")
+
+    @app.task(graceful_cancel=True)
+    def parent() -> None:
+        try:
+            current().using(timeout=60).call("child", child.later())
+        except (TimeoutError, JobCancelled) as error:
+            current().step("refund", events.append, type(error).__name__)
+
+    job = parent.enqueue()
+    millpond_tasks.drain()
+    if how == "cancellation":
+        job.cancel()
+    with suppress(JobFailed):
+        job.result()
+    assert events == ["child", "TimeoutError" if how == "timeout" else "JobCancelled"]
+
+
+@pytest.mark.parametrize("is_in_group", [False, True])
+def test_no_branch_is_cut_off_in_silence_while_it_undoes_its_steps(app, millpond_tasks, is_in_group):
+    undone = []
+
+    async def book(name: str, seconds: float) -> None:
+        try:
+            await current().await_signal(f"confirm {name}")
+        except JobCancelled:
+            await current().asleep(f"unbook {name}", seconds)
+            await current().astep(f"refund {name}", undone.append, name)
+            raise
+
+    @app.task(graceful_cancel=True)
+    async def trip() -> None:
+        if not is_in_group:
+            await asyncio.gather(book("car", 1), book("hotel", 60))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(book("car", 1))
+            group.create_task(book("hotel", 60))
+
+    job = trip.enqueue()
+    millpond_tasks.drain()
+    job.cancel()
+    with pytest.raises(JobFailed, match="'confirm hotel' was cancelled" if is_in_group else "is cancelled"):
+        job.result()
+    assert undone == (["car"] if is_in_group else ["car", "hotel"])
+
+
+def test_a_receiver_that_is_left_behind_takes_no_message_into_a_new_run(app):
+    @app.task
+    async def first() -> None:
+        app.job(current().id).send_message("c", "stop")
+        receiver = asyncio.create_task(current().areceive_message("stop", str, channel="c"))
+        await asyncio.sleep(0)
+        assert not receiver.done()
+        await current().acontinue_as(second.later())
+
+    @app.task
+    async def second() -> str:
+        return await current().areceive_message("stop", str, channel="c", timeout=1)
+
+    assert first.enqueue().result() == "stop"
+
+
+def test_a_job_between_two_runs_is_cancelled_gracefully_and_leaves_no_child(app, millpond_tasks):
+    events = []
+    child = app.task(name="child")(lambda: current().wait("never"))
+
+    @app.task
+    async def monthly() -> None:
+        slow = asyncio.create_task(current().acall("child", child.later()))
+        await current().asleep("short", 1)
+        slow.cancel()
+        await current().acontinue_as(monthly.using(delay=3600).later())
+
+    @app.task(graceful_cancel=True)
+    def plain() -> None:
+        try:
+            current().step("bill", events.append, "billed")
+        except JobCancelled:
+            current().step("close", events.append, "closed")
+            raise
+        current().continue_as(plain.using(delay=3600).later())
+
+    job, _ = plain.enqueue(), monthly.enqueue()
+    for _ in range(2):
+        millpond_tasks.drain()
+        millpond_tasks.advance(2)
+    assert [it.state for it in app.jobs(task="child")] == ["cancelled"]
+    job.cancel()
+    millpond_tasks.drain()
+    assert (events, job.info().state) == (["billed", "closed"], "cancelled")
+
+
+def test_a_channel_that_nobody_reads_does_not_block_another(app, millpond_tasks, monkeypatch):
+    monkeypatch.setattr(channels, "UNREAD_MAX", 1)
+    job = app.task(lambda: current().receive_message("answer", channel="chat")).enqueue()
+    job.send_message("caht", "lost")
+    millpond_tasks.drain()
+    job.send_message("chat", "yes")
+    assert job.result() == "yes"
+
+
+def test_a_later_pass_waits_for_the_timer_that_has_started_a_fallback(app, monkeypatch):
+    monkeypatch.setattr("millpond.tasks._steps.turns.GAP_SECONDS", 0.02)
+
+    @app.task
+    async def order() -> str:
+        released = asyncio.Event()
+
+        async def charge() -> None:
+            await released.wait()
+            await asyncio.sleep(0.05)
+
+        async def release() -> None:
+            released.set()
+
+        done, _ = await asyncio.wait([asyncio.create_task(current().astep("charge", charge))], timeout=0.2)
+        if not done:
+            await current().astep("release", release)
+        await current().asleep("another pass", 60)
+        return "shipped" if done else "released"
+
+    assert order.enqueue().result() == "released"
+
+
+def test_a_later_pass_does_not_wait_for_a_timeout_of_anyio_again(app):
+    limits = iter([0.01, 3600])
+
+    @app.task
+    async def body() -> bool:
+        with anyio.move_on_after(next(limits)) as scope:
+            await current().astep("slow", asyncio.sleep, 3600)
+        await current().asleep("another pass", 60)
+        return scope.cancelled_caught
+
+    assert body.enqueue().result()

@@ -63,6 +63,7 @@ class NextRun(NamedTuple):
     successor: Call
     signals: tuple[Entry, ...]
     seen_signals: int
+    is_graceful: bool = False
 
 
 class Ending(NamedTuple):
@@ -206,9 +207,7 @@ class Attempts:
         if (next_run := ending.next_run) is not None:
             # The successor's arguments replace those of the job, and both together may not fit a command.
             delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}")))
-            command = Continue(
-                call.id, delivery, next_run.successor, outcome, next_run.signals, next_run.seen_signals
-            )
+            command = Continue(call.id, delivery, outcome=outcome, **next_run._asdict())
         else:
             assert ending.pause is not None, "the pass has ended in a wait"
             command = Suspend(call.id, delivery, ending.pause, outcome)

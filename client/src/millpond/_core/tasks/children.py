@@ -67,12 +67,14 @@ def to_run_again(name: str, failed: Sequence[int]) -> tuple[int, ...]:
     return tuple(sorted(failed))
 
 
-def outcome_of(done: Entry, ended: Mapping[int, Entry]) -> Entry:
-    """Return the outcome of a step whose children have ended, or whose timeout has passed."""
+def outcome_of(done: Entry, ended: Mapping[int, Entry], *, is_overdue: bool) -> Entry:
+    """Return the outcome of a step whose children have ended."""
     failed = [child for _, child in sorted(ended.items()) if child.error is not None]
     if done.until_ms is not None:
         has_late_failure = any(child.at_ms >= done.until_ms for child in failed)
-        if len(ended) < done.index or has_late_failure:
+        # The clock of a child's owner may be behind the one by which the child was cancelled.
+        has_cancelled_child = any(child.error is not None and not child.error.type for child in failed)
+        if has_late_failure or (is_overdue and has_cancelled_child):
             message = f"the jobs of step {done.name!r} have not ended in time"
             timeout = Raised("TimeoutError", message, "", _TIMEOUT, Raw(encode([message])), Raw(b"{}"))
             return replace(done, state="held", at_ms=done.until_ms, error=timeout)

@@ -88,6 +88,10 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     """The latest turn whose outcome the body had got when it made this call."""
     overlaps: bool = False
     """Whether another call of the body was under way beside this one."""
+    offset_ms: int = 0
+    """For a call that began beside another: how long after the first call of its pass. A timer of the body
+    may have started it, so a later pass waits for it that long.
+    """
     cancellation: Cancellation | None = None
     """Such a failure replaces an outcome that was stored, and that the body has never got."""
     has_result: bool = False

@@ -314,6 +314,9 @@ class Pass:
             channels=tuple(dict.fromkeys(channel for it in waits for channel in it.channels)),
         )
 
+    def has_begun_wait(self, name: str) -> bool:
+        return name in self._waiting or name in self.journal.waits
+
     def may_be_over(self, name: str, now_ms: int) -> bool:
         """Whether a wait is worth another look."""
         pause = self.waits[name]
@@ -419,8 +422,8 @@ class Pass:
         digests: Sequence[str] = (),
         timeout_ms: int | None = None,
     ) -> Entry | None:
-        """The rule of children, which are enqueued once (rule J6). If some have no result, or the timeout
-        has passed, the outcome is a failure that is held.
+        """The rule of children, which are enqueued once (rule J6). It is over when all have ended, and a
+        timeout cancels them. If some have no result, the outcome is a failure that is held.
         """
         entry = self._waiting.get(name) or self.journal.waits.get(name)
         is_new = entry is None
@@ -437,7 +440,7 @@ class Pass:
             await self.cancel_children(jobs, name)
         is_retried = entry.tries < self._latest.retries
         left = children.unfinished(self.journal, entry)
-        if left and (is_retried or not is_overdue):
+        if left:  # also after the timeout, so that no fallback runs beside a child
             if self._latest.is_overfull:
                 raise journal_too_large()
             await children.enqueue(jobs, self._call.id, entry, calls, left, is_new=is_new)
@@ -448,7 +451,7 @@ class Pass:
         if is_retried and (failed := [at for at, child in ended.items() if child.error is not None]):
             self._begin_round(jobs, replace(entry, again=children.to_run_again(name, failed)), timeout_ms)
             return await self.call(jobs, name, calls, digests, timeout_ms)
-        return children.outcome_of(self._ended(entry, 0), ended)
+        return children.outcome_of(self._ended(entry, 0), ended, is_overdue=is_overdue)
 
     def _begin_round(self, jobs: Jobs, entry: Entry, timeout_ms: int | None) -> Entry:
         now_ms = self._now_ms(jobs)

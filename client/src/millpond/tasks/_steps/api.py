@@ -300,7 +300,9 @@ class Steps(StepCalls):
                 f"the arguments of a new run and the job's unused signals can have {VALUE_BYTES_MAX} bytes"
             )
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))
-        next_run = NextRun(job.call, signals, stepper.rules.seen_signals)
+        task = self._app.find_task(job.call.task)
+        is_graceful = task is not None and task.settings.is_graceful
+        next_run = NextRun(job.call, signals, stepper.rules.seen_signals, is_graceful)
         stepper.end(Stop("snooze", is_orderly=True, next_run=next_run))
 
 

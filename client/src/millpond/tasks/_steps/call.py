@@ -70,6 +70,9 @@ class Branch(Protocol):
     def task(self) -> object:
         """The asyncio task, or None."""
 
+    def offset_ms(self) -> int:
+        """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
+
     async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         """Run a rule to its end. A cancellation meanwhile is kept for `raise_cancellation`."""
 
@@ -132,6 +135,7 @@ class StepCall:
         """What a function has returned after its call was cancelled."""
         self._had_company = stepper.activity.open > 0
         self._number = stepper.activity.begun + 1
+        self._offset_ms = branch.offset_ms()
 
     @property
     def _overlaps(self) -> bool:
@@ -234,7 +238,8 @@ class StepCall:
         """Give a new outcome its place in the order."""
         self.stepper.has_news = True
         self._turn = turn or self.stepper.order.claim_next()
-        return replace(entry, turn=self._turn, after=self._after, overlaps=self._overlaps)
+        overlaps, offset_ms = self._overlaps, self._offset_ms if self._had_company else 0
+        return replace(entry, turn=self._turn, after=self._after, overlaps=overlaps, offset_ms=offset_ms)
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
         return Entry(self.name, state, self.stepper.now_ms(), self._kind, self._started_ms, **facts)
@@ -277,8 +282,6 @@ class StepCall:
 
     async def _raise_job_cancelled(self) -> Outcome:
         self._rules.waits.pop(self.name, None)
-        if self._kind == "jobs":
-            await self.branch.ask(partial(self._rules.cancel_children, name=self.name))
         return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
 
     async def before_new_run(self) -> Outcome | None:
@@ -299,11 +302,22 @@ class StepCall:
         while (ended := await self._until_over(rule)) is not None:
             async with self.branch.new_turn(ended.at_ms, overlaps=self._overlaps) as turn:
                 self._turn = turn
+                self.stepper.check()  # a pass that has ended takes no message
                 if (outcome := await self._settle(self._stamped(ended, turn))) is not None:
                     self.stepper.order.deliver(turn)
                     return outcome
                 self.stepper.order.skip(turn)
+        if self._kind == "jobs" and self._rules.has_begun_wait(self.name):
+            await self._until_children_have_stopped(rule)
         return await self._raise_job_cancelled()
+
+    async def _until_children_have_stopped(self, rule: Rule) -> None:
+        """The steps that undo a child's work must not run beside that child."""
+        while await self.branch.ask(rule) is None:
+            await self.branch.ask(partial(self._rules.cancel_children, name=self.name))
+            self.branch.raise_cancellation()
+            await self.branch.until_worth_a_look(self.name)
+        self.branch.raise_cancellation()
 
     async def _until_over(self, rule: Rule) -> Entry | None:
         """Return how a wait has ended, or None if the job's cancellation ends it."""
@@ -358,7 +372,8 @@ class StepCall:
                 kept = {} if step.was_told else {"has_result": True, **stored._asdict()}
 
             tries = 1 + (0 if waiting is None else waiting.tries)
-            if tries > len(function.waits) or function.is_lasting(error):
+            has_had_its_effect = bool(kept)
+            if has_had_its_effect or tries > len(function.waits) or function.is_lasting(error):
                 return await self._fail(error, tries=tries, **kept)
             self.branch.raise_cancellation()
             until_ms = self.stepper.now_ms() + round(1000 * function.waits[tries - 1])

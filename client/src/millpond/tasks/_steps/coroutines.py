@@ -17,7 +17,7 @@ from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps import branches, timers
 from millpond.tasks._steps.call import Function, Ran, step_timeout
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.suspension import Suspension, until_idle
+from millpond.tasks._steps.suspension import BRANCH_SECONDS, Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
 from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
 
@@ -50,6 +50,18 @@ class OnLoop:
         return Context().run(self.tasks.start, work, "steps")  # without the job's context, it is no branch
 
 
+async def let_branches_undo(stepper: Stepper) -> None:
+    """When one branch has ended the body with JobCancelled, wait until the others have undone their steps.
+    Branches that call no step for some time are left behind.
+    """
+    activity, changes = stepper.activity, -1
+    while (tasks := stepper.undoing.open_branches) and not stepper.has_ended:
+        if not activity.open and activity.changes == changes:
+            return
+        changes = activity.changes
+        await asyncio.wait(tasks, timeout=stepper.patience_s(BRANCH_SECONDS))
+
+
 async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
     """When the body has ended, wait for the functions that still run. `cancels`: cancel them first."""
     on_loop = stepper.loops.get(asyncio.get_running_loop())
@@ -75,6 +87,9 @@ class TaskBranch:
             stepper.loops[loop] = OnLoop(job, stepper)
         self._on_loop = stepper.loops[loop]
         self._cancellation: asyncio.CancelledError | None = None
+
+    def offset_ms(self) -> int:
+        return round(1000 * (loop_time() - self._on_loop.began_at))
 
     # --- work that a cancellation must not cut off ------------------------------------------------------
 
@@ -192,7 +207,7 @@ class TaskBranch:
 
     async def describe_cancellation(self) -> Cancellation:
         is_from_function = not self.task.cancelling()
-        after_ms = round(1000 * (loop_time() - self._on_loop.began_at))
+        after_ms = self.offset_ms()
         expired = tuple(name for name, timer in (await self._timers()).items() if timer.expired())
         return Cancellation(after_ms, expired, is_from_function)
 

@@ -18,6 +18,7 @@ class Order:
         self._lowest = list(self._undelivered)
         """A heap of the undelivered turns, and of some that were delivered since."""
         heapify(self._lowest)
+        self.offsets_ms = {entry.turn: entry.offset_ms for entry in entries if entry.offset_ms}
         self._claimed: set[int] = set()
         """The undelivered turns whose calls are under way."""
         self._latest = max(self._undelivered, default=0)

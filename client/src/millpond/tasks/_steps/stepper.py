@@ -40,6 +40,8 @@ PATIENCE_SECONDS_MAX: Final = 60.0
 THREAD_LOOK_MS: Final = 1000
 """The least time until the next pass, if a thread has come to its step too late."""
 
+_log: Final = logging.getLogger("millpond")
+
 
 def _is_no_suspension(record: logging.LogRecord) -> bool:
     """The loop logs the exception of a branch that nobody has awaited, and error trackers report that."""
@@ -221,14 +223,35 @@ class Stepper:
         """Note that the body has ended. If a step's failure has ended it, no waiting branch hides that."""
         self.is_over = True
         is_paused = self.stop is not None and self.stop.is_orderly and self.stop.next_run is None
-        if is_paused and error is not None and self.failures.has_ended_body(error):
+        has_failed = (
+            error is not None and not self.is_undone_by(error) and self.failures.has_ended_body(error)
+        )
+        if is_paused and has_failed:
             self.stop = None
         if self.stop is not None:
             return
         if error is None and self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
-        elif self.undoing.has_told and (error is None or _is_cancellation_of_job(error)):
-            self.stop = Stop("cancelled", is_orderly=True)
+        elif self.is_undone_by(error):
+            self.stop = self._stop_after_undoing(error)
+
+    def is_undone_by(self, error: BaseException | None) -> bool:
+        """Whether this end of the body makes the job cancelled."""
+        return self.undoing.has_told and (error is None or _is_cancellation_of_job(error))
+
+    def _stop_after_undoing(self, error: BaseException | None) -> Stop:
+        if (name := self.undoing.cut_off_step) is not None:
+            reason = (
+                f"the branch of step {name!r} was cancelled while it undid its steps. A TaskGroup does that "
+                "when another branch raises JobCancelled: use `gather`, or undo the steps after the group"
+            )
+            return Stop("fail", InvalidRequest(reason=reason))
+        if isinstance(error, BaseExceptionGroup) and not self.undoing.has_gone_on:
+            what = (
+                "job %s has undone no step. Its JobCancelled is in an ExceptionGroup, which takes `except*`"
+            )
+            _log.warning(what, self.call.id)
+        return Stop("cancelled", is_orderly=True)
 
     def end_pass(self, error: BaseException | None) -> bool:
         """Note that no step runs any more. Returns whether what is not stored needs a command of its own."""

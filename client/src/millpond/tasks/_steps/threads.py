@@ -63,6 +63,9 @@ class ThreadBranch:
         if threading.get_ident() != stepper.surroundings.body_thread:
             stepper.has_threads = True
 
+    def offset_ms(self) -> int:
+        return 0
+
     async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         return self._stepper.ask(work)
 

@@ -1,4 +1,4 @@
-"""Finds the timeouts of asyncio that a task is in, by looking into its frames and those of its parents.
+"""Finds the timeouts of asyncio and anyio that a task is in, by looking into it and its parents.
 
 A later pass lets the same timeout expire at once that has cancelled a step before. If that one is not found,
 the pass waits until it expires by itself.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -39,6 +41,19 @@ class _OldWaitFor:
     def reschedule(self, _when: float) -> None:
         if not self._waiter.done():
             self._waiter.set_result(None)
+
+
+class _AnyioScope:
+    """A cancel scope of anyio that has a deadline."""
+
+    def __init__(self, scope: Any) -> None:
+        self._scope = scope
+
+    def expired(self) -> bool:
+        return bool(self._scope.cancel_called)
+
+    def reschedule(self, when: float) -> None:
+        self._scope.deadline = when
 
 
 class Timers:
@@ -78,8 +93,19 @@ def expire(timers: dict[str, Timer], names: Iterable[str]) -> None:
 
 def has_running_timer(task: Task) -> bool:
     """Whether a task that waits is in a block whose time is running."""
+    if any(not scope.expired() for scope in _anyio_scopes_of(task)):
+        return True
     blocks = (timer for _, timer in _timers_of(task) if isinstance(timer, asyncio.Timeout))
     return any(timer.when() is not None and "[active]" in repr(timer) for timer in blocks)
+
+
+def _anyio_scopes_of(task: Task) -> Iterator[_AnyioScope]:
+    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
+    scope = getattr(states.get(task), "cancel_scope", None)
+    while scope is not None:
+        if scope.deadline != math.inf:
+            yield _AnyioScope(scope)
+        scope = getattr(scope, "_parent_scope", None)
 
 
 def _coroutines_of(task: Task) -> Iterator[Any]:
@@ -113,6 +139,8 @@ def _children_of(task: Task) -> Iterator[object]:
 
 def _timers_of(task: Task) -> Iterator[tuple[str, Timer]]:
     """A timeout is named by its function, and by its place among those of that function."""
+    for depth, scope in enumerate(_anyio_scopes_of(task)):
+        yield f"anyio/{depth}", scope
     counts = Counter[str]()
     seen: list[Timer] = []
     for coroutine in _coroutines_of(task):

@@ -19,7 +19,7 @@ LOOP_TURNS: Final = 20
 """Within this many turns of the event loop, a result or an exception has passed all `gather`s above it."""
 GAP_SECONDS: Final = 1.0
 """How long later outcomes wait for a stored one that no branch asks for, while a branch is busy. A deploy may
-have removed its step.
+have removed its step. `Entry.offset_ms` is added.
 """
 POLL_SECONDS: Final = 0.01
 
@@ -131,7 +131,7 @@ class Turns:
             if order.is_claimed(earlier):  # its result is being stored
                 await self._until_changed()
                 return False
-            if has_busy_branch and loop_time() < until:
+            if has_busy_branch and loop_time() < until + order.offsets_ms.get(earlier, 0) / 1000:
                 has_busy_branch = (
                     await busy_branches(self._job, stepper.surroundings.package)
                 ).any is not None

@@ -20,6 +20,20 @@ class Undoing:
         self._told_turn: int | None = None
         """The turn of the first JobCancelled."""
         self._untold = WeakSet[Any]()
+        self._told: dict[Any, str] = {}
+        """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
+        self.has_gone_on = False
+        """Whether a call has begun after the first JobCancelled."""
+
+    @property
+    def open_branches(self) -> list[Any]:
+        """The asyncio tasks that have called steps, and may still have some to undo."""
+        return [task for task in (*self._told, *self._untold) if not task.done()]
+
+    @property
+    def cut_off_step(self) -> str | None:
+        """A step whose branch has got JobCancelled, and was cancelled while it reacted to that."""
+        return next((name for task, name in self._told.items() if task.cancelled()), None)
 
     @property
     def has_told(self) -> bool:
@@ -27,13 +41,15 @@ class Undoing:
 
     def note_call(self, task: object) -> None:
         """Note a call in this asyncio task, or with None in a thread."""
+        self.has_gone_on = self.has_told
         if not self.has_told and task is not None and task is not self._body_task:
             self._untold.add(task)
 
-    def note_told(self, turn: int, task: object) -> None:
+    def note_told(self, turn: int, task: object, name: str) -> None:
         self._told_turn = min(turn, self._told_turn or turn)
-        if task is not None:
+        if task is not None and task is not self._body_task:
             self._untold.discard(task)
+            self._told[task] = name
 
     def must_tell(self, after: int, task: object, handled: BaseException | None) -> bool:
         """`after`: the latest turn that the body had got when the call began, maybe in an earlier pass.

@@ -82,11 +82,14 @@ class Channels:
     def _keys_beside(self, key: str) -> dict[str, _Sent]:
         return _decode_keys(self._steps.read(_part_of(key)) or b"{}")
 
-    def add(self, message: Message, now_ms: int) -> None:
-        """Store a new message. Raises InvalidRequest at a bound."""
+    def add(self, message: Message, now_ms: int, *, is_awaited: bool) -> None:
+        """Store a new message. Raises InvalidRequest at a bound, unless the job waits for this message: a
+        channel that it does not read must not block one that it does.
+        """
         head, inbox = self._steps.head, self._inbox()
         size_bytes = sum(it.size_bytes for it in inbox) + len(message.value)
-        if len(inbox) >= UNREAD_MAX or size_bytes > UNREAD_BYTES_MAX:
+        is_full = len(inbox) >= UNREAD_MAX or size_bytes > UNREAD_BYTES_MAX
+        if is_full and not is_awaited:
             bounds = f"{UNREAD_MAX:,} unread messages with {UNREAD_BYTES_MAX >> 20} MiB in all"
             raise InvalidRequest(
                 reason=f"job {message.job} can have {bounds}; send this one when it has read some"

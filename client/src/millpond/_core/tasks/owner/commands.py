@@ -244,6 +244,8 @@ class Continue(_Command, frozen=True):
     """The signals that no step has taken. The new run keeps them."""
     seen_signals: int = 0
     """How many signals the pass knew of. If the job has more, it gets another pass instead."""
+    is_graceful: bool = False
+    """Whether the successor's task has `graceful_cancel`. The job has begun, so that holds at once."""
 
 
 class Finish(_Command, frozen=True):

@@ -315,6 +315,7 @@ def continue_as(change: Change, command: Continue) -> Answer:
     status = _with_steps(status, delivery.trace)
     steps = Steps.of(change, status)
     steps.append(entry for entry in command.outcome.entries if entry.kind == "message")
+    status = with_uncancelled(status, steps.children())  # nobody waits for them any more
     steps.begin_new_run(command.signals)
     steps.save()
     owned = replace(
@@ -322,7 +323,7 @@ def continue_as(change: Change, command: Continue) -> Answer:
         home=change.partition.home,
         has_groups=False,
         has_released_steps=False,
-        is_graceful=False,
+        is_graceful=command.is_graceful,
     )
     call = _next_run(status.call, successor, change.now_ms)
     fresh = Status(call, is_adopted=status.is_adopted, has_steps=True, owned=owned)
@@ -374,13 +375,13 @@ def message(change: Change, command: Message) -> Answer:
         raise InvalidRequest(reason=f"the message comes too late: job {command.job} is {View(status).state}")
     change.require("send", status.call)
     change.partition.check_room()
-    channels.add(command, change.now_ms)
+    is_awaited = status.call.pause is not None and command.channel in status.call.pause.channels
+    channels.add(command, change.now_ms, is_awaited=is_awaited)
     steps.head.wakes += 1
     steps.save()
 
     status = _with_steps(status, None)
-    pause = status.call.pause
-    if pause is not None and command.channel in pause.channels:
+    if is_awaited:
         status = woken(change, status)
     if status != stored:
         save(change, status)
