@@ -82,12 +82,20 @@ groups:
           description: They are not running, or the controller receives no heartbeats from them.
 
       - alert: MillpondDiskFull
-        expr: millpond_trouble{kind="disk_full"} > 0
+        expr: millpond_trouble{kind=~"disk_full|disk_reserve"} > 0
         labels: {severity: critical}
         annotations:
           runbook_url: docs/operate/runbook.md#disks
           summary: The disk of {{ $labels.instance }} is full
           description: Its partitions refuse records with STORAGE_FULL until there is space. Records can still be read.
+
+      - alert: MillpondDiskLow
+        expr: millpond_trouble{kind="disk_low"} > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#disks
+          summary: The disk of {{ $labels.instance }} is running out of space
+          description: Once only its reserve is free, the broker refuses new work with STORAGE_FULL.
 
       - alert: MillpondDiskFillsUp
         expr: predict_linear(millpond_disk_free_bytes[1h], 4 * 3600) < 0

@@ -23,7 +23,7 @@ BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 
 TROUBLES: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
-    " certificate disk_slow"
+    " certificate disk_slow disk_reserve disk_low"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 BY_BROKER: Final = {
@@ -75,6 +75,7 @@ FAULTS: Final = {
     "MillpondUnderReplicated": {"millpond_partitions_under_replicated": "2"},
     "MillpondThrottleLeft": {"millpond_topics_throttled": "1"},
     "MillpondBrokerFenced": {'millpond_brokers{state="fenced"}': "1"},
+    "MillpondDiskLow": {'millpond_trouble{kind="disk_low"}': "1"},
     "MillpondDiskFull": {'millpond_trouble{kind="disk_full"}': "1"},
     "MillpondDiskFillsUp": {"millpond_disk_free_bytes": "100000000000-500000000"},
     "MillpondStorageTrouble": {'millpond_trouble{kind="disk_hangs"}': "1"},

@@ -1,4 +1,4 @@
-"""Whole simulated brokers whose disks are full (rule 40)."""
+"""Whole simulated brokers whose disks are full (rules 40 and 73)."""
 
 import asyncio
 import os
@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from millpond.errors import MillpondError
+from millpond.receipts import Outcome
+from tests.sim.cluster.process import RESERVE_BYTES
 from tests.sim.cluster.script import leaders, play
 
 
@@ -25,5 +27,98 @@ def test_a_send_names_the_followers_whose_full_disks_hold_it_up():
                 await producer.send("orders", os.urandom(5000))
         for broker in full:
             assert f"broker {broker} cannot write: no space left" in str(refused.value)
+
+    play(story)
+
+
+async def leave_free(world, share, brokers=None):
+    """Let other programs take all but this share of the reserve."""
+    for broker in brokers or world.hosts:
+        disk = world.hosts[broker].disk
+        disk.capacity_bytes = 1 << 40
+        disk.capacity_bytes -= disk.free_bytes(Path("/")) - int(share * RESERVE_BYTES)
+    await asyncio.sleep(2)
+
+
+async def is_taken(write):
+    try:
+        await write
+    except MillpondError as error:
+        if "no space left" not in str(error):
+            raise
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("share", "taken"),
+    [
+        (1.5, "record scheduled key result follow-up tombstone"),
+        (0.9, "result follow-up tombstone"),
+        (0.4, "follow-up tombstone"),
+        (0.2, "tombstone"),
+    ],
+)
+def test_the_reserve_is_for_what_finishes_work_or_frees_space(share, taken):
+    async def story(world, client):
+        queue, keyed = "tasks.shop.queue-default", {"cleanup_policy": "compact", "key_index": "true"}
+        await client.admin.create_topic(queue, partitions=1)
+        await client.admin.create_topic("compacted", partitions=1, config={"cleanup_policy": "compact"})
+        for name in ("prices", "celery.results"):
+            await client.admin.create_topic(name, partitions=1, config=keyed)
+        async with client.producer(delivery_timeout=20) as producer:
+            await producer.schedule(queue, b"{}", delay=3600)
+            await leave_free(world, share)
+            writes = {
+                "record": lambda: producer.send(queue, b"{}"),
+                "scheduled": lambda: producer.schedule(queue, b"{}", delay=3600),
+                "key": lambda: client.table("prices", lazy=True).set(b"tea", b"1"),
+                "result": lambda: client.table("celery.results", lazy=True).set(b"job", b"1"),
+                "follow-up": lambda: producer.send(queue, b'{"id":"1","is_follow_up":true}'),
+                "tombstone": lambda: producer.send("compacted", None, key=b"tea"),
+            }
+            assert [name for name, write in writes.items() if await is_taken(write())] == taken.split()
+        kinds = {it.kind for found in (await client.admin.status()).troubles.values() for it in found}
+        assert kinds >= {"disk_low" if share > 1 else "disk_reserve"}
+
+    play(story)
+
+
+def test_a_leader_that_is_down_to_its_reserve_lets_another_take_new_work():
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1)
+        async with client.producer(delivery_timeout=15) as producer:
+            await producer.send("orders", b"first")
+            await leave_free(world, 0.9, short := leaders(world, "orders"))
+            await producer.send("orders", b"second")
+        assert leaders(world, "orders") != short
+
+    play(story)
+
+
+def test_only_settled_jobs_that_no_group_reads_go_before_their_retention():
+    async def story(world, client):
+        names = "tasks.shop.queue-default", "tasks.shop.queue-audited", "tasks.shop.queue-idle", "orders"
+        async with client.producer() as producer:
+            for name in names:
+                await client.admin.create_topic(name, partitions=1, config={"segment_bytes": 4096})
+                for _ in range(6):
+                    await producer.send(name, os.urandom(5000))
+        for name in (names[0], names[1], names[3]):
+            for _ in range(4):
+                (message,) = await client.receipts.receive(name, name, wait=20)
+                await client.receipts.settle([Outcome(receipt=message.receipt, outcome="ack")])
+        async with client.consumer(names[1], group="audit", start="beginning") as consumer:
+            assert await consumer.poll(1, 20.0)
+        await asyncio.sleep(30)
+
+        def starts():
+            logs = [it.log for host in world.hosts.values() for it in host.broker._partitions if it.leader]
+            return [next(log.log_start for log in logs if log.partition.topic == name) for name in names]
+
+        assert starts() == [0, 0, 0, 0]
+        await leave_free(world, 1.5)
+        await asyncio.sleep(5)
+        assert starts() == [4, 0, 0, 0]
 
     play(story)

@@ -49,7 +49,8 @@ from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.serving.fetch import FetchLimits
 from millpond_broker.serving.produce import ProduceLimits
-from millpond_broker.storage.files import Files, OsFiles
+from millpond_broker.storage.files import Files, OsFiles, disk_bytes_of
+from millpond_broker.storage.reserve import default_reserve_bytes
 from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import DiskThread, SystemClock
@@ -333,6 +334,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         streams_max=limits.streams_max,
         partitions_max=limits.partitions_max,
         upkeep_seconds=limits.upkeep_ms / 1000,
+        reserve_bytes=limits.reserve_bytes or default_reserve_bytes(disk_bytes_of(config.broker.data_dir)),
         idempotency_bytes_max=limits.idempotency_bytes_max,
         scrub=ScrubOptions(
             bytes_per_second=limits.scrub_bytes_per_second, pause_seconds=limits.scrub_pause_ms / 1000

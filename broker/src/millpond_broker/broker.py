@@ -50,12 +50,13 @@ from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import Peer, PeerStreams, Purpose
+from millpond_broker.queues.early_trims import EarlyTrims
 from millpond_broker.queues.service import WorkQueues
 from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.cleaner import Cleaning
 from millpond_broker.replication.confirming import Confirmations
 from millpond_broker.replication.lag import Counter, warm_for_lag
-from millpond_broker.replication.partition import Bounds
+from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager, ReplicaManagerOptions
 from millpond_broker.replication.troubles import POLL_SECONDS, Troubles
 from millpond_broker.schedules.coordinator import Schedules
@@ -68,11 +69,13 @@ from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
 from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.fetch_memory import FetchMemory
+from millpond_broker.serving.new_work import check_space
 from millpond_broker.serving.produce import Backlog, ProduceSession
 from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
+from millpond_broker.storage.reserve import Reserve
 from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import Blocking, Clock, ClusterClock, chore, until_stopped
@@ -150,6 +153,9 @@ class Broker:
         self.phase = Phase.STARTING
         self.metrics = metrics
         self._files = files if isinstance(files, WatchedFiles) else WatchedFiles(files)
+        self._reserve = Reserve(
+            files, options.data_dir, options.reserve_bytes, f"on broker {options.broker_id}"
+        )
         self.troubles = Troubles()
         self.tunnel_ends: Final = TunnelEnds()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
@@ -397,6 +403,7 @@ class Broker:
             troubles=self.troubles,
             cleaning=self._cleaning,
             lacks_descriptors=self._files.is_short_of_descriptors,
+            reserve=self._reserve,
         )
 
     def _make_features(self, metadata: Metadata, partitions: ReplicaManager) -> Features:
@@ -430,8 +437,14 @@ class Broker:
                 self.quotas.warn_near_limits(self.metadata())
 
     async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
+        assert self._features is not None, "it runs beside them"
+        early_trims = EarlyTrims(partitions, self._features.queues.backlogs, self._clock)
         while True:
             self._files.look(self.options.data_dir)
+            self._reserve.look()
+            if self._reserve.is_near:
+                early_trims.tend()
+            self.troubles.check_space(self._reserve, partitions)
             self.troubles.look(partitions, partitions.syncer, self._files)
             self.troubles.check_set_aside(partitions.set_aside)
             self.troubles.check_peers(partitions.unreached())
@@ -471,7 +484,12 @@ class Broker:
         """Open the session of a new produce stream. Raises BrokerNotReady."""
         self._check_can_open_stream()
         partitions = self._running_replicas()
-        check_room = self.queues().backlogs.check_room
+        check_depth = self.queues().backlogs.check_room
+
+        def check_room(partition: Partition, batch: bytes, first_epoch: int | None) -> None:
+            check_depth(partition, batch, first_epoch)
+            check_space(self._reserve, partition, batch, first_epoch)
+
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
         self.metrics.produce_streams += 1
         self._streams[session] = None

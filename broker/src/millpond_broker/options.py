@@ -38,6 +38,8 @@ class BrokerOptions:
     """How long a consumer group without members is kept."""
     stop_seconds_max: float
     """How long a stopping broker waits for running requests."""
+    reserve_bytes: int = 0
+    """The free space that new work may not take (rule 73)."""
     idempotency_bytes_max: int = IDEMPOTENCY_BYTES_MAX
     """The memory for the idempotency keys of all replicas."""
     scrub: ScrubOptions = field(default_factory=ScrubOptions)

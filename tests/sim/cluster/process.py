@@ -50,6 +50,9 @@ EVICTS_FROM: Final = 1000
 CROWDED_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
+RESERVE_BYTES = 1 << 30
+"""The default would depend on this machine's disk."""
+
 
 def _assemble(*arguments: Any, **ports: Any) -> Broker:
     """Give the broker a fixed version. It travels in messages, so each build would make other runs."""
@@ -76,6 +79,7 @@ def config_of(broker_id: int, scrub_pause_ms: int | None) -> Config:
             fetch_chunk_bytes=4 << 10,
             streams_max=1000,
             partitions_max=200,
+            reserve_bytes=RESERVE_BYTES,
             upkeep_ms=500,
             scrub_pause_ms=scrub_pause_ms or usual.limits.scrub_pause_ms,
             stop_timeout_ms=3000,

@@ -28,7 +28,7 @@ KEPT_MS: Final = 3000
 """How long a report counts. In that time, a new controller has heard from every live broker."""
 HAND_OVER_MS: Final = 10_000
 """Between two attempts of a slow controller to let another voter lead."""
-CANNOT_WRITE: Final = frozenset({TroubleKind.DISK_FULL, TroubleKind.OPEN_FILES})
+CANNOT_WRITE: Final = frozenset({TroubleKind.DISK_FULL, TroubleKind.DISK_RESERVE, TroubleKind.OPEN_FILES})
 
 
 class SlowDisks:

@@ -260,6 +260,9 @@ class LimitsConfig:
     timestamp_ahead_ms_max: int = _integer_setting(0, 2**62, default=3_600_000)
     """How far a record's timestamp may be ahead of the broker's clock. A timestamp in the future delays
     retention of its segment by as much."""
+    reserve_bytes: int = _integer_setting(0, 2**50, default=0)
+    """The free space that new work may not take, so that accepted work can finish. 0 means a tenth of the
+    disk, between 32 MiB and 1 GiB."""
     upkeep_ms: int = _integer_setting(100, 3_600_000, default=10_000)
     """How often the broker applies retention and retries failed partitions."""
     scrub_bytes_per_second: int = _integer_setting(0, 1 << 30, default=4 << 20)

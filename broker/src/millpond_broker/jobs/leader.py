@@ -59,6 +59,7 @@ class PartitionJobs:
             is_warm=keys.partition.is_warm,
             is_local=self.is_local,
             no_room=self._no_room,
+            check_space=keys.partition.check_space,
         )
         self.owner: Final = JobOwner(self)
 

@@ -13,6 +13,7 @@ from copy import copy
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, Forbidden, MillpondError, Outcome, ProducerFenced
+from millpond.wire.jobs import has_results
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
@@ -307,6 +308,10 @@ class PartitionKeys:
         rules.check_placed([write.key for write in writes], partition.name)
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
+        if values := [write.value for write in writes if write.value is not None]:
+            partition.check_space(
+                sum(map(len, values)), "results" if has_results(partition.name.topic) else "new work"
+            )
         self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
         bytes_max = partition.options.limits.record_bytes_max
         runs, results = decide(

@@ -196,6 +196,14 @@ class Backlogs:
             self._dispatchers.counters.setdefault(place, QueueCounters()).cut += lost
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
+    def settled_end(self, partition: Partition) -> int | None:
+        """Return the offset before which all queues have settled everything. None if there is no queue, or
+        the state of one is not known yet.
+        """
+        states = [self.state(group, partition) for group, _ in self.groups_of(partition.topic_id)]
+        heads = [state.changes.progress.head for state in states if state is not None]
+        return min(heads) if heads and len(heads) == len(states) else None
+
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
         """Yield the queue groups of a topic with their settings; none for a dead-letter topic."""
         image = self._metadata.image

@@ -39,6 +39,9 @@ POLL_SECONDS: Final = 10.0
 """How often it is checked which logs are due. That reads nothing from disk."""
 SOON_SECONDS: Final = 0.5
 """How often logs with a maximum compaction lag are checked. They are also cleaned first."""
+MAKE_ROOM_SECONDS: Final = 2.0
+MAKE_ROOM_PAUSE_FACTOR: Final = 3
+"""On a short disk, the pause between two rounds is that time, or this many times the length of a round."""
 RETRY_SECONDS: Final = 60.0
 """The pause after a pass that failed, for instance because the disk is full; less for a log that has to be
 cleaned sooner."""
@@ -97,6 +100,7 @@ class Cleaner:
         clock: ClusterClock,
         name: str,
         log_failed: Callable[[Partition], None],
+        is_space_short: Callable[[], bool] = bool,
     ) -> None:
         """`name` is unique to this start of the broker."""
         self._files = files
@@ -106,6 +110,8 @@ class Cleaner:
         self._clock = clock
         self._name = name
         self._log_failed = log_failed
+        self._is_space_short = is_space_short
+        self._make_room_at = 0.0
         self._passes = 0
         # Held during a pass: there is one at a time, which bounds memory and the load on the disk.
         self._turn = asyncio.Lock()
@@ -128,10 +134,22 @@ class Cleaner:
                 # Compaction lags and tombstone lifetimes depend on the wall clock (rule 45).
                 if partition not in self._retry_at and not self._clock.is_in_doubt():
                     await self._clean_if_due(partition)
+            if self._is_space_short() and now >= self._make_room_at and not self._clock.is_in_doubt():
+                await self._make_room(list(filter(_is_compacted, partitions())))
 
-    async def _clean_if_due(self, partition: Partition) -> None:
+    async def _make_room(self, partitions: list[Partition]) -> None:
+        """Compact every log that has anything new, however little (rule 73)."""
+        began_at = self._clock.monotonic()
+        for partition in partitions:
+            log = partition.log
+            if log is not None and log.compacted.cleaned_to < log.log_end:
+                await self._clean_if_due(partition, is_forced=True)
+        now = self._clock.monotonic()
+        self._make_room_at = now + max(MAKE_ROOM_SECONDS, MAKE_ROOM_PAUSE_FACTOR * (now - began_at))
+
+    async def _clean_if_due(self, partition: Partition, *, is_forced: bool = False) -> None:
         try:
-            result = await self.clean(partition)
+            result = await self.clean(partition, is_forced=is_forced)
         except MillpondError as error:
             event(_log, logging.WARNING, "not_cleaned", log=str(partition.name), error=str(error))
             pause = min(RETRY_SECONDS, max(SOON_SECONDS, _lag_seconds_max(partition) / 4))

@@ -22,6 +22,8 @@ _log: Final = logging.getLogger(__name__)
 
 OUT_SECONDS: Final = 3.0
 """How long such a replica stays out: longer than producers wait before they send again."""
+OFFER_SECONDS: Final = 300.0
+"""Between two times that a replica steps aside because of the reserve (rule 73)."""
 
 
 class FullDisk:
@@ -36,6 +38,7 @@ class FullDisk:
         self._resign = resign
         self._follow_again = follow_again
         self._out_until: dict[Partition, float] = {}  # at most the partitions of this broker
+        self._offered_until: dict[Partition, float] = {}
 
     def suspend_replica(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
         """Take a member of the ISR that could not write out of service. If the others are too few to accept
@@ -51,6 +54,16 @@ class FullDisk:
         else:
             self._resign(partition)
 
+    def should_offer(self, partition: Partition, *, is_urgent: bool) -> bool:
+        """Whether a leader whose disk is down to its reserve is to let another replica try. The others may be
+        as full, so it does that only now and then, unless it has hardly any space left.
+        """
+        now = self._clock.monotonic()
+        if not is_urgent and now < self._offered_until.get(partition, now):
+            return False
+        self._offered_until[partition] = now + OFFER_SECONDS
+        return True
+
     def is_out(self, partition: Partition) -> bool:
         """Whether the replica is suspended after a failed write, and must not follow yet."""
         return partition in self._out_until
@@ -58,6 +71,8 @@ class FullDisk:
     def tick(self) -> None:
         """Let the replicas whose OUT_SECONDS have passed follow again."""
         now = self._clock.monotonic()
+        if self._offered_until:
+            self._offered_until = {at: until for at, until in self._offered_until.items() if until > now}
         for partition in [at for at, until in self._out_until.items() if until <= now]:
             del self._out_until[partition]
             self._follow_again(partition)

@@ -181,6 +181,7 @@ class LagReader:
         for topic_id, number, committed, leader_epoch in positions:
             try:
                 partition = self._partitions.find(topic_id, number)
+                partition.note_lag_asked()
                 next_offset = partition.resumed_at(committed, leader_epoch)
                 before, known = self._known.get((topic_id, number), (None, None))
                 if before is not partition.leader or not (known and known.start <= next_offset < known.end):

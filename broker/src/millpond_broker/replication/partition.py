@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+import math
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
@@ -32,6 +33,7 @@ from millpond.wire.errors import (
     UnsupportedFormat,
 )
 from millpond.wire.header import Attributes
+from millpond.wire.jobs import Need
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
 from millpond_broker.core.cluster.internal_topics import is_internal
@@ -175,6 +177,9 @@ class PartitionHost(Protocol):
         have both.
         """
 
+    def check_space(self, partition: Partition, size_bytes: int, need: Need) -> None:
+        """Raise StorageFull if the disk has no room for such a write (rule 73)."""
+
     def push(self, partition: Partition, followers: list[int]) -> None:
         """Schedule a push of the partition to these followers."""
 
@@ -223,6 +228,9 @@ class Partition:
         # Set only in the states LEADING and FOLLOWING, respectively.
         self.leader: Leader[AckReceiver] | None = None
         self.following: Following | None = None
+        self.leading_since = 0.0
+        self.lag_asked_at = -math.inf
+        """When a coordinator last measured the lag of a consumer group here. Both times are monotonic."""
         # Set only while it leads a topic with a key index.
         self.keys: KeyIndex | None = None
         # The latest epoch in which this replica led. A log that was truncated can lead only in a later one
@@ -330,6 +338,7 @@ class Partition:
         self._step_down(NotLeader(topic=term.topic, partition=term.partition, outcome=Outcome.UNKNOWN))
         self._enter(State.LEADING, None)
         self.last_epoch = term.leader_epoch
+        self.leading_since = self._clock.monotonic()
         self.leader = Leader(
             term,
             log_start=log.log_start,
@@ -461,6 +470,13 @@ class Partition:
         return Appended(
             base_offset, header.record_count, seen is not None, settled, now_ms, log.log_start, append_time
         )
+
+    def check_space(self, size_bytes: int, need: Need) -> None:
+        """Raise StorageFull if the disk has no room for such a write (rule 73)."""
+        self._host.check_space(self, size_bytes, need)
+
+    def note_lag_asked(self) -> None:
+        self.lag_asked_at = self._clock.monotonic()
 
     def append_keys(self, batch: Batch) -> int:
         """Append a batch that this leader has decided on (rules K3 to K5), and return its offset. Raises as
@@ -900,6 +916,17 @@ class Partition:
         start, now_ms = log.log_start, self._clock.retention_ms()
         log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about))
         self._log_deletion(log, start, "retention")
+        self.advance()
+
+    def trim_settled(self, end: int) -> None:
+        """Delete the segments before an offset, to make room (rule 73). Raises as `retain`."""
+        log, leader = self.leading()
+        if self.options.is_restoring:
+            return
+        below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
+        start = log.log_start
+        log.trim_segments(min(end, below, log.durable_end))
+        self._log_deletion(log, start, "space")
         self.advance()
 
     def _log_deletion(self, log: Log, start: int, why: str) -> None:

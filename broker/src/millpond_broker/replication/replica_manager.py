@@ -23,9 +23,11 @@ from millpond.wire.errors import (
     MillpondError,
     NotLeader,
     StorageFailed,
+    StorageFull,
     UnknownPartition,
     UnknownTopic,
 )
+from millpond.wire.jobs import Need
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.internal_topics import shown_name
@@ -83,6 +85,7 @@ from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import LogOptions, log_options_of
+from millpond_broker.storage.reserve import Reserve, segment_bytes_max
 from millpond_broker.system import Blocking, ClusterClock, chore
 
 _log: Final = logging.getLogger(__name__)
@@ -136,12 +139,14 @@ class ReplicaManager:
         troubles: Troubles | None = None,
         cleaning: Cleaning | None = None,
         lacks_descriptors: Callable[[], bool],
+        reserve: Reserve | None = None,
     ) -> None:
         """`cleaning` does the work of compaction; by default, that takes turns with other calls of `disk`.
         While it `lacks_descriptors`, the broker closes the files of idle logs.
         """
         self.broker_id = options.broker_id
         self._lacks_descriptors = lacks_descriptors
+        self.reserve = reserve or Reserve(files, directory.path, 0, "")
         journal = Journal(files, directory, has_threads=group_commit.has_threads)
         self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
         self.has_lease, self.request_sync = has_lease, self.syncer.request
@@ -201,6 +206,7 @@ class ReplicaManager:
             clock=self._clock,
             name=name,
             log_failed=failed,
+            is_space_short=lambda: self.reserve.is_near,
         )
 
     def _make_log_work(self, others: OtherBrokers) -> LogWork:
@@ -584,7 +590,11 @@ class ReplicaManager:
             settings = self._settings[topic.topic_id] = (
                 shown_name(topic),
                 self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions))),
-                log_options_of(topic.config, postpones_files=self._image.feature_level >= COMPARISON_LEVEL),
+                log_options_of(
+                    topic.config,
+                    postpones_files=self._image.feature_level >= COMPARISON_LEVEL,
+                    segment_bytes_max=segment_bytes_max(self.reserve.size_bytes),
+                ),
             )
         return settings
 
@@ -787,6 +797,20 @@ class ReplicaManager:
         found = self._state_of(partition.key)
         if found is not None and self.broker_id in found[1].isr:
             self._full_disk.suspend_replica(partition, *found)
+
+    def check_space(self, partition: Partition, size_bytes: int, need: Need) -> None:
+        """Raise StorageFull if the disk has no room for such a write. Other replicas may have some."""
+        try:
+            self.reserve.check(size_bytes, need)
+        except StorageFull:
+            if self._full_disk.should_offer(partition, is_urgent=self.reserve.is_nearly_used):
+                # Not now: the caller may be in the middle of a change of this partition.
+                asyncio.get_running_loop().call_soon(self._offer_leadership, partition)
+            raise
+
+    def _offer_leadership(self, partition: Partition) -> None:
+        if partition.state is State.LEADING:
+            self.cannot_write(partition)
 
     def _follow_again(self, partition: Partition) -> None:
         if self._held.get(partition.key) is partition and partition.state is not State.CLOSED:

@@ -22,12 +22,15 @@ from millpond_broker.replication.disk_stalls import FLUSH_STALL_SECONDS
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.inventory import LostRange
+from millpond_broker.storage.reserve import Reserve
 from millpond_broker.storage.set_aside import DAMAGED_JOURNAL
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
+LOW_SHARE: Final = 10
+"""A disk is low once less than this fraction of the space that the logs can have is free."""
 POLL_SECONDS: Final = 1.0
 """How often states are checked, so what is shown is at most this old."""
 FEW_LOOKS_MIN: Final = 3
@@ -35,6 +38,7 @@ FEW_LOOKS_MIN: Final = 3
 moment when brokers stop or leaders change."""
 DOUBT_LOOKS: Final = 3600
 """For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
+_WARNINGS: Final = (TroubleKind.ELECTION_IN_DOUBT, TroubleKind.DISK_LOW)
 
 
 class Troubles:
@@ -95,6 +99,22 @@ class Troubles:
             self._seen = seen
             self._update()
 
+    def check_space(self, reserve: Reserve, partitions: Iterable[Partition]) -> None:
+        """Report a disk that is down to its reserve, or on its way there."""
+        if (free_bytes := reserve.free_bytes) is None:
+            return
+        used_bytes = sum(each.log.size_bytes for each in partitions if each.log is not None)
+        is_low = reserve.is_near or free_bytes * LOW_SHARE < free_bytes + used_bytes
+        reason = f"{free_bytes >> 20:,} MiB are free, and the reserve is {reserve.size_bytes >> 20:,} MiB"
+        for kind, is_there in (
+            (TroubleKind.DISK_RESERVE, reserve.is_reached),
+            (TroubleKind.DISK_LOW, is_low and not reserve.is_reached),
+        ):
+            if is_there:
+                self.report(kind, reason=reason)
+            else:
+                self.clear(kind)
+
     def check_set_aside(self, copies: Sequence[Path]) -> None:
         """Report the files with records that replicas had to cut (rule 5)."""
         if copies:
@@ -142,7 +162,7 @@ class Troubles:
         was, now = ({trouble.kind for trouble in troubles} for troubles in (before, self._current))
         for trouble in self._current:
             if trouble.kind not in was:
-                level = logging.WARNING if trouble.kind is TroubleKind.ELECTION_IN_DOUBT else logging.ERROR
+                level = logging.WARNING if trouble.kind in _WARNINGS else logging.ERROR
                 event(_log, level, "trouble", kind=trouble.kind.value, reason=trouble.text)
         for trouble in before:
             if trouble.kind not in now:

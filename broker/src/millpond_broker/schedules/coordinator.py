@@ -20,6 +20,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
+from millpond.wire.jobs import is_follow_up
 from millpond.wire.schedules import MadeId, made_id, partition_of
 from millpond_broker.coordinators.host import RETRY_SECONDS
 from millpond_broker.coordinators.poster import Poster
@@ -251,6 +252,7 @@ class ScheduleCoordinator:
         await self._apply_committed_batches()
         found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
+            self._check_space(messages)
             now_ms = self._clock.now_ms()
             new = [
                 self._merge_declaration(each, now_ms) if each.cron else each
@@ -272,11 +274,18 @@ class ScheduleCoordinator:
             return [await self._stage_cancellation(producer, messages[0], guard)]
         found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
+            self._check_space(messages)
             new = self._accept_messages(messages, guard)
             replaces = [self._machine.find_by_id(each.topic_id, each.id) is not None for each in new]
             first = await self.host.stage(producer, [encode_message(each) for each in new])
             found = [StoredMessage(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
         return self._scheduled_ids(messages, found)
+
+    def _check_space(self, messages: Sequence[NewMessage]) -> None:
+        """A worker declares its periodic tasks at its start, and has to start on a full disk too."""
+        continues_work = any(each.cron or is_follow_up(each.value) for each in messages)
+        size_bytes = sum(len(each.value or b"") for each in messages)
+        self.host.partition.check_space(size_bytes, "follow-ups" if continues_work else "new work")
 
     async def _stage_cancellation(self, producer: Producer, named: NewMessage, guard: Guard) -> ScheduledId:
         is_there = self._find_by_id(named.topic_id, named.id) is not None

@@ -14,10 +14,12 @@ import errno
 import fcntl
 import os
 import resource
+import shutil
 import sys
 import threading
 import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -162,6 +164,14 @@ class Files(Protocol):
         """Lock the file `path`, which is created if it is missing. Raises BlockingIOError if it is already
         locked.
         """
+
+
+def disk_bytes_of(path: Path) -> int:
+    """Return the size of the file system on which a directory lies, or is going to. 0 if that is unknown."""
+    for each in (path.absolute(), *path.absolute().parents):
+        with suppress(OSError):
+            return shutil.disk_usage(each).total
+    return 0
 
 
 class OsFile:

@@ -6,14 +6,14 @@ Brokers and embedded queues share this. Nothing else may append while an owner d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from millpond._core.tasks.owner.change import Cold, Kept, Stretch, Write
 from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.jobs import JOB, MARK
+from millpond.wire.jobs import JOB, MARK, Need
 from millpond.wire.record import Headers
 from millpond.wire.slices import Slices
 from millpond_broker.core.keys.index import KeyIndex, digest_of
@@ -30,6 +30,12 @@ _RECORD_BYTES: Final = 200
 """What each recent record takes besides its value."""
 
 
+class CheckSpace(Protocol):
+    """Raises StorageFull if the disk has no room for such a write (rule 73)."""
+
+    def __call__(self, size_bytes: int, need: Need) -> None: ...
+
+
 class JobRecords:
     """The records of one key index. Implements the owner's `Partition`."""
 
@@ -44,6 +50,7 @@ class JobRecords:
         is_warm: IsWarm,
         is_local: Callable[[str], bool],
         no_room: Callable[[], TooManyKeys | None],
+        check_space: CheckSpace,
     ) -> None:
         """`no_room` returns the error if the index has as many keys as it may."""
         self.keys: Final = keys
@@ -51,6 +58,7 @@ class JobRecords:
         self.home: Final = home
         self.packs_journals: Final = packs_journals
         self.is_local: Final = is_local
+        self.check_space: Final = check_space
         self._read = read
         self._log_start = log_start
         self._is_warm = is_warm

@@ -314,6 +314,11 @@ class Log(CompactingLog):
                 self.last_epoch = None  # the last batch was deleted, and a restart would find none either
             self._epochs.cut_before(log_start)
 
+    def trim_segments(self, end: int) -> None:
+        """Delete the segments that have only records below this offset. Raises as `trim`."""
+        ends = (info.next_offset for info in self.segments() if info.next_offset <= end)
+        self.trim(max(ends, default=self.log_start))
+
     def redate(self, wrong_ms: range, now_ms: int) -> None:
         """Set the modification time to `now_ms` for segment files whose time is in `wrong_ms`. Raises
         OSError.

@@ -62,7 +62,11 @@ class LogOptions:
 
 
 def log_options_of(
-    config: TopicConfig, *, prepares_space: bool = True, postpones_files: bool = False
+    config: TopicConfig,
+    *,
+    prepares_space: bool = True,
+    postpones_files: bool = False,
+    segment_bytes_max: int | None = None,
 ) -> LogOptions:
     """Return the topic settings that concern its logs."""
     is_deleted, compaction = config.cleanup_policy != "compact", None
@@ -74,7 +78,7 @@ def log_options_of(
             delete_retention_ms=None if config.has_grown == "true" else config.delete_retention_ms,
         )
     return LogOptions(
-        segment_bytes=config.segment_bytes,
+        segment_bytes=min(config.segment_bytes, segment_bytes_max or config.segment_bytes),
         segment_ms=config.segment_ms,
         retention_ms=config.retention_ms if is_deleted else None,
         retention_bytes=config.retention_bytes if is_deleted else None,

@@ -399,6 +399,11 @@ _TROUBLE_TEXTS: Final = {
         "with a full disk",
         "free space, or let topics keep less (millpond topic alter TOPIC --config retention_ms=MS{b})",
     ),
+    "disk_reserve": (
+        "whose disk is too full for new work",
+        "let workers finish their jobs, which frees space; or enlarge the disk, or let topics keep less",
+    ),
+    "disk_low": ("running out of disk space", "enlarge the disk, or let topics keep less"),
     "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
     "disk_slow": (
         "whose disk is far slower than the others",
@@ -448,8 +453,10 @@ _TROUBLE_TEXTS: Final = {
 """The troubles that brokers report about themselves, by kind: in words, and what to do."""
 _DUPLICATE_TROUBLE: Final = "too_few_in_sync"
 """A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
-_POSSIBLY_HARMLESS_TROUBLES: Final = ("address_unreachable", "election_in_doubt")
-"""Clients may use another route than the broker itself, and a leader in doubt may have all records."""
+_POSSIBLY_HARMLESS_TROUBLES: Final = ("disk_low", "address_unreachable", "election_in_doubt")
+"""Clients may use another route than the broker itself, a leader in doubt may have all records, and a
+low disk still takes them.
+"""
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
 """Behind mapped ports every broker reports this, and only the rest differs."""
 

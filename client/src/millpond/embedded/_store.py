@@ -41,6 +41,7 @@ from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.log import LogOptions
 from millpond_broker.storage.options import log_options_of
+from millpond_broker.storage.reserve import Reserve
 
 T = TypeVar("T")
 
@@ -60,6 +61,8 @@ class Store:
     ) -> None:
         self.path = path
         self.config = config
+        self.reserve = Reserve(files, path, 0, f"in {path.parent}")
+        """Only the queues of an app's directory give it a size (rule 73)."""
         self._pid = os.getpid()
         self.shield = Shield("queue")
         self.arrivals = Arrivals()
@@ -166,6 +169,7 @@ class Store:
                 self.arrivals,
                 self.config.keys_max,
                 note_owned_jobs=partial(self._note_owned_jobs, has_some=True),
+                reserve=self.reserve,
             )
         return Upkeep(
             files,
@@ -174,6 +178,7 @@ class Store:
             partitions=self._partitions,
             places=self.places,
             needs=needs_of(self.work, self.offsets),
+            reserve=self.reserve,
             inventory=self._inventory,
             commits=self.commits,
             keys=self.keys,

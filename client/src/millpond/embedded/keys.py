@@ -27,6 +27,7 @@ from millpond_broker.core.keys.writes import batch_of, current, decide, tombston
 from millpond_broker.storage.job_records import JobRecords
 from millpond_broker.storage.job_records import batch_of as job_batch_of
 from millpond_broker.storage.keys import OVERFLOW, RecordReader, catch_up, expiring_keys, is_current
+from millpond_broker.storage.reserve import Reserve
 from millpond_broker.storage.scan import StoredBatch
 
 _ROUND_BYTES_MAX: Final = 256 << 10
@@ -53,9 +54,11 @@ class Keys:
         keys_max: int,
         *,
         note_owned_jobs: Callable[[], None],
+        reserve: Reserve,
     ) -> None:
         """`note_owned_jobs` durably shuts out the versions that know no owner of jobs."""
         self._note_owned_jobs = note_owned_jobs
+        self._reserve = reserve
         self._partitions = partitions
         self._commits = commits
         self._arrivals = arrivals
@@ -240,6 +243,7 @@ class Keys:
                     is_warm=lambda _offset, _bytes_max: True,
                     is_local=lambda _: True,
                     no_room=lambda: self._too_many(partition) if index.weight >= self._keys_max else None,
+                    check_space=self._reserve.check,
                 )
             writes = change(self._records)
             if index.jobs.count or any(write.mark is not None for write in writes):

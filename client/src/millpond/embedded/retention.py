@@ -27,6 +27,13 @@ class Needs:
         """Whether a worker group has unfinished messages before `next_offset`. Implements `IsNeeded`."""
         return any(head < next_offset for head in self._heads.values())
 
+    @property
+    def settled_end(self) -> int | None:
+        """The offset before which all groups of workers have finished. None if there is no such group, or if
+        consumers read the log too.
+        """
+        return None if self._read_to else min(self._heads.values(), default=None)
+
     def removed(self, name: object, start: int, end: int) -> None:
         """Warn if the removed records of the log `name` were still unfinished or unread."""
         for group, head in self._heads.items():

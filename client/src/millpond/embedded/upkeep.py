@@ -22,6 +22,7 @@ from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.missing import inventory_entry_of
+from millpond_broker.storage.reserve import Reserve
 
 RETENTION_SECONDS: Final = 5.0
 """How often retention runs while records are written. Until then a queue can exceed its limits."""
@@ -30,7 +31,7 @@ UNATTENDED_SECONDS: Final = 5.0
 COMPACTION_SECONDS: Final = 5.0
 """The interval between checks for partitions that are due for compaction."""
 SOON_SECONDS: Final = 0.5
-"""The same interval, if `compaction_lag_ms_max` is set."""
+"""The same interval, if `compaction_lag_ms_max` is set. It is also that of retention on a short disk."""
 EXPIRY_SECONDS: Final = 0.25
 """How often expired keys that nobody asks for get their tombstones."""
 SLOTS_MAX: Final = 1 << 21
@@ -57,6 +58,7 @@ class Upkeep:
         partitions: Sequence[Partition],
         places: Places,
         needs: Callable[[int], Needs],
+        reserve: Reserve,
         inventory: Inventory,
         commits: Commits,
         keys: Keys | None,
@@ -69,6 +71,7 @@ class Upkeep:
         self._places = places
         self._data = places.partitions
         self._needs = needs
+        self._reserve = reserve
         self._inventory = inventory
         self._commits = commits
         self._keys = keys
@@ -134,8 +137,11 @@ class Upkeep:
     # --- retention ------------------------------------------------------------------------------------
 
     def _retain_forever(self) -> None:
-        while not self._stopping.wait(UNATTENDED_SECONDS):
-            self.retain_if_due()
+        while not self._stopping.wait(SOON_SECONDS if self._reserve.is_near else UNATTENDED_SECONDS):
+            if self._reserve.is_near:
+                self.retain()
+            else:
+                self.retain_if_due()
 
     def retain_if_due(self) -> None:
         """Apply retention, at most every RETENTION_SECONDS. Errors are only logged, because the caller's
@@ -147,6 +153,7 @@ class Upkeep:
     def retain(self) -> None:
         """Delete the records that are past the retention limits, in all logs of messages."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
+        self._reserve.look()
         for place, partition in self._places.messages.items():
             needs = self._needs(place) if self._has_limit else Needs({}, 0)
             with partition.lock:
@@ -155,6 +162,8 @@ class Upkeep:
                 if log.failure is None and log.corruption is None:
                     try:
                         log.retain(_now_ms(), partition.readable_end, needs.is_needed)
+                        if self._reserve.is_near and (settled_end := needs.settled_end) is not None:
+                            log.trim_segments(min(settled_end, partition.readable_end, log.durable_end))
                     except MillpondError as error:
                         _logger.warning("retention of %s: %s", log.directory, str(error))
                     self._inventory.note(log.directory.name, inventory_entry_of(log))
@@ -171,8 +180,10 @@ class Upkeep:
         seconds = COMPACTION_SECONDS if self._config.compaction_lag_ms_max is None else SOON_SECONDS
         with suppress(_CompactionStopped):
             while not self._stopping.wait(seconds):
+                self._reserve.look()
                 for partition in self._data:
-                    self._try_to_compact(partition)
+                    has_news = partition.log.compacted.cleaned_to < partition.log.log_end
+                    self._try_to_compact(partition, is_forced=self._reserve.is_near and has_news)
 
     def _compact_to_end(self, partition: Partition) -> None:
         """Compact a partition to its end. That takes several passes if the table of keys is too small."""

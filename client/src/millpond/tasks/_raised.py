@@ -7,7 +7,7 @@ import time
 import traceback
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Final
+from typing import Any, Final
 
 from millpond._core.durations import Duration
 from millpond._core.worker.messages import delay_of, reason_of, safe_text
@@ -43,6 +43,8 @@ class RunningStep:
         return self.was_told
 
 
+running_job: Final[ContextVar[Any]] = ContextVar("millpond_job", default=None)
+"""The `Current` of the job whose code runs."""
 running_step: Final[ContextVar[RunningStep | None]] = ContextVar("millpond_step", default=None)
 
 

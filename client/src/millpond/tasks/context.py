@@ -17,7 +17,7 @@ from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
-from millpond.tasks._raised import Snooze, running_step
+from millpond.tasks._raised import Snooze, running_job, running_step
 from millpond.tasks._steps.api import Steps
 from millpond.tasks._steps.stepper import Stepper, Surroundings
 from millpond.tasks.job import Batch, Job
@@ -33,7 +33,7 @@ __all__ = ["Current", "Fail", "Snooze", "current", "running"]
 
 NOTE_CHARACTERS_MAX: Final = 1000
 
-running: Final[ContextVar[Current | None]] = ContextVar("millpond_job", default=None)
+running: Final[ContextVar[Current | None]] = running_job
 _beginning: Final = threading.Lock()
 """Two threads of a body may make its first call at once."""
 

@@ -48,7 +48,7 @@ from millpond.tasks.hooks import LoopUser
 from millpond.tasks.session import worker_name
 from millpond.tasks.task import Task
 from millpond.wire.companions import DUE
-from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.errors import InvalidConfig, MillpondError, StorageFull
 
 THREADS_MAX: Final = 10_000
 """Threads start on demand, and the lanes' concurrency bounds how many are in use."""
@@ -57,7 +57,10 @@ WRITERS: Final = 4
 BATCH_MAX: Final = 1000
 UNSTORED_MAX: Final = 4000
 """With this many endings that are not stored yet, no further job begins."""
-UNSTORED_BYTES_MAX: Final = 32 << 20
+UNSTORED_BYTES_MAX: Final = 4 << 20
+"""The same in bytes. They have to fit the reserve of a small disk, which gets no space back before all of
+them are stored (rule 73).
+"""
 STORE_SECONDS: Final = 10.0
 """How long a worker that stops tries to store the last endings. Otherwise their jobs run again."""
 AGAIN_SECONDS: Final = 1.0
@@ -129,6 +132,7 @@ class Dispatch:
         """The start and the time limit of each running attempt whose start is not stored."""
         self._has_begun = asyncio.Event()
         self._trouble = ""
+        self._lacks_space = False
         self._stopping = Stopping()
         self._step_threads = ThreadPoolExecutor(THREADS_MAX, "millpond-step")
 
@@ -225,9 +229,15 @@ class Dispatch:
         self._unstored += 1
         self._unstored_bytes += _size_of(ended)
         self._has_ended.set()
-        while self._unstored >= UNSTORED_MAX or self._unstored_bytes >= UNSTORED_BYTES_MAX:
+        while self._must_wait_for_stores:
             self._has_stored.clear()
             await self._has_stored.wait()
+
+    @property
+    def _must_wait_for_stores(self) -> bool:
+        """On a full disk, later jobs must not take the space that the results of earlier ones wait for."""
+        has_too_many = self._unstored >= UNSTORED_MAX or self._unstored_bytes >= UNSTORED_BYTES_MAX
+        return has_too_many or self._lacks_space
 
     def _log_ending(self, ended: Ended) -> None:
         call, lease, _, ending, _, now_ms = ended
@@ -327,12 +337,17 @@ class Dispatch:
                 await self._finish(left)
             except Exception as error:  # the results exist only here, so no error may drop them
                 self._note_trouble(error)
+                self._lacks_space |= isinstance(error, StorageFull) or isinstance(
+                    error.__cause__, StorageFull
+                )
                 await asyncio.sleep(AGAIN_SECONDS)
                 left = [each for each in left if each.lease.outcome is None]
             else:
                 left, self._trouble = [], ""
         self._unstored -= len(batch)
         self._unstored_bytes -= sum(map(_size_of, batch))
+        if not self._unstored:
+            self._lacks_space = False
         self._has_stored.set()
 
     async def _finish(self, batch: list[Ended]) -> None:

@@ -19,6 +19,7 @@ from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, 
 from millpond._core.tasks.ids import beside_key
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.schemas import Declaration
+from millpond.tasks._raised import running_job
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
@@ -186,6 +187,8 @@ class Bound(Generic[P, R]):
         call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
         if call.key and not (job or self._options.id):
             call = structs.replace(call, id=beside_key(call.id, call.key))
+        if running_job.get() is not None:
+            call = structs.replace(call, is_follow_up=True)
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
         return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from millpond.wire.errors import Forbidden
 
@@ -15,6 +15,9 @@ CATALOG_LEVEL: Final = 16
 
 STEPS_LEVEL: Final = 17
 """The feature level that today's commands need. An earlier owner would drop parts of the steps it stores."""
+
+Need: TypeAlias = Literal["new work", "results", "follow-ups"]
+"""Why something is written, which decides how much of a disk's reserve it may use (rule 73)."""
 
 JOB: Final = "job:"
 """The prefix of the keys of statuses."""
@@ -34,6 +37,9 @@ client would take "not found" for an expired job (rule J9).
 
 NEVER_MS: Final = (1 << 63) - 1
 
+_QUEUE: Final = re.compile(r"(?:.+\.)?tasks\..+\.queue-.+(?<!\.dlq)")
+_RESULTS: Final = re.compile(r"(?:.+\.)?tasks\..+\.state|.+\.results")
+_FOLLOW_UP: Final = b',"is_follow_up":true'
 _FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?( tentative)?")
 
 
@@ -73,3 +79,18 @@ def owned_job_error() -> Forbidden:
     """
     resource = "this job, which a newer millpond has taken over; upgrade this program"
     return Forbidden(principal="an older millpond", operation="change", resource=resource)
+
+
+def is_queue_of_app(topic: str) -> bool:
+    """Whether a topic has the messages of an app's jobs, of any priority. Dead letters do not count."""
+    return _QUEUE.fullmatch(topic) is not None
+
+
+def has_results(topic: str) -> bool:
+    """Whether the keys of a topic are the state of an app, or the results of Celery."""
+    return _RESULTS.fullmatch(topic) is not None
+
+
+def is_follow_up(message: bytes | None) -> bool:
+    """Whether the message of a job ends with the field by which a running job has enqueued it (rule 73)."""
+    return message is not None and message.endswith(_FOLLOW_UP + b"}")

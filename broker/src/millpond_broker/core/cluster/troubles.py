@@ -21,6 +21,7 @@ class TroubleKind(enum.StrEnum):
     """
 
     DISK_FULL = "disk_full"
+    DISK_RESERVE = "disk_reserve"
     OPEN_FILES = "open_files"
     DISK_HANGS = "disk_hangs"
     LOG_FAILED = "log_failed"
@@ -34,6 +35,7 @@ class TroubleKind(enum.StrEnum):
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
+    DISK_LOW = "disk_low"
 
 
 class Problem(NamedTuple):
@@ -57,6 +59,8 @@ class Trouble(NamedTuple):
 _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
     {
         TroubleKind.DISK_FULL: "the disk is full, so no records are accepted",
+        TroubleKind.DISK_RESERVE: "the disk is down to its reserve, so new work is refused",
+        TroubleKind.DISK_LOW: "the disk is running out of space",
         TroubleKind.OPEN_FILES: "the limit of open files is reached",
         TroubleKind.DISK_HANGS: "the disk does not finish writing",
         TroubleKind.LOG_FAILED: "the disk failed",

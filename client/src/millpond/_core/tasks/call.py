@@ -139,6 +139,10 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """Those of the job's latest pause. Its queue counts only the attempts of this message."""
     retries: tuple[float, ...] | None = None
     """For a child: the seconds before each retry, if its parent has chosen them in place of the task's."""
+    is_follow_up: bool = False
+    """Whether a running job has enqueued it, so that it may use a disk's reserve. Brokers look for it at the
+    end of a message, so it has to stay the last field.
+    """
 
     @property
     def message_key(self) -> str:

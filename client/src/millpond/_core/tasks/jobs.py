@@ -81,6 +81,8 @@ class Jobs:
     async def send(self, calls: Sequence[Call]) -> None:
         """Send messages that no owner knows of."""
         now_ms = self.port.now_ms()
+        if self._is_worker:
+            calls = [replace(it, is_follow_up=True) for it in calls]
         messages = [
             Outgoing(it.lane, it.message_key, encode(it), it.priority, max(0, (it.due_ms or 0) - now_ms))
             for it in calls

@@ -16,7 +16,7 @@ from millpond._core.tasks.port import ABSENT, Put, Stored, Withdrawal
 from millpond._core.tasks.status import JOB
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.job_index import JobIndex
-from millpond.wire.jobs import NEVER_MS, OWNED_VERSION, owned_job_error
+from millpond.wire.jobs import NEVER_MS, OWNED_VERSION, Need, owned_job_error
 
 if TYPE_CHECKING:
     from millpond.tasks.backends.memory import MemoryPort
@@ -100,6 +100,9 @@ class MemoryKeys:
 
     def is_local(self, _key: str) -> bool:
         return True
+
+    def check_space(self, size_bytes: int, need: Need) -> None:
+        """Memory has no reserve."""
 
     def check_room(self) -> None:
         pass  # memory is the only bound

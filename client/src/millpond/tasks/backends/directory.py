@@ -54,6 +54,7 @@ from millpond.wire.errors import (
     Outcome,
     PartialDelivery,
 )
+from millpond.wire.jobs import Need, is_follow_up
 from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
@@ -82,14 +83,15 @@ class DirectoryPort(RealPort):
     """The port of the process that holds the directory. Raises DirectoryInUse if another one does."""
 
     def __init__(self, path: Path, timeout: float = 30.0) -> None:
-        from millpond import embedded  # noqa: PLC0415 - it loads the server package
+        from millpond.embedded._reserved import open_with_reserve, reserve_of  # noqa: PLC0415 - it loads the server package
 
         self._path = path
         self._timeout = timeout
-        self._open = embedded.open
+        self._open = open_with_reserve
         self._stack = ExitStack()
         config = {"cleanup_policy": "compact", "key_index": "true"}
-        self._state = self._stack.enter_context(embedded.open(path / STATE, partitions=1, config=config))
+        self._state = self._stack.enter_context(self._open(path / STATE, config))
+        self._reserve = reserve_of(self._state)
         self._table = self._state.table(lazy=True)
         self._queues: dict[str, Any] = {}
         self._threads = Runner[Callable[[], Any], Any](lambda call: call(), concurrency=THREADS)
@@ -106,9 +108,7 @@ class DirectoryPort(RealPort):
     def _queue(self, lane: str) -> Any:
         if lane not in self._queues:
             # A day after all have been settled, messages go. Statuses stay for as long as their `keep` says.
-            queue = self._open(
-                self._path / f"{LANE}{lane}", partitions=1, config={"retention_ms": 86_400_000}
-            )
+            queue = self._open(self._path / f"{LANE}{lane}", {"retention_ms": 86_400_000})
             self._queues[lane] = self._stack.enter_context(queue)
             # Retention spares what a known group has not settled. The terms of this first worker also decide
             # which jobs count an attempt if the last process has died: all that had begun. It wants no jobs.
@@ -123,6 +123,12 @@ class DirectoryPort(RealPort):
     # --- queues -----------------------------------------------------------------------------------------
 
     async def append(self, messages: list[Outgoing]) -> None:
+        need: Need = "follow-ups" if any(is_follow_up(each.value) for each in messages) else "new work"
+        self._reserve.check(sum(len(each.value) for each in messages), need)
+        await self.post(messages)
+
+    async def post(self, messages: list[Outgoing]) -> None:
+        """Append messages that may use the disk's reserve."""
         groups: dict[tuple[str, Priority], list[Outgoing]] = {}
         for each in messages:
             if not each.delay_ms:
@@ -241,6 +247,8 @@ class DirectoryPort(RealPort):
 
     async def put(self, writes: list[Put]) -> list[Stored]:
         given = writes_of(writes)
+        if values := [write.value for write in writes if write.value is not None]:
+            self._reserve.check(sum(map(len, values)), "results")
         try:
             return stored_after(writes, await self._in_thread(lambda: self._table.set_many(given)))
         except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
@@ -359,7 +367,7 @@ class _OwnerHost(RealPort):
             await asyncio.sleep(0)
             messages, self._posts, self._posted = self._posts, [], None
             try:
-                await self._port.append(messages)
+                await self._port.post(messages)
                 posted.set_result(None)
             except MillpondError as error:
                 error.outcome = error.outcome if len(messages) == 1 else Outcome.UNKNOWN

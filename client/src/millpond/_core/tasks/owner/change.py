@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, TypeAlias
 
 from millpond.wire.job_index import JobIndex
-from millpond.wire.jobs import Mark
+from millpond.wire.jobs import Mark, Need
 
 if TYPE_CHECKING:  # an embedded queue imports this module, and has no other use for msgspec
     from millpond._core.tasks.call import Call
@@ -83,6 +83,9 @@ class Partition(Protocol):
 
     def check_room(self) -> None:
         """Raise TooManyKeys if the partition takes no new work."""
+
+    def check_space(self, size_bytes: int, need: Need) -> None:
+        """Raise StorageFull if the disk has no room for such a write (rule 73)."""
 
 
 def allow_all(_right: Right, _call: Call) -> None:

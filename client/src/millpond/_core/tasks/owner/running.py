@@ -194,8 +194,10 @@ def store(change: Change, command: Store) -> Answer:
 
     steps = Steps.of(change, status)
     if entries and not _is_repeat(steps, command):
+        size_bytes = sum(len(entry.value) for entry in entries)
         change.partition.check_room()
-        if steps.head.size_bytes + sum(len(entry.value) for entry in entries) > JOURNAL_BYTES_MAX:
+        change.partition.check_space(size_bytes, "results")
+        if steps.head.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
             raise journal_too_large()
         steps.head.last_store = f"{delivery.id}:{command.number or command.seen}"
         steps.append(entries, command.attempt)
@@ -375,6 +377,7 @@ def message(change: Change, command: Message) -> Answer:
         raise InvalidRequest(reason=f"the message comes too late: job {command.job} is {View(status).state}")
     change.require("send", status.call)
     change.partition.check_room()
+    change.partition.check_space(len(command.value), "follow-ups")
     is_awaited = status.call.pause is not None and command.channel in status.call.pause.channels
     channels.add(command, change.now_ms, is_awaited=is_awaited)
     steps.head.wakes += 1
@@ -427,6 +430,7 @@ def signal(change: Change, command: Signal) -> Answer:
     if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > JOURNAL_BYTES_MAX:
         raise InvalidRequest(reason=f"job {command.job} has as many signals, or bytes of steps, as it may")
     change.partition.check_room()
+    change.partition.check_space(len(value), "follow-ups")
 
     steps.head.has_unshared_signal = True
     steps.append([Entry(name, "sent", change.now_ms, "signal", value=value)])
@@ -451,6 +455,7 @@ def finish(change: Change, command: Finish) -> Answer:
     if outcome.is_fenced and not _may_change(status, delivery):
         return Overtaken()
 
+    change.partition.check_space(len(status.call.arguments) + len(outcome.result), "results")
     if outcome.entries:
         status = _appended(change, status, outcome.entries, delivery.trace)
     status = after_attempt(status, outcome, delivery.attempt)

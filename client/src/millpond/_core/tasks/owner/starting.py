@@ -50,7 +50,7 @@ from millpond._core.tasks.owner.unique import free
 from millpond._core.tasks.ownership import Application, Owned, Request, Watcher
 from millpond._core.tasks.status import DONE_MS_MIN, JOB, Status, cancelled
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.jobs import NO_MESSAGE
+from millpond.wire.jobs import NO_MESSAGE, Need
 
 RESENT_MS: Final = 600_000
 """How long the note of a call stays that only its own caller can send again."""
@@ -144,6 +144,8 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
             call, request = _after(status.call, call), replace(request, passes_depth=True)
         change.delete(edit_key(call.id))
     change.partition.check_room()
+    need: Need = "follow-ups" if request.passes_depth or call.is_follow_up else "new work"
+    change.partition.check_space(2 * len(call.arguments), need)  # record and message
     _create(change, call, request)
     return Later() if is_undecided(load(change, call.id) or Status(call)) else Accepted(call.id, is_new=True)
 

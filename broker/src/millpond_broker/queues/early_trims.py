@@ -1,0 +1,48 @@
+"""Deletes the finished jobs of apps' queues before their retention, when the disk runs short (rule 73)."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from millpond.wire.errors import MillpondError
+from millpond.wire.jobs import is_queue_of_app
+from millpond_broker.observe.logs import event
+from millpond_broker.queues.backlog import Backlogs
+from millpond_broker.replication.partition import Partition, State
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.system import Clock
+
+_log: Final = logging.getLogger(__name__)
+
+LEADING_SECONDS_MIN: Final = 15.0
+"""Coordinators ask a leader for the lag of each consumer group every five seconds. Within this time, a new
+leader has learned whether a group reads its partition.
+"""
+GROUP_SECONDS: Final = 600.0
+"""For how long after such a question a partition counts as read by a group."""
+
+
+class EarlyTrims:
+    """Call `tend` about once a second."""
+
+    def __init__(self, partitions: ReplicaManager, backlogs: Backlogs, clock: Clock) -> None:
+        self._partitions = partitions
+        self._backlogs = backlogs
+        self._clock = clock
+
+    def tend(self) -> None:
+        """Trim each queue of an app that this broker leads up to its first unsettled message."""
+        for partition in self._partitions:
+            if self._may_trim(partition) and (end := self._backlogs.settled_end(partition)) is not None:
+                try:
+                    partition.trim_settled(end)
+                except MillpondError as error:  # the next round tries again
+                    event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
+
+    def _may_trim(self, partition: Partition) -> bool:
+        if partition.state is not State.LEADING or not is_queue_of_app(partition.name.topic):
+            return False
+        now = self._clock.monotonic()
+        knows_its_groups = now - partition.leading_since >= LEADING_SECONDS_MIN
+        return knows_its_groups and now - partition.lag_asked_at >= GROUP_SECONDS

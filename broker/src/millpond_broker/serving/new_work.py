@@ -1,0 +1,28 @@
+"""Decides which batches of producers may use the disk's reserve (rule 73)."""
+
+from __future__ import annotations
+
+from millpond.wire.batch import decode_batch, parse_batch
+from millpond.wire.jobs import is_follow_up, is_queue_of_app
+from millpond_broker.replication.partition import Partition
+from millpond_broker.storage.reserve import Reserve
+
+
+def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch: int | None) -> None:
+    """Raise StorageFull if the disk has no room for this kind of batch, and as `Partition.leading`."""
+    if reserve.has_room(len(data)):
+        return
+    log, _ = partition.leading()
+    batch = parse_batch(data)
+    if log.producers.check(batch.header, first_epoch) is not None:
+        return  # it is in the log already, and its producer has to learn that
+    is_compacted, is_queue = log.options.compaction is not None, is_queue_of_app(partition.name.topic)
+    if not (is_compacted or is_queue) or batch.header.record_count == 0:
+        partition.check_space(0, "new work")
+        return
+
+    values = decode_batch(batch).values
+    if is_compacted and all(value is None for value in values):
+        return
+    has_follow_up = is_queue and any(map(is_follow_up, values))
+    partition.check_space(0, "follow-ups" if has_follow_up else "new work")

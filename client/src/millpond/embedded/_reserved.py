@@ -1,0 +1,27 @@
+"""Opens the queues of an app's directory, which keep a reserve of free space (rule 73)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from millpond.embedded import opening
+from millpond.embedded.queue import Queue
+from millpond_broker.storage.files import disk_bytes_of
+from millpond_broker.storage.reserve import Reserve, default_reserve_bytes, segment_bytes_max
+
+
+def open_with_reserve(path: Path, config: Mapping[str, str | int]) -> Queue:
+    """Open a queue of one partition. On a short disk, it deletes finished messages before their retention."""
+    size_bytes, config = default_reserve_bytes(disk_bytes_of(path)), dict(config)
+    if (segment_bytes := segment_bytes_max(size_bytes)) is not None:
+        config["segment_bytes"] = segment_bytes
+    queue = opening.open(path, partitions=1, config=config)
+    reserve_of(queue).size_bytes = size_bytes
+    reserve_of(queue).look()
+    return queue
+
+
+def reserve_of(queue: Queue) -> Reserve:
+    """Return what tells whether the disk of a queue has room."""
+    return queue._store.reserve  # noqa: SLF001 - it is not for programs
