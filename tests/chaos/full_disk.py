@@ -1,0 +1,136 @@
+"""Callers fill small disks with jobs, and workers then finish them all, while nobody types a command:
+`python -m tests.chaos.full_disk --brokers 3`. It mounts a tmpfs for each broker, which takes root.
+
+Each job enqueues a second one while it runs, and some have an id, and so an owner (rule 73).
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, closing, contextmanager
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+
+from millpond.errors import MillpondError, StorageFull
+from millpond.tasks import App
+from millpond.testing import LocalCluster
+from tests.integration.tasks.conftest import working
+from tests.support.moved_clocks import MovedClocks
+
+JOB_BYTES = 50_000
+STALL_SECONDS = 60
+DIRECTORY = "FULL_DISK_DIRECTORY"
+
+
+@contextmanager
+def small_disk(path, size_mb):
+    path.mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_mb}m", "tmpfs", path], check=True)
+    try:
+        yield path
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
+class Shop:
+    """An app whose jobs are large."""
+
+    def __init__(self, **where):
+        self.app = App("shop", timeout=3, **where)
+        self.accepted, self.done, self._numbers = set(), set(), count()
+
+        @self.app.task(name="receipt", keep=1)
+        def receipt(number: int) -> None:
+            self.done.add(number)
+
+        @self.app.task(name="order", keep=1, retries=[1] * 100)
+        def order(number: int, text: str) -> None:
+            receipt.enqueue(number)
+
+        self._order = order
+
+    def fill(self):
+        """Enqueue jobs until one is refused for lack of space, and return the error."""
+        while True:
+            number = next(self._numbers)
+            task = self._order.using(id=f"order-{number}") if number % 10 == 0 else self._order
+            try:
+                task.enqueue(number, os.urandom(JOB_BYTES // 2).hex())
+            except MillpondError as error:
+                if isinstance(error, StorageFull) or "no space left" in str(error):
+                    return error
+            else:
+                self.accepted.add(number)
+
+    def work_off(self):
+        """Return when all accepted jobs are done."""
+        with working(self.app):
+            wait_while(lambda: len(self.accepted - self.done), "jobs are not done")
+
+
+def wait_while(left, what):
+    """Wait until a number is 0, as long as it changes."""
+    last, since = None, time.monotonic()
+    while now := left():
+        if now != last:
+            last, since = now, time.monotonic()
+        assert time.monotonic() - since < STALL_SECONDS, f"{now} {what}"
+        time.sleep(0.2)
+
+
+def half_full(disks):
+    return sum(2 * usage.used > usage.total for usage in map(shutil.disk_usage, disks))
+
+
+def run(directory, clocks, *, brokers, disk_mb, rounds):
+    """`brokers` is 0 for an app's directory. Yields what each round has accepted, and its refusal."""
+    with ExitStack() as stack:
+        homes = [directory / f"broker-{number + 1}" / "data" for number in range(brokers)]
+        disks = [stack.enter_context(small_disk(it, disk_mb)) for it in homes or [directory / "jobs"]]
+        if brokers:
+            shop = Shop(bootstrap=stack.enter_context(LocalCluster(brokers, data_dir=directory)).bootstrap)
+        else:
+            shop = Shop(directory=disks[0] / "shop")
+        stack.enter_context(closing(shop.app))
+        with working(shop.app):  # so that its queue exists
+            pass
+        for _ in range(rounds):
+            before = len(shop.accepted)
+            refusal = shop.fill()
+            shop.work_off()
+            clocks.sleep(timedelta(hours=2))  # a done job is remembered for an hour at least
+            wait_while(lambda: half_full(disks), "disks stay half full")
+            yield len(shop.accepted) - before, refusal
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.chaos.full_disk", description=__doc__)
+    parser.add_argument("--brokers", type=int, default=1, help="0 for an app's directory")
+    parser.add_argument("--disk-mb", type=int, default=200)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = vars(parser.parse_args())
+    if (directory := os.environ.get(DIRECTORY)) is None:  # the clocks of a process move only from its start
+        with tempfile.TemporaryDirectory() as directory:
+            MovedClocks(Path(directory))
+            path = os.pathsep.join(filter(None, [directory, os.environ.get("PYTHONPATH")]))
+            variables = os.environ | {DIRECTORY: directory, "PYTHONPATH": path}
+            command = [sys.executable, "-m", __spec__.name, *sys.argv[1:]]
+            return subprocess.run(command, env=variables, check=False).returncode
+
+    began = time.monotonic()
+    for jobs, refusal in run(Path(directory), MovedClocks(Path(directory)), **options):
+        seconds = time.monotonic() - began
+        print(f"at {seconds:.0f} s: all {jobs} jobs are done, and the disk is free; refused with: {refusal}")
+        sys.stdout.flush()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
