@@ -147,11 +147,12 @@ class _Passing:
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if (steps := self._job.stepper) is None:
             return False
+        failure = None
         try:
             if steps.is_undone_by(error):
-                await let_branches_undo(steps)
+                failure = await let_branches_undo(steps)
         finally:
-            steps.leave(error)
+            steps.leave(error := failure or error)
         if isinstance(error, GeneratorExit) or _is_interrupt(error):
             return False
         task = asyncio.current_task()
@@ -162,7 +163,10 @@ class _Passing:
         if steps.end_pass(error):
             with suppress(Suspended):
                 await steps.aask(steps.rules.flush)
-        return not is_cancelled and steps.hides_ending()
+        is_hidden = not is_cancelled and steps.hides_ending()
+        if failure is not None and not is_hidden:
+            raise failure
+        return is_hidden
 
 
 def _is_interrupt(error: BaseException | None) -> bool:

@@ -609,6 +609,93 @@ def test_no_branch_is_cut_off_in_silence_while_it_undoes_its_steps(app, millpond
     assert undone == (["car"] if is_in_group else ["car", "hotel"])
 
 
+def cancelled_while_waiting(task, fixture):
+    """Return how a job ends that is cancelled at its first wait."""
+    job = task.enqueue()
+    fixture.drain()
+    job.cancel()
+    with pytest.raises(JobFailed) as caught:
+        job.result()
+    return caught.value.state
+
+
+@pytest.mark.parametrize("refund_fails", [False, True])
+def test_each_branch_undoes_its_steps_although_another_has_ended_the_body(app, millpond_tasks, refund_fails):
+    refunds = []
+
+    def refund() -> None:
+        refunds.append("b")
+        if refund_fails:
+            raise ConnectionError
+
+    async def second() -> None:
+        try:
+            await current().await_signal("b")
+        except JobCancelled:
+            await current().astep("refund", refund)
+            raise
+
+    @app.task(graceful_cancel=True, retries=[1])
+    async def both() -> None:
+        await asyncio.gather(current().await_signal("a"), second())
+
+    state = cancelled_while_waiting(both, millpond_tasks)
+    assert (state, len(refunds)) == (("failed", 2) if refund_fails else ("cancelled", 1))
+
+
+def test_a_branch_that_has_waited_for_its_turn_begins_no_work_in_a_cancelled_job(app, millpond_tasks):
+    events = []
+
+    async def book(number: int, turns: asyncio.Semaphore) -> None:
+        async with turns:
+            await current().astep(f"book {number}", events.append, number)
+            try:
+                await current().await_signal(f"confirm {number}")
+            except JobCancelled:
+                await current().astep(f"unbook {number}", events.remove, number)
+                raise
+
+    async def book_all() -> None:
+        turns = asyncio.Semaphore(2)
+        await asyncio.gather(*(book(number, turns) for number in range(4)), return_exceptions=True)
+        await current().astep("apologise", events.append, "sorry")
+
+    @app.task(graceful_cancel=True, time_limit=1)
+    async def trip() -> None:
+        await asyncio.create_task(book_all())
+
+    assert (cancelled_while_waiting(trip, millpond_tasks), events) == ("cancelled", ["sorry"])
+
+
+def test_a_refund_after_a_group_waits_for_the_children_of_all_branches(app, millpond_tasks):
+    events = []
+
+    @app.task(graceful_cancel=True)
+    def child(seconds: int) -> None:
+        with suppress(JobCancelled):
+            current().wait("never")
+        current().sleep("slow to stop", seconds)
+        current().step("last", events.append, seconds)
+
+    async def branch(seconds: int) -> None:
+        try:
+            await current().acall(f"child {seconds}", child.later(seconds))
+        finally:
+            await asyncio.sleep(0.01 * (seconds > 1))  # it closes something
+
+    @app.task(graceful_cancel=True)
+    async def parent() -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(current().await_signal("go"))
+                for seconds in (1, 600):
+                    group.create_task(branch(seconds))
+        except* JobCancelled:
+            await current().astep("refund", events.append, "refund")
+
+    assert (cancelled_while_waiting(parent, millpond_tasks), events) == ("cancelled", [1, 600, "refund"])
+
+
 def test_a_receiver_that_is_left_behind_takes_no_message_into_a_new_run(app):
     @app.task
     async def first() -> None:

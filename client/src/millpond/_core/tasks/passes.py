@@ -314,6 +314,15 @@ class Pass:
             channels=tuple(dict.fromkeys(channel for it in waits for channel in it.channels)),
         )
 
+    def waits_for_children(self, name: str) -> bool:
+        """Let a step wait if any step still has unfinished children, and return whether it does."""
+        open_steps = (it for it in list(self.journal.steps.values()) if it.state == "waiting")
+        wakes = self._latest.wakes  # another thread may learn of their end meanwhile
+        found = any(it.kind == "jobs" and children.unfinished(self.journal, it) for it in open_steps)
+        if found:
+            self.waits[name] = Pause("jobs", name, None, 0, wakes, "")
+        return found
+
     def has_begun_wait(self, name: str) -> bool:
         return name in self._waiting or name in self.journal.waits
 

@@ -70,6 +70,9 @@ class Branch(Protocol):
     def task(self) -> object:
         """The asyncio task, or None."""
 
+    def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
+        """Return the job's other asyncio tasks, and those of them that wait for this one."""
+
     def offset_ms(self) -> int:
         """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
 
@@ -150,11 +153,11 @@ class StepCall:
         stepper = self.stepper
         with stepper.activity.calling():
             caught = stepper.failures.held_names()
+            stepper.undoing.note_call(self.branch.task)
             if not self._rules.is_loaded:
                 await self.branch.ask(self._rules.load)
             self._after = stepper.order.delivered
             known = stepper.begin(self.name, self._kind, self._after)
-            stepper.undoing.note_call(self.branch.task)
             if check is not None:
                 check()
             try:
@@ -281,6 +284,9 @@ class StepCall:
         return self._rules.is_undoing and undoing.must_tell(self._after, self.branch.task, self._handled)
 
     async def _raise_job_cancelled(self) -> Outcome:
+        # Any branch may end the body, which then undoes the work of the other branches' children too.
+        while not self.stepper.undoing.has_told and self._rules.waits_for_children(self.name):
+            await self.branch.until_worth_a_look(self.name)
         self._rules.waits.pop(self.name, None)
         return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
 

@@ -50,16 +50,22 @@ class OnLoop:
         return Context().run(self.tasks.start, work, "steps")  # without the job's context, it is no branch
 
 
-async def let_branches_undo(stepper: Stepper) -> None:
+async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     """When one branch has ended the body with JobCancelled, wait until the others have undone their steps.
-    Branches that call no step for some time are left behind.
+    Returns the exception of one that has failed in that. Branches that call no step for some time are left.
     """
     activity, changes = stepper.activity, -1
+    awaited = set(stepper.undoing.open_branches)
+    await let_others_run()  # a branch may not have begun yet
     while (tasks := stepper.undoing.open_branches) and not stepper.has_ended:
         if not activity.open and activity.changes == changes:
-            return
+            break
         changes = activity.changes
+        awaited.update(tasks)
         await asyncio.wait(tasks, timeout=stepper.patience_s(BRANCH_SECONDS))
+        await let_others_run()
+    errors = (task.exception() for task in awaited if task.done() and not task.cancelled())
+    return next((it for it in errors if isinstance(it, Exception) and not stepper.is_undone_by(it)), None)
 
 
 async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
@@ -87,6 +93,10 @@ class TaskBranch:
             stepper.loops[loop] = OnLoop(job, stepper)
         self._on_loop = stepper.loops[loop]
         self._cancellation: asyncio.CancelledError | None = None
+
+    def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
+        job = self._on_loop.job
+        return branches.tasks_of(job) - {self.task}, timers.line_of(self.task, timers.parents_in(job))[1:]
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))

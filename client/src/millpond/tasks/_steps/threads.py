@@ -63,6 +63,9 @@ class ThreadBranch:
         if threading.get_ident() != stepper.surroundings.body_thread:
             stepper.has_threads = True
 
+    def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
+        return (), ()
+
     def offset_ms(self) -> int:
         return 0
 

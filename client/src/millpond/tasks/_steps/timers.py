@@ -73,14 +73,25 @@ class Timers:
 
     def _answer(self) -> None:
         asked, self._asked = self._asked, []
-        parents = {child: task for task in tasks_of(self._job) for child in _children_of(task)}
+        parents = parents_in(self._job)
         for task, found in asked:
-            line: list[Task] = [task]
-            while line[-1] in parents and parents[line[-1]] not in line:
-                line.append(parents[line[-1]])
+            line = line_of(task, parents)
             found.set_result(
                 {f"{up}/{name}": it for up, each in enumerate(line) for name, it in _timers_of(each)}
             )
+
+
+def parents_in(job: object) -> dict[object, Task]:
+    """Return for each task of a job the one that waits for it, as far as that can be found."""
+    return {child: task for task in tasks_of(job) for child in _children_of(task)}
+
+
+def line_of(task: Task, parents: dict[object, Task]) -> list[Task]:
+    """Return a task, its parent, that one's parent, and so on."""
+    line = [task]
+    while line[-1] in parents and parents[line[-1]] not in line:
+        line.append(parents[line[-1]])
+    return line
 
 
 def expire(timers: dict[str, Timer], names: Iterable[str]) -> None:
