@@ -88,8 +88,8 @@ class Interpreter:
         )
 
     async def sleep(self, node, view):
+        self.outside.note_end(node.seconds)
         await self.call(node, view, ("sleep", "asleep"), node.seconds)
-        self.outside.note_end()
 
     async def _ask(self, node, view):
         if node.how == "asked":

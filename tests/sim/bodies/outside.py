@@ -64,6 +64,10 @@ SAME = "a body sees the same in every pass, once a function has run because of i
 ONCE = "a function does not run again once the body has gone on from its outcome"
 
 
+class Dead(BaseException):
+    """Ends whatever a pass still does after its crash."""
+
+
 class Outside:
     """The surroundings of one run of a body."""
 
@@ -122,18 +126,21 @@ class Outside:
         )
 
     def function_of(self, node, view, outcome):
-        def end(after_s=0.0):
-            self.note_end(after_s)
+        def end():
             self.has_fresh_outcome = True
             return outcome()
 
         async def coroutine():
-            await asyncio.sleep(self._begin(node, view))
+            self.note_end(seconds := self._begin(node, view))
+            await asyncio.sleep(seconds)
             return end()
 
         def plain():
             self.loop.thread_seconds = seconds = self._begin(node, view)
-            return end(seconds)
+            if not self.is_alive():  # another thread's last write would store its result
+                raise Dead
+            self.note_end(seconds)
+            return end()
 
         return coroutine if node.how == "coroutine" else plain
 
@@ -148,7 +155,8 @@ class Outside:
         finally:
             _ends.reset(token)
 
-    def note_end(self, after_s=0.0):
+    def note_end(self, after_s):
+        """Note when something is going to end, since a rival may cancel it just before that."""
         if (ends := _ends.get()) is not None:
             at = self.loop.now + after_s
             self.has_tie |= any(abs(at - other) < TIE_SECONDS for other in ends)

@@ -15,6 +15,7 @@ from millpond.tasks import App, current
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
 from tests.sim.bodies.interpret import Interpreter, at_once, seen_of
+from tests.sim.bodies.outside import Dead
 from tests.sim.bodies.plain import result_of_child
 
 EPOCH_MS = 1_800_000_000_000
@@ -23,10 +24,6 @@ SECONDS_MAX = 20_000
 """By then, a job has ended or is stuck."""
 
 _pass = ContextVar("the pass", default=None)
-
-
-class Dead(BaseException):
-    """Ends whatever a pass still does after its crash."""
 
 
 class _Clock:
