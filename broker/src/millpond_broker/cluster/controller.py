@@ -142,7 +142,8 @@ class _ControllerTerm:
         return Sessions(self._host.sessions, self._metadata.image, self._now_ms(), allowance_ms)
 
     def _now_ms(self) -> int:
-        return int(self._host.clock.monotonic() * 1000)
+        """Return a time that goes on while the machine sleeps, as do the reported clocks (rule 45)."""
+        return self._host.clock.steady_ms()
 
     async def run(self) -> None:
         """Claim the role and act as the controller until cancelled."""
