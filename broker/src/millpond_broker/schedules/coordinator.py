@@ -42,6 +42,7 @@ from millpond_broker.core.schedules.requests import (
     check_supported_by_all_brokers,
     validated_message,
 )
+from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS, run_after
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -69,10 +70,6 @@ SCAN_BYTES_MAX: Final = 8 << 20
 Position = tuple[int, ...]
 """Orders all scheduled messages: due time, partition of `__scheduled`, target and number."""
 
-CLOCKS_DIFFER_MS: Final = 3_600_000
-"""The tolerated difference between clocks. A schedule is corrected if its next run is later than even a clock
-this far ahead would have chosen.
-"""
 CLOCK_POLL_SECONDS: Final = 1.0
 
 
@@ -222,17 +219,14 @@ class ScheduleCoordinator:
             await asyncio.sleep(CLOCK_POLL_SECONDS)
 
     def _correct_next_run(self, entry: Entry, now_ms: int) -> None:
-        """Reschedule the next run if it is too late. It never moves before the last run, because this
-        broker's clock may be the wrong one.
-        """
+        """Reschedule the next run if it is later than any clock within the tolerance would have chosen."""
         due_ms = due_ms_of(entry.when)
         if due_ms <= now_ms + CLOCKS_DIFFER_MS or self._machine.pending.find(*entry[:2]) is None:
             return
         message = self._read_message(entry)
         try:
-            last_ms = message.last_run_ms
-            next_ms = next_run(message.cron, message.timezone, max(now_ms, last_ms))
-            latest_ms = next_run(message.cron, message.timezone, max(now_ms + CLOCKS_DIFFER_MS, last_ms))
+            next_ms = run_after(message, message.last_run_ms, now_ms)
+            latest_ms = max(next_ms, next_run(message.cron, message.timezone, now_ms + CLOCKS_DIFFER_MS))
         except InvalidRequest:  # this broker does not know the message's time zone
             return
         if due_ms > latest_ms:
@@ -357,11 +351,10 @@ class ScheduleCoordinator:
             message = message.after(before.last_run_ms)
         if before.due_ms <= now_ms:
             return message._replace(due_ms=before.due_ms)
-        # That run was posted while this was staged, or by a leader whose clock was a little ahead.
-        is_trusted = message.number != NEW or before.last_run_ms <= now_ms + CLOCKS_DIFFER_MS
-        if is_trusted and message.due_ms <= before.last_run_ms:
+        # That run was posted while this was staged, or by a leader whose clock was ahead.
+        if message.due_ms <= before.last_run_ms:
             with suppress(InvalidRequest):  # this broker does not know the message's time zone
-                return message._replace(due_ms=next_run(message.cron, message.timezone, before.last_run_ms))
+                return message._replace(due_ms=run_after(message, before.last_run_ms, now_ms))
         return message
 
     async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None) -> bool:

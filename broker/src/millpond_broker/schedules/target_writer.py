@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import PRIORITIES, companion, companion_id
-from millpond.wire.cron import next_run
 from millpond.wire.errors import (
     InvalidRecord,
     InvalidRequest,
@@ -36,6 +35,7 @@ from millpond_broker.core.schedules.agenda import Entry, due_ms_of
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Batch, Place, Post, Remove, Target
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message
+from millpond_broker.core.schedules.runs import run_after
 from millpond_broker.observe.logs import event
 from millpond_broker.schedules.log import ScheduledLog
 from millpond_broker.schedules.pace import Pace
@@ -130,14 +130,14 @@ class TargetWriter:
         self._has_set_aside = False
         # Keys for which the topic's index had no room, and when they are tried again.
         self._without_room: set[bytes | None] = set()
-        self._room_check_ms = 0
+        self._room_check_at = 0.0
         # This many of the next messages are posted one by one, to find those for which there is no room.
         self._singles = 0
 
     def retry_keys_without_room(self) -> None:
         """Make the messages that a full key index has refused due again, if it is time."""
         is_busy = self.is_running and not self._is_waiting
-        if self._without_room and not is_busy and self._clock.now_ms() >= self._room_check_ms:
+        if self._without_room and not is_busy and self._clock.monotonic() >= self._room_check_at:
             self._without_room.clear()
             self._log.messages.pending.retry_set_aside(self._number)
 
@@ -371,7 +371,7 @@ class TargetWriter:
 
     def _next_run(self, message: Message) -> int:
         """Return the time of a cron message's next run. Raises InvalidRequest."""
-        return next_run(message.cron, message.timezone, max(self._clock.now_ms(), message.due_ms))
+        return run_after(message, message.due_ms, self._clock.now_ms())
 
     def _free_partition(self, topic: TopicImage, turn: int) -> int:
         """Return a partition for messages without a key that is not behind, with a leader if any has."""
@@ -464,7 +464,7 @@ class TargetWriter:
             return
         (record,) = self._log.records(batch.offsets.values()).values()
         self._without_room.add(decode_message(record).key)
-        self._room_check_ms = self._clock.now_ms() + NO_ROOM_MS
+        self._room_check_at = self._clock.monotonic() + NO_ROOM_MS / 1000
 
     async def _return_to_pending(self, batch: Batch) -> None:
         """Make the messages of a batch pending again, because the topic has refused it: it now requires keys,

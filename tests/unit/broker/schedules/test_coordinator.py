@@ -29,6 +29,7 @@ from millpond_broker.core.metadata.commands import (
     RaiseFeatureLevel,
     SetTopicConfig,
 )
+from millpond_broker.core.schedules import runs
 from millpond_broker.core.schedules.agenda import due_ms_of
 from millpond_broker.core.schedules.messages import decode_message
 from millpond_broker.core.schedules.requests import NewMessage
@@ -207,7 +208,7 @@ async def test_a_schedule_in_a_time_zone_that_this_broker_lacks_waits_alone(monk
         def next_run(_expression, zone, _after_ms):
             raise InvalidRequest(reason=f"this broker knows no time zone {zone!r}")
 
-        monkeypatch.setattr(lane, "next_run", next_run)
+        monkeypatch.setattr(runs, "next_run", next_run)
         made.clock.ahead_ms = 6 * 60_000
         await made.schedule(b"b", sequence=1)
         await made.until_posted(b"b")
@@ -285,8 +286,9 @@ async def test_a_clock_that_is_hours_behind_repeats_no_run():
         await made.until_posted(b"a")
         coordinator = await made.leading()
         (entry,) = coordinator.host.messages.recurring_entries()
-        for hours in (3, 12, 24 * 365):
-            coordinator._correct_next_run(entry, made.clock.now_ms() - hours * 3_600_000)
+        last_run_ms = due_ms_of(entry.when) - 24 * 3_600_000
+        for hours in (3, 12, 23):
+            coordinator._correct_next_run(entry, last_run_ms - hours * 3_600_000)
         assert coordinator.host.messages.recurring_entries() == [entry]
         await made.schedule(b"b", sequence=1, **cron)
         (declared,) = coordinator.host.messages.recurring_entries()

@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from millpond._core.tasks.call import TaskInfo
+from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.port import Repeated
 from millpond._core.tasks.released.workers import GONE_MS, STORES_STARTS, UNHEARD_MS
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, next_run, times_of
@@ -102,6 +103,29 @@ class Deploys(Struct, omit_defaults=True):
     def wanted(self) -> list[str]:
         """The names of the messages that are to repeat."""
         return [plan.ticks.name for plan in self.plans.values() if plan.is_on]
+
+    def correct_times(self, now_ms: int) -> bool:
+        """Replace the times that a clock has stored while it was ahead. Returns whether there were any."""
+        wrong = list[int]()
+
+        def corrected(at_ms: int) -> int:
+            if not is_ahead(at_ms, now_ms):
+                return at_ms
+            wrong.append(at_ms)
+            return now_ms
+
+        for release in self.releases.values():
+            release.applied_ms = corrected(release.applied_ms)
+            release.speakers = {worker: corrected(at_ms) for worker, at_ms in release.speakers.items()}
+        for plan in self.plans.values():
+            plan.since_ms = corrected(plan.since_ms)
+            plan.changed_ms = corrected(plan.changed_ms)
+            plan.unchecked_ms = plan.unchecked_ms and corrected(plan.unchecked_ms)
+            plan.before = plan.before and (plan.before[0], corrected(plan.before[1]))
+        self.removed = {name: corrected(at_ms) for name, at_ms in self.removed.items()}
+        if wrong:
+            self.revision += 1
+        return bool(wrong)
 
     def hear(self, name: str, queues: list[str] | None, worker: str, now_ms: int, *, is_start: bool) -> bool:
         """Note that a worker lives. Returns whether it speaks for its release."""

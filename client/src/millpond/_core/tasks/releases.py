@@ -88,8 +88,9 @@ class Declarer:
 
         def decide(value: bytes | None) -> bytes | None:
             known, now_ms = _decode_deploys(value or b"{}"), port.now_ms()
+            was_corrected = known.correct_times(now_ms)
             if not known.hear(name, self._queues, self._worker, now_ms, is_start=is_start):
-                return None
+                return encode(known) if was_corrected else None
             known.decide(name, self._served, now_ms)
             self._follow_earlier(known, earlier, now_ms)
             return encode(known)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, Options, TaskInfo, call_of, encode, is_id
+from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.errands import schedule_tick
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import (
@@ -158,7 +159,7 @@ async def run_schedule(jobs: Jobs, call: Call, due_ms: int, find: Callable[[str]
     port, errand = jobs.port, _decode_errand(call.arguments)
     (stored,) = await port.get([key := _key_of(errand.schedule)])
     if stored.version == errand.version:
-        if port.now_ms() - errand.made_ms < CALLER_MS:
+        if port.now_ms() - errand.made_ms < CALLER_MS and not is_ahead(errand.made_ms, port.now_ms()):
             return False
         (stored,) = await port.put(
             [_put_of(key, _schedule_in(stored), stored.version)]

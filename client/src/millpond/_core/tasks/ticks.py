@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from millpond._core.schedule_times import when_of
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode
+from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Outgoing, Port, Repeated
 from millpond._core.tasks.status import DONE_MS_MIN
@@ -47,9 +48,12 @@ async def repeat(port: Port, task: TaskInfo) -> None:
 
 async def enqueue_run(jobs: Jobs, call: Call, name: str, due_ms: int) -> None:
     """Make the job for one run of the schedule with this name."""
+    job_id, now_ms = f"{name}-{due_ms}", jobs.port.now_ms()
+    if is_ahead(due_ms, now_ms):  # the job must not wait for that time, and keep later runs from their key
+        due_ms = now_ms
     expires_ms = call.expires_ms and due_ms + call.expires_ms - call.enqueued_ms
-    job = replace(call, kind="job", id=f"{name}-{due_ms}", token="", due_ms=due_ms, expires_ms=expires_ms)
-    job = replace(job, enqueued_ms=min(due_ms, jobs.port.now_ms()))
+    job = replace(call, kind="job", id=job_id, token="", due_ms=due_ms, expires_ms=expires_ms)
+    job = replace(job, enqueued_ms=min(due_ms, now_ms))
     await jobs.enqueue(job, is_named=False, is_stored=True, skips_overlap=call.is_unique)
 
 

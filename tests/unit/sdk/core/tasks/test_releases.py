@@ -219,3 +219,20 @@ async def test_no_type_is_refused_once_a_silent_worker_of_level_10_is_heard_agai
     await shop.port.put([Put("releases", encode({"seen_ms": {"old": shop.clock.now_ms}}), None)])
     await worker.declare()
     assert await shop.takes("bill") == [1, "one", None]
+
+
+async def test_a_release_that_died_while_the_clock_was_ahead_does_not_live_on(shop):
+    shop.clock.now_ms += 30 * 86_400_000
+    shop.workers.remove(await shop.start(task("bill", every=50)))
+    shop.clock.now_ms = MIDNIGHT_MS
+    await shop.start(task("other"))
+    await shop.wait(600)
+    assert ["bill" in line for line in shop.log] == [True]
+
+
+async def test_the_job_of_a_tick_from_a_clock_that_was_ahead_is_due_at_once(shop):
+    await shop.start(task("bill", every=50))
+    shop.clock.now_ms += 50_000
+    ((message, due_ms),) = shop.port.ticks()
+    await enqueue_run(Jobs(shop.port), decode_call(message.sent.value), "bill", due_ms + 30 * 86_400_000)
+    assert shop.runs("bill") == [50]

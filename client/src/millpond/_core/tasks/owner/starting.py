@@ -46,7 +46,7 @@ from millpond._core.tasks.owner.records import (
     without_message,
 )
 from millpond._core.tasks.owner.steps import Steps
-from millpond._core.tasks.owner.unique import free
+from millpond._core.tasks.owner.unique import free, has_overlapped
 from millpond._core.tasks.ownership import Application, Owned, Request, Watcher
 from millpond._core.tasks.status import DONE_MS_MIN, JOB, Status, cancelled
 from millpond.wire.errors import InvalidRequest
@@ -353,7 +353,8 @@ def _offer(change: Change, command: Offer) -> Answer:
 def application_answered(change: Change, status: Status, application: Application, answer: Answer) -> None:
     """Take the next step towards a unique key."""
     former_keys, request = application.former_keys, application.request
-    if isinstance(answer, Vacated) and request.skips_overlap and answer.at_ms > (status.call.due_ms or 0):
+    freed_ms = answer.at_ms if isinstance(answer, Vacated) else 0
+    if request.skips_overlap and has_overlapped(freed_ms, status.call.due_ms or 0, change.now_ms):
         answer = Accepted(status.call.id)
     match answer:
         case Occupied():

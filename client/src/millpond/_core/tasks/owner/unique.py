@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct, json
 
 from millpond._core.tasks.call import NULL, Call, Claim, encode
+from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Accepted, Answer, Done, Free, Occupied, Take, Taken
 from millpond._core.tasks.owner.records import RELEASED_GRANT
@@ -33,6 +34,11 @@ class UniqueKey(Struct, frozen=True, omit_defaults=True):
 decode_key: Final = json.Decoder(UniqueKey).decode
 
 
+def has_overlapped(freed_ms: int, due_ms: int, now_ms: int) -> bool:
+    """Whether a run came due while an earlier one, which has ended at `freed_ms`, had the key."""
+    return freed_ms > due_ms and not is_ahead(freed_ms, now_ms)
+
+
 def take(change: Change, command: Take) -> Answer:
     """Give a key to a job, or say which job to ask."""
     key = decode_key(change.value(command.key) or b"{}")
@@ -42,10 +48,13 @@ def take(change: Change, command: Take) -> Answer:
         return Occupied(holder.id, holder.token, None if holder.is_owned else holder)
     if command.only_looks:
         return Taken()
-    if command.unless_freed_after_ms is not None and key.freed_ms > command.unless_freed_after_ms:
+    due_ms = command.unless_freed_after_ms
+    if due_ms is not None and has_overlapped(key.freed_ms, due_ms, change.now_ms):
         return Accepted(command.job)
 
     last = key.last_debounced
+    if last is not None and is_ahead(last[0], change.now_ms):
+        last = None
     if command.debounced_ms is not None:
         is_outdated = last is not None and last[0] > command.debounced_ms
         if last is not None and is_outdated and command.is_edit:

@@ -1,0 +1,24 @@
+"""When a cron schedule runs next, although a wrong clock may have posted its last run (rule S3)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from millpond.wire.cron import next_run
+from millpond_broker.core.cluster.clocks import FLOOR_STEP_MS, SKEW_MS_MAX
+from millpond_broker.core.schedules.messages import Message
+
+CLOCKS_DIFFER_MS: Final = FLOOR_STEP_MS + 2 * SKEW_MS_MAX
+"""How far the time of one leader may be behind that of an earlier one, unless most clocks were wrong."""
+
+
+def run_after(message: Message, last_run_ms: int, now_ms: int) -> int:
+    """Return the time of the run that follows the one of `last_run_ms`. Raises InvalidRequest.
+
+    A last run that lies far ahead holds up no runs before it. If it is itself the next, it is not repeated.
+    """
+    next_ms = next_run(message.cron, message.timezone, now_ms)
+    is_far_ahead = last_run_ms > now_ms + CLOCKS_DIFFER_MS
+    if next_ms > last_run_ms or (is_far_ahead and next_ms < last_run_ms):
+        return next_ms
+    return next_run(message.cron, message.timezone, last_run_ms)
