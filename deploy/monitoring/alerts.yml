@@ -265,14 +265,14 @@ groups:
 
       - alert: MillpondQueueUnattended
         expr: >-
-          max by (job, topic, group) (millpond_queue_unattended_days) > 23
+          max by (job, topic, group) (millpond_queue_unattended_days) >= 35
           and sum by (job, topic, group) (millpond_queue_ready) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
           runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Group {{ $labels.group }} has had no workers on {{ $labels.topic }} for {{ $value }} days
-          description: After 30 days, retention deletes messages that it has not handled.
+          description: After 45 days of uptime, retention deletes messages that it has not handled.
 
       - alert: MillpondScheduledLate
         expr: max by (job, topic) (millpond_scheduled_late_seconds) > 60

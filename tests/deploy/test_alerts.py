@@ -98,7 +98,7 @@ FAULTS: Final = {
         f"millpond_queue_ready{{{QUEUE}}}": "0+100",
         f"millpond_queue_oldest_seconds{{{QUEUE}}}": "0+60",
     },
-    "MillpondQueueUnattended": {f"millpond_queue_unattended_days{{{QUEUE}}}": "25"},
+    "MillpondQueueUnattended": {f"millpond_queue_unattended_days{{{QUEUE}}}": "36"},
     "MillpondScheduledLate": {'millpond_scheduled_late_seconds{topic="emails"}': "0+60"},
     "MillpondTransactionHangs": {'millpond_transaction_open_seconds{topic="invoices"}': "0+60"},
     "MillpondScheduledSetAside": {'millpond_scheduled_set_aside{topic="emails"}': "1"},

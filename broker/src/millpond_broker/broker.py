@@ -12,7 +12,7 @@ import asyncio
 import enum
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final, Protocol, TypeVar
 
@@ -75,6 +75,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
+from millpond_broker.storage.uptime import read_uptime, write_uptime
 from millpond_broker.system import Blocking, Clock, ClusterClock, chore, until_stopped
 from millpond_broker.transactions.coordinator import Transactions
 
@@ -85,6 +86,8 @@ OpenMetadata = Callable[[DataDirectory], Awaitable[MetadataLog]]
 """Opens the metadata log in a data directory. It does not get the incarnation of this start, which is the
 name of another proposer: if two proposers numbered their proposals under one name, they would be mixed up."""
 
+STORE_UPTIME_SECONDS: Final = 3600.0
+"""How often the uptime is stored, and so how much of it a restart may forget."""
 ROLE: Final = "broker"
 LOGS_AT_ONCE: Final = 16
 """How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which a
@@ -199,14 +202,17 @@ class Broker:
         UnsupportedFormat, StorageFailed, StorageFull; BrokerNotReady or OperationTimeout if its metadata
         cannot be changed. Any other exception is a bug; the data directory is then left as after a crash.
         """
-        options = self.options
-        directory = await self._disk.run(
-            lambda: DataDirectory.open(self._files, options.data_dir, role=ROLE, new_id=self._new_id().hex())
-        )
+        directory = await self._disk.run(self._open_directory)
         try:
             await self._run_in_directory(directory, address, ready, stopping)
         finally:
             directory.close()
+
+    def _open_directory(self) -> DataDirectory:
+        path = self.options.data_dir
+        directory = DataDirectory.open(self._files, path, role=ROLE, new_id=self._new_id().hex())
+        self._clock.uptime.restore(read_uptime(self._files, path))
+        return directory
 
     async def _run_in_directory(
         self, directory: DataDirectory, address: str, ready: Callable[[], None], stopping: asyncio.Event
@@ -422,12 +428,21 @@ class Broker:
         )
 
     async def _upkeep(self, partitions: ReplicaManager) -> None:
+        stored_at = self._clock.monotonic()
         while True:
             await asyncio.sleep(self.options.upkeep_seconds)
             assert self._features is not None, "it runs beside them"
             await partitions.upkeep(self._features.queues.backlogs.is_needed)
             if self.access.is_required and self.phase is Phase.RUNNING:
                 self.quotas.warn_near_limits(self.metadata())
+            if self._clock.monotonic() - stored_at >= STORE_UPTIME_SECONDS:
+                stored_at = self._clock.monotonic()
+                await self._store_uptime()
+
+    async def _store_uptime(self) -> None:
+        spans = tuple(self._clock.uptime.spans)
+        with suppress(OSError):  # uptime that is not stored only makes the next process keep things longer
+            await self._disk.run(lambda: write_uptime(self._files, self.options.data_dir, spans))
 
     async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
         while True:
@@ -435,9 +450,9 @@ class Broker:
             self.troubles.look(partitions, partitions.syncer, self._files)
             self.troubles.check_set_aside(partitions.set_aside)
             self.troubles.check_peers(partitions.unreached())
-            self.troubles.check_clock_skew(
-                self._clock, is_serving=self.phase is Phase.RUNNING and self.is_in_touch()
-            )
+            is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
+            self.troubles.check_clock_skew(self._clock, is_serving=is_serving)
+            self._clock.note_uptime(is_serving=is_serving)
             await asyncio.sleep(POLL_SECONDS)
 
     async def _drain(self) -> None:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
+from millpond_broker.core.cluster.uptime import Uptime
 from millpond_broker.platforms import COUNTS_SUSPEND, Bell
 
 T = TypeVar("T")
@@ -68,6 +69,7 @@ class ClusterClock:
         """The machine's wall clock."""
         self.monotonic: Final = machine.monotonic
         self.boottime: Final = machine.boottime
+        self.uptime: Final = Uptime()
         self._correction = Correction(self.own_ms(), self.steady_ms(), is_alone=is_alone)
         self._behind: tuple[int, int] | None = None
 
@@ -84,6 +86,14 @@ class ClusterClock:
         """
         now_ms = min(self.now_ms(), self.own_ms())
         return 0 if self.is_in_doubt() else now_ms
+
+    def note_uptime(self, *, is_serving: bool) -> None:
+        """Count the time since the last call as uptime, if the broker was serving then."""
+        self.uptime.note(self.now_ms(), int(self.monotonic() * 1000), is_serving=is_serving)
+
+    def calendar_ms(self, uptime_ms: int) -> int:
+        """Return how far back the last `uptime_ms` of uptime reach on the calendar."""
+        return max(uptime_ms, self.now_ms() - self.uptime.time_before(uptime_ms))
 
     def is_in_doubt(self) -> bool:
         """Whether no majority has confirmed the time, or it has just jumped ahead."""

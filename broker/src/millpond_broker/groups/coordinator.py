@@ -55,7 +55,7 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.system import Clock, chore
+from millpond_broker.system import ClusterClock, chore
 
 _log: Final = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class GroupCoordinator:
         self,
         partition: Partition,
         *,
-        clock: Clock,
+        clock: ClusterClock,
         has_lease: Callable[[], bool],
         feature_level: Callable[[], int],
         topics: Callable[[], Topics],
@@ -319,7 +319,7 @@ class GroupCoordinator:
         while True:
             await asyncio.sleep(min(EXPIRE_SECONDS_MAX, self._retention_ms / 10_000))
             with suppress(MillpondError):  # the next check finds the groups again
-                self.serve(None, ExpireGroups(self._retention_ms))
+                self.serve(None, ExpireGroups(self._clock.calendar_ms(self._retention_ms)))
 
 
 class _RebalanceRetrier:
@@ -345,7 +345,7 @@ class Groups:
         self,
         partitions: ReplicaManager,
         metadata: Proposing,
-        clock: Clock,
+        clock: ClusterClock,
         broker_id: int,
         *,
         retention_ms: int,

@@ -267,7 +267,7 @@ _LOOKED_UP: Final = {
     "queue_depth": "Unsettled messages at which a work queue refuses more, if it has that setting",
     "queue_workers": "Workers that take messages from this broker",
     "queue_oldest_seconds": "Age of the oldest message that is not settled, in partitions led by this broker",
-    "queue_unattended_days": "Days since a queue last had workers",
+    "queue_unattended_days": "Days of uptime since a queue last had workers",
     "queue_settled_total": "Messages of a work queue settled by this broker",
     "queue_delivered_total": "Messages of a work queue that this broker has given to workers, with repeats",
     "queue_delivered_within_total": "Deliveries before any failure, at most `le` seconds after the timestamp",

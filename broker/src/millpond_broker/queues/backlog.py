@@ -18,9 +18,12 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError, QueueFull
 from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
+from millpond_broker.core.cluster.troubles import NAMED_MAX, TroubleKind
+from millpond_broker.core.cluster.uptime import DAY_MS
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.core.queues.settings import (
     QueueSettings,
     day_of,
@@ -36,7 +39,7 @@ from millpond_broker.queues.filter_reader import count_accepted
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
@@ -46,8 +49,12 @@ POLL_SECONDS: Final = 1.0
 """The time between two attempts to read the requested states."""
 SEEN_SECONDS: Final = 60.0
 """The time between two checks of which groups have workers."""
-UNATTENDED_DAYS: Final = 30
-"""After this many days without a worker, a group no longer blocks retention."""
+UNATTENDED_DAYS: Final = 45
+"""After this many days of uptime without a worker, a group no longer blocks retention."""
+WARNING_DAYS: Final = 10
+"""For how many days of uptime brokers warn of that. A monthly worker comes before they begin."""
+APP_TOPICS: Final = "tasks."
+"""How the names of the topics of apps begin."""
 
 Place = tuple[str, bytes, int]
 """Group, topic id and partition."""
@@ -78,7 +85,7 @@ class Backlogs:
     """Tracks the progress of queues, and answers retention and depth checks. `run` is its task."""
 
     def __init__(
-        self, metadata: Proposing, partitions: ReplicaManager, dispatchers: Dispatchers, clock: Clock
+        self, metadata: Proposing, partitions: ReplicaManager, dispatchers: Dispatchers, clock: ClusterClock
     ) -> None:
         self._metadata = metadata
         self._partitions = partitions
@@ -112,6 +119,7 @@ class Backlogs:
                 self._forget_deleted_topics()
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._record_worker_activity()
+                self._warn_of_unattended()
 
     def _forget_deleted_topics(self) -> None:
         """Drop the cached states and the counters of deleted topics."""
@@ -128,17 +136,55 @@ class Backlogs:
         self._read[place] = _CachedState(leader, table, self._clock.monotonic())
 
     async def _record_worker_activity(self) -> None:
-        """Record in the metadata, once a day, that a group has workers. This also registers groups that began
-        before the metadata had queues.
+        """Record in the metadata, once a day, that a group has workers, or had one since the last check.
+        This also registers groups that began before the metadata had queues.
         """
-        today = day_of(self._clock.now_ms())
         for group, topic_id in self._dispatchers.with_workers():
-            image = self._metadata.image
-            topic = queue_topic(image, topic_id, group)
-            if topic is None or image.feature_level < QUEUE_SETTINGS_LEVEL:
-                continue
-            if group not in topic.queues or topic.queues[group].seen_day < today:
-                await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
+            await self._record_seen(group, topic_id, may_register=True)
+        for (group, topic_id, _), counters in list(self._dispatchers.counters.items()):
+            if counters.was_visited:
+                await self._record_seen(group, topic_id, may_register=False)
+                counters.was_visited = False
+
+    async def _record_seen(self, group: str, topic_id: bytes, *, may_register: bool) -> None:
+        image, today = self._metadata.image, day_of(self._clock.now_ms())
+        topic = queue_topic(image, topic_id, group)
+        if topic is None or image.feature_level < QUEUE_SETTINGS_LEVEL:
+            return
+        settings = topic.queues.get(group)
+        is_news = may_register if settings is None else settings.seen_day != today
+        if is_news:
+            await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
+
+    def unattended_days(self, settings: QueueSettings) -> int:
+        """Return the days of this broker's uptime since the day on which a queue was last used."""
+        return self._clock.uptime.since_ms((settings.seen_day + 1) * DAY_MS) // DAY_MS
+
+    def _warn_of_unattended(self) -> None:
+        """Report the queues that this broker is going to give up. Followers do so too, since they may lead
+        by then.
+        """
+        with_expiring_records = {
+            partition.topic_id
+            for partition in self._partitions
+            if (log := partition.log) is not None
+            and log.options.retention_ms is not None
+            and log.log_start < log.log_end
+        }
+        names = {
+            f"group {group} on {topic.name}"
+            for topic_id in with_expiring_records
+            for group, settings in self.groups_of(topic_id)
+            if self.unattended_days(settings) >= UNATTENDED_DAYS - WARNING_DAYS
+            and (topic := queue_topic(self._metadata.image, topic_id, group)) is not None
+        }
+        if not names:
+            self._partitions.troubles.clear(TroubleKind.QUEUE_UNATTENDED)
+            return
+        named = ", ".join(sorted(names)[:NAMED_MAX])
+        more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
+        reason = f"{named}{more}; after {UNATTENDED_DAYS} days, retention deletes what it has not handled"
+        self._partitions.troubles.report(TroubleKind.QUEUE_UNATTENDED, reason=reason)
 
     def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> LeaseTable | None:
         """Return a group's state in a partition, or None if it is not known yet. A state older than `age_s`
@@ -171,19 +217,49 @@ class Backlogs:
         `is_cut` says that the messages are deleted regardless, because the topic exceeds its size limit.
         Unsettled messages that are about to be deleted are counted here.
         """
-        today, found = day_of(self._clock.now_ms()), False
+        found = self._has_unseen_letters(partition, end)
         behind: list[tuple[str, LeaseTable]] = []
         for group, settings in self.groups_of(partition.topic_id):
-            is_given_up = today - settings.seen_day > UNATTENDED_DAYS
             state = self.state(group, partition)
             if state is None or state.first_accepted(state.changes.progress.head) < end:
-                found = found or state is None or not is_given_up
+                found = found or state is None or not self._is_given_up(group, settings, partition, end)
                 if state is not None:
                     behind.append((group, state))
         if is_cut or not found:
             for group, state in behind:
                 self._count_deleted_unsettled(group, partition, state, end)
         return found
+
+    def _is_given_up(self, group: str, settings: QueueSettings, partition: Partition, end: int) -> bool:
+        """Whether a queue is abandoned, and its messages before `end` have been warned of for long enough."""
+        counters = self._dispatchers.counters.get((group, partition.topic_id, partition.name.partition))
+        if counters is not None and counters.was_visited:
+            return False
+        if self.unattended_days(settings) < UNATTENDED_DAYS:
+            return False
+        return self._has_waited(partition, end, WARNING_DAYS * DAY_MS)
+
+    def _has_unseen_letters(self, partition: Partition, end: int) -> bool:
+        """Whether dead letters before `end` have reached the default retention only by days without uptime.
+
+        Another retention is a user's deadline. So is that of an app, whose letters go with their jobs.
+        """
+        if not is_dead_letter_topic(self._metadata.image, partition.topic_id):
+            return False
+        is_default = partition.leading()[0].options.retention_ms == RETENTION_MS
+        if not is_default or partition.name.topic.startswith(APP_TOPICS):
+            return False
+        return not self._has_waited(partition, end, RETENTION_MS)
+
+    def _has_waited(self, partition: Partition, end: int, uptime_ms: int) -> bool:
+        """Whether the records before `end` are known to have been there for so much uptime."""
+        sent_ms = self._clock.uptime.time_before(uptime_ms)
+        if not sent_ms or not partition.warmth.is_warm_for_times((sent_ms,), _at_next_round):
+            return False
+        try:
+            return partition.leading()[0].find_time(sent_ms, end) is None
+        except MillpondError:  # an unreadable batch must not stop `retention_bytes`
+            return False
 
     def _count_deleted_unsettled(self, group: str, partition: Partition, state: LeaseTable, end: int) -> None:
         place, progress = (group, partition.topic_id, partition.name.partition), state.changes.progress
@@ -263,6 +339,10 @@ class Backlogs:
         for gap in state.gaps().within(start, end):
             settled += sum(part.end - part.start for part in progress.passed.missing(*gap))
         return max(0, end - start - settled)
+
+
+def _at_next_round() -> None:
+    """Wake nobody: the next round of retention asks again."""
 
 
 def _is_same_queue(read: QueueSettings, image: MetadataImage, place: Place) -> bool:

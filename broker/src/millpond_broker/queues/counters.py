@@ -37,6 +37,8 @@ class QueueCounters:
     """How many dispatchers have ended. Only a dispatcher changes a queue."""
     dead: Counter[str] = field(default_factory=Counter)
     """Messages that have failed for good, by cause."""
+    was_visited: bool = False
+    """Whether a worker or a caller has asked for messages since that was last recorded (rule Q12)."""
 
     def count_delivery(self, lease: Lease, waited_ms: int) -> None:
         """Count the messages of a lease, which were sent this long ago."""

@@ -181,6 +181,7 @@ class Dispatcher:
         if older is not None:
             older.end(BrokerNotReady(reason="a newer stream of this worker has replaced this one"))
         self._takers[taker.worker] = taker
+        self.counters.was_visited = True
         self._has_room_at = 0.0  # the worker may specify another rate
         if self.table is not None:
             taker.ready()

@@ -16,7 +16,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.pending_changes import Cause
-from millpond_broker.core.queues.settings import day_of, queue_topic
+from millpond_broker.core.queues.settings import queue_topic
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.counters import WAITS_MS
@@ -103,7 +103,7 @@ class QueueGauges:
                 counts["full"] += described.is_full
                 counts["depth"] = settings.depth or 0
                 counts["workers"] = max(counts["workers"], len(described.workers))
-                counts["unattended_days"] = day_of(now_ms) - settings.seen_day
+                counts["unattended_days"] = self._backlogs.unattended_days(settings)
                 if (offset := described.oldest_offset) is not None:
                     since = oldest.get((group, partition))
                     # While the record comes from the disk, the time of the last scrape stands.

@@ -94,7 +94,7 @@ class QueueRegistry:
 
     @property
     def _seen_today_setting(self) -> tuple[str, str]:
-        """Return the setting that records today as the last day with workers. New groups get it too."""
+        """Return the setting that records today as the last day on which the queue was used."""
         return "seen", str(day_of(self._clock.now_ms()))
 
     def _is_registered(self, group: str, topic_id: str) -> bool:
@@ -126,8 +126,9 @@ class QueueRegistry:
         put = over_fallbacks(defaults, current, put, unset, fallbacks)
         self._validate_settings(current, put, unset)
         settings = sorted(put.items())
-        if group not in topic.queues:
+        if "seen" not in unset:  # whoever declares or changes a queue still wants it (rule Q12)
             settings.append(self._seen_today_setting)
+        if group not in topic.queues:
             if not may_create:
                 raise UnknownGroup(group=group)
             check_not_compacted(self._metadata.image, topic, group)

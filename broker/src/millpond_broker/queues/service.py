@@ -65,7 +65,7 @@ from millpond_broker.queues.worker_stream import Leased, WorkSession
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.system import Clock, chore
+from millpond_broker.system import ClusterClock, chore
 from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
@@ -110,7 +110,7 @@ class WorkQueues:
         metadata: Metadata,
         partitions: ReplicaManager,
         others: OtherBrokers,
-        clock: Clock,
+        clock: ClusterClock,
         *,
         broker_id: int,
         new_id: Callable[[], bytes],
@@ -316,6 +316,7 @@ class WorkQueues:
         """
         self._check_feature_level()
         found = self._dispatchers.of(*queue)
+        found.counters.was_visited = True
         async with ReceiptCall(found, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
             (await call.wait_for_table()).look_ahead(self._clock.monotonic())

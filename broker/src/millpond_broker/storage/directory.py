@@ -4,6 +4,7 @@
 <directory>/lock            locked while open
 <directory>/cluster         document: the cluster to which it belongs, once that is known (`cluster_record`)
 <directory>/pace            written only to time the disk, and never read (rule 54)
+<directory>/uptime          document: when the broker has served (`uptime`)
 <directory>/partitions/     one directory for each partition log
 <directory>/appends-<n>     the journal (`journal`)
 <directory>/journal-ends    document: how far the journal's files were synced (`journal_ends`)

@@ -37,7 +37,7 @@ from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock
 from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decode_markers
 from millpond_broker.transactions.open_transactions import OpenTransactions
@@ -81,7 +81,7 @@ class TransactionCoordinator:
         self,
         partition: Partition,
         markers: Markers,
-        clock: Clock,
+        clock: ClusterClock,
         *,
         has_lease: Callable[[], bool],
         feature_level: Callable[[], int],
@@ -104,6 +104,7 @@ class TransactionCoordinator:
             feature_level=feature_level,
             on_effects=self._apply_effects,
         )
+        self._clock = clock
         self._markers = markers
         self._gate = CommitGate()
         self._has_ended = has_ended
@@ -162,7 +163,7 @@ class TransactionCoordinator:
             await asyncio.sleep(FORGET_SECONDS)
             used, self._used = frozenset(self._used), {}
             with suppress(MillpondError):  # the next check finds the ids again
-                await self._ask(r.ForgetIdleIds(IDLE_MS_MAX, used))
+                await self._ask(r.ForgetIdleIds(self._clock.calendar_ms(IDLE_MS_MAX), used))
 
     async def _ask(self, request: object) -> Any:
         return await self.host.ask(request)
@@ -415,7 +416,7 @@ class Transactions:
         self,
         partitions: ReplicaManager,
         metadata: Proposing,
-        clock: Clock,
+        clock: ClusterClock,
         *,
         broker_id: int,
         new_id: Callable[[], bytes],

@@ -153,7 +153,7 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
             text = f"Broker {broker.id} reports a problem: {each.kind.replace('_', ' ')}."
             yield Finding(
                 "broker_trouble",
-                "warning" if each.kind == "election_in_doubt" else "critical",
+                "warning" if each.kind in ("election_in_doubt", "queue_unattended") else "critical",
                 text,
                 each.text,
                 each.partitions,

@@ -424,6 +424,10 @@ _TROUBLE_TEXTS: Final = {
         "whose clock is wrong, or has jumped",
         'set it right; see "Clocks" in the runbook',
     ),
+    "queue_unattended": (
+        "with a queue whose messages retention is going to delete",
+        "start a worker, or delete the queue: millpond queue delete TOPIC{b}",
+    ),
     "records_set_aside": (
         "that had records which the leader lacks",
         'see "Records were set aside" in the runbook',
@@ -448,8 +452,10 @@ _TROUBLE_TEXTS: Final = {
 """The troubles that brokers report about themselves, by kind: in words, and what to do."""
 _DUPLICATE_TROUBLE: Final = "too_few_in_sync"
 """A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
-_POSSIBLY_HARMLESS_TROUBLES: Final = ("address_unreachable", "election_in_doubt")
-"""Clients may use another route than the broker itself, and a leader in doubt may have all records."""
+_POSSIBLY_HARMLESS_TROUBLES: Final = ("address_unreachable", "election_in_doubt", "queue_unattended")
+"""Clients may use another route than the broker itself, a leader in doubt may have all records, and a queue
+may be needed no more.
+"""
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
 """Behind mapped ports every broker reports this, and only the rest differs."""
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from millpond_broker.core.cluster.uptime import DAY_MS, Span, Uptime
+from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.queues import backlog as queue_backlogs
 from millpond_broker.queues.backlog import Backlogs
@@ -15,9 +17,13 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
     """Rule Q12."""
     counters, state = {}, Queue(10).table
     state.advance(2, 10)
-    clock = SimpleNamespace(now_ms=lambda: 100 * 24 * 3_600_000)
-    backlogs = Backlogs(None, None, SimpleNamespace(counters=counters), clock)
+    clock = SimpleNamespace(uptime=Uptime())
+    clock.uptime.restore([Span(0, 100 * DAY_MS)])
+    backlogs = Backlogs(
+        SimpleNamespace(image=MetadataImage()), None, SimpleNamespace(counters=counters), clock
+    )
     partition = SimpleNamespace(topic_id=b"t", name=SimpleNamespace(partition=0))
+    monkeypatch.setattr(backlogs, "_has_waited", lambda _partition, _end, _uptime_ms: True)
     groups = {"gone": QueueSettings(seen_day=1), "here": QueueSettings(seen_day=99)}
     monkeypatch.setattr(backlogs, "groups_of", lambda _topic_id: groups.items())
     monkeypatch.setattr(backlogs, "state", lambda _group, _partition: state)

@@ -10,7 +10,7 @@ import pytest
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading
 from millpond_broker.core.transactions.requests import End, Inquire, Inquiry, Outcome, Take
 from millpond_broker.core.transactions.state import Part
-from millpond_broker.system import SystemClock
+from millpond_broker.system import ClusterClock, SystemClock
 from millpond_broker.transactions.coordinator import TransactionCoordinator
 from millpond_broker.transactions.markers import Marker, Markers
 from tests.support.fakes.brokers import brokers
@@ -33,7 +33,7 @@ async def test_a_coordinator_that_begins_without_a_lease_serves_once_it_has_one(
         made = TransactionCoordinator(
             node.partition(),
             markers=None,
-            clock=SystemClock(),
+            clock=ClusterClock(SystemClock(), is_alone=True),
             has_lease=has_lease,
             feature_level=lambda: node.image.feature_level,
             has_ended=None,
@@ -82,7 +82,7 @@ async def test_a_question_that_crosses_the_end_of_a_transaction_writes_no_marker
         made = TransactionCoordinator(
             node.partition(),
             markers,
-            SystemClock(),
+            ClusterClock(SystemClock(), is_alone=True),
             has_lease=lambda: True,
             feature_level=lambda: node.image.feature_level,
             has_ended=None,

@@ -34,6 +34,7 @@ class TroubleKind(enum.StrEnum):
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
+    QUEUE_UNATTENDED = "queue_unattended"
 
 
 class Problem(NamedTuple):
@@ -70,6 +71,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",
+        TroubleKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
     }
 )
 assert set(_DESCRIPTIONS) == set(TroubleKind), "every kind has its words"

@@ -64,7 +64,7 @@ class QueueSettings:
     is_paused: bool = False
     """Whether leasing is paused."""
     seen_day: int = 0
-    """The latest day, since 1970, on which the group is known to have had workers."""
+    """The latest day, since 1970, on which the group is known to have been used."""
     since: int = 0
     """The metadata version in which the queue was registered. A recreated queue has a different one."""
     webhook_secret: str = ""

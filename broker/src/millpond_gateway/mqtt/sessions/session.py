@@ -39,8 +39,8 @@ from millpond_gateway.mqtt.sessions.stored import (
 )
 from millpond_gateway.mqtt.sessions.writer import Writer
 
-V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
-"""The session expiry for clients of version 3.1.1, which cannot choose one."""
+V3_EXPIRY_SECONDS: Final = 45 * 24 * 3600
+"""The session expiry for clients of version 3.1.1, which cannot choose one. A monthly client keeps it."""
 KEEP_ALIVE_FACTOR: Final = 1.5
 STUCK_TICKS: Final = 5
 """A session's own offsets are stored once the same message has stayed unacknowledged for this many ticks."""
