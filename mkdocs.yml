@@ -135,6 +135,7 @@ nav:
           - reference/behaviour/backup.md
           - reference/behaviour/console.md
           - reference/behaviour/failures.md
+          - reference/behaviour/time.md
   - About:
       - about/comparison.md
       - about/licences.md
