@@ -17,6 +17,7 @@ from hypothesis.internal.conjecture import providers
 from tests.support.clock import FakeClock, in_virtual_time
 from tests.support.forking.starts import FORKS
 from tests.support.marks import kinds_of, may_select
+from tests.support.moved_clocks import MovedClocks
 from tests.support.seeds import IS_SEARCH
 
 # As `millpond._runtime` has it; tests import grpc by themselves, some before it. See there.
@@ -179,3 +180,11 @@ def _is_in(item: pytest.Item, path: str) -> bool:
 @pytest.fixture
 def clock() -> FakeClock:
     return FakeClock()
+
+
+@pytest.fixture
+def moved_clocks(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> MovedClocks:
+    """The clocks of the Python processes that the test starts from now on."""
+    clocks = MovedClocks(tmp_path_factory.mktemp("clocks"))
+    monkeypatch.setenv("PYTHONPATH", str(clocks.folder), prepend=":")
+    return clocks

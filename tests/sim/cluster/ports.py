@@ -147,12 +147,16 @@ class SimClock:
         self.skew_ms = skew_ms
         self.wrong_ms = 0
         """A fault, beyond the usual skew."""
+        self.awake_s = 0
+        self.asleep_s = 0
+        """These two have passed without the loop's timers: see `World.skip`."""
 
     def now_ms(self) -> int:
-        return EPOCH_MS + int(self._loop.time() * 1000) + self.skew_ms + self.wrong_ms
+        skipped_ms = 1000 * (self.awake_s + self.asleep_s)
+        return EPOCH_MS + int(self._loop.time() * 1000) + skipped_ms + self.skew_ms + self.wrong_ms
 
     def monotonic(self) -> float:
-        return self._loop.time() * self.rate
+        return self._loop.time() * self.rate + self.awake_s
 
     def boottime(self) -> float:
-        return self.monotonic()
+        return self.monotonic() + self.asleep_s

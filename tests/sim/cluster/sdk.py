@@ -91,10 +91,10 @@ class _Time:
         self._world = world
 
     def time_ns(self) -> int:
-        return (EPOCH_MS + int(self._world.loop.time() * 1000)) * 1_000_000
+        return (EPOCH_MS + 1000 * self._world.skipped_s + int(self._world.loop.time() * 1000)) * 1_000_000
 
     def time(self) -> float:
-        return EPOCH_MS / 1000 + self._world.loop.time()
+        return EPOCH_MS / 1000 + self._world.skipped_s + self._world.loop.time()
 
     def monotonic(self) -> float:
         return self._world.loop.time()

@@ -55,6 +55,7 @@ class World:
         self.seed = seed
         self.loop = loop
         self.random = Random(f"world {seed}")
+        self.skipped_s = 0
         self.counts: dict[str, int] = {}
         self.trace: deque[tuple[float, str, Any]] = deque(maxlen=TRACE_EVENTS)
         self.fingerprint = 0
@@ -127,6 +128,15 @@ class World:
     def count(self, what: str) -> None:
         """One more of these."""
         self.counts[what] = self.counts.get(what, 0) + 1
+
+    def skip(self, seconds: int, *, is_awake: bool) -> None:
+        """Move the clocks of all machines at once, as if nothing had happened for so long, or they slept."""
+        self.skipped_s += seconds
+        for host in self.hosts.values():
+            if is_awake:
+                host.clock.awake_s += seconds
+            else:
+                host.clock.asleep_s += seconds
 
     def run(self, seconds: float, done: Callable[[], bool] = lambda: False) -> bool:
         """Let so much time pass, or less if it is `done`; whether it was. Raises Anomaly."""

@@ -1,0 +1,301 @@
+"""Whole simulated brokers through months of uptime, sleep and outages (rules 45, Q12, G9 and S3).
+
+A day takes a few virtual seconds: `World.skip` moves the clocks, and the brokers get time to look around.
+"""
+
+import asyncio
+import gc
+from collections import deque
+from functools import partial
+
+import pytest
+
+from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.call import Options, call_of, decode_call
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.ticks import enqueue_run
+from millpond.tasks.backends.cluster import ClusterPort
+from millpond.tasks.handling import attempt
+from millpond_broker.groups import coordinator as groups
+from millpond_broker.queues import backlog
+from millpond_broker.replication import cleaner
+from millpond_broker.transactions import coordinator as transactions
+from tests.sim.cluster.process import DATA_DIR
+from tests.sim.cluster.script import play, troubles, values_of, within
+from tests.sim.tasks.steps import the_app
+
+DAY = 86_400
+CONTAINERS = (dict, list, set, tuple, deque)
+QUEUE_TOPICS = ("monthly", "forgotten", "tasks.shop.queue")
+CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "Log")
+"""These fill up to bounds of their own. A log also has objects for its segments, which are counted apart."""
+LOOK_SECONDS = 2.2
+"""For two notes of the uptime, and a round of each chore."""
+
+
+@pytest.fixture(autouse=True)
+def _frequent_chores(monkeypatch):
+    monkeypatch.setattr(backlog, "SEEN_SECONDS", 1.0)
+    monkeypatch.setattr(groups, "EXPIRE_SECONDS_MAX", 2.0)
+    monkeypatch.setattr(transactions, "FORGET_SECONDS", 2.0)
+    monkeypatch.setattr(cleaner, "POLL_SECONDS", 2.0)
+
+
+async def run_for(world, days):
+    for _ in range(days):
+        world.skip(DAY, is_awake=True)
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+async def switch_off(world, days):
+    for host in world.hosts.values():
+        host.kill(power=True)
+    world.skip(days * DAY, is_awake=False)
+    for host in world.hosts.values():
+        host.start()
+    await within(60, world.is_whole)
+    await asyncio.sleep(2 * LOOK_SECONDS)
+
+
+async def send(client, topic, value):
+    async with client.producer() as producer:
+        await producer.send(topic, value)
+
+
+async def make_queue(client, topic):
+    await client.admin.create_topic(topic, partitions=1)
+    await client.admin.alter_queue(topic, topic)
+
+
+async def work(client, topic):
+    """Handle what is ready, as a worker that a timer starts, and return it."""
+    handled = []
+    async with client.worker(topic, group=topic) as worker:
+        while messages := await worker.poll(timeout=1.0):
+            for message in messages:
+                message.ack()
+                handled.append(message.value)
+    return handled
+
+
+async def read_as_group(client, topic, group):
+    async with client.consumer(topic, group=group, stop="end") as consumer:
+        async for _ in consumer:
+            pass
+        await consumer.commit()
+
+
+async def group_names(client):
+    return {each.group for each in await client.admin.list_groups()}
+
+
+def test_a_forgotten_queue_is_given_up_after_days_of_uptime_and_of_warnings():
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        await send(client, "jobs", b"first")
+        await run_for(world, 20)
+        await switch_off(world, 100)
+        world.skip(100 * DAY, is_awake=False)
+        await run_for(world, 13)
+        assert not troubles(world, "queue_unattended")
+        await run_for(world, 4)
+        assert "group jobs on jobs" in (await client.admin.status()).troubles[1][0].text
+        await run_for(world, 7)
+        assert await values_of(client, "jobs") == [b"first"]
+        await run_for(world, 4)
+        assert await values_of(client, "jobs") == []
+        assert not troubles(world, "queue_unattended")
+
+        await send(client, "jobs", b"late")
+        await switch_off(world, 30)
+        await run_for(world, 9)
+        assert troubles(world, "queue_unattended")
+        assert await values_of(client, "jobs") == [b"late"], "it has had its own days of warning"
+        await run_for(world, 2)
+        assert await values_of(client, "jobs") == []
+
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("sign", ["worker", "receive", "declaration"])
+def test_a_user_who_comes_between_two_checks_keeps_the_queue(sign):
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        await client.admin.pause_queue("jobs", "jobs")
+        await send(client, "jobs", b"first")
+        await run_for(world, 40)
+        assert troubles(world, "queue_unattended")
+        if sign == "worker":
+            async with client.worker("jobs", group="jobs") as worker:
+                await worker.poll(timeout=0.1)
+        elif sign == "receive":
+            await client.receipts.receive("jobs", "jobs")
+        else:
+            await client.admin.alter_queue("jobs", "jobs")
+        await run_for(world, 10)
+        assert not troubles(world, "queue_unattended")
+        assert await values_of(client, "jobs") == [b"first"]
+
+    play(story, brokers=1, voters=1)
+
+
+def test_groups_and_dead_letters_outlast_an_outage_and_go_after_their_uptime():
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        await send(client, "jobs", b"bad")
+        await read_as_group(client, "jobs", "audit")
+        async with client.worker("jobs", group="jobs") as worker:
+            (await anext(worker)).reject("it is bad")
+        await asyncio.sleep(LOOK_SECONDS)
+        await switch_off(world, 100)
+        await run_for(world, 28)
+        assert await values_of(client, "jobs.dlq") == [b"bad"]
+        await run_for(world, 60)
+        assert await values_of(client, "jobs.dlq") == []
+        assert "audit" in await group_names(client)
+        await run_for(world, 4)
+        assert "audit" not in await group_names(client)
+
+    play(story, brokers=1, voters=1)
+
+
+def test_machines_that_sleep_report_no_trouble_with_their_clocks():
+    async def story(world, _client):
+        for _ in range(6):
+            world.skip(DAY, is_awake=False)
+            await asyncio.sleep(5.1)
+        assert not troubles(world, "clock")
+
+    play(story)
+
+
+class Shop:
+    """An app, with a worker that runs only when it is told to."""
+
+    def __init__(self, client):
+        self.client = client
+        self.jobs = Jobs(ClusterPort(client, "shop"))
+        self.ran = 0
+
+    def call(self, task):
+        port = self.jobs.port
+        return call_of(the_app().find_task(task).info, b'{"key":1}', Options(), port.new_id(), port.now_ms())
+
+    async def work(self):
+        async def run(*_):
+            self.ran += 1
+            return Ending("done", b"1")
+
+        attempts, queue = Attempts(self.jobs, "worker"), "tasks.shop.queue-default"
+        handle = partial(attempt, the_app(), attempts, run=run, report=print, now_ms=self.jobs.port.now_ms)
+        async with self.client.worker(queue, group=queue) as worker:
+            while messages := await worker.poll(timeout=0.3):
+                for message in messages:
+                    ended = await handle(decode_call(message.value), message)
+                    await attempts.finish([] if ended is None else [ended])
+
+
+def test_a_run_that_has_ended_by_a_wrong_clock_overlaps_no_later_run():
+    async def story(world, client):
+        shop = Shop(client)
+
+        async def tick():
+            await enqueue_run(shop.jobs, shop.call("unique"), "sweep", shop.jobs.port.now_ms())
+            await shop.work()
+
+        for wrong_days in (30, -30):
+            world.hosts[1].clock.wrong_ms += wrong_days * DAY * 1000
+            world.skipped_s += wrong_days * DAY
+            await asyncio.sleep(5)
+            await tick()
+        assert shop.ran == 2
+
+    play(story, brokers=1, voters=1)
+
+
+def segments_on(disk):
+    logs = [name for name in disk.list(DATA_DIR / "partitions") if name.startswith(QUEUE_TOPICS)]
+    return sum(name.endswith(".log") for log in logs for name in disk.list(DATA_DIR / "partitions" / log))
+
+
+def objects_of(broker):
+    """Count the broker's own objects that it can reach, and the entries of their containers, but CACHES."""
+    seen, waiting, count = {id(broker)}, [broker], 0
+    while waiting:
+        holder = waiting.pop()
+        count += len(holder) if type(holder) in CONTAINERS else 1
+        for each in gc.get_referents(holder):
+            is_own = type(each) in CONTAINERS or str(type(each).__module__).startswith("millpond_broker")
+            if is_own and type(each).__name__ not in CACHES and id(each) not in seen:
+                seen.add(id(each))
+                waiting.append(each)
+    return count
+
+
+def holdings(world):
+    (host,) = world.hosts.values()
+    return {
+        "keys": sum(
+            value for name, _, value in host.broker._features.keys.gauges() if name == "indexed_keys"
+        ),
+        "segments": segments_on(host.disk),
+        "objects": objects_of(host.broker),
+    }
+
+
+def test_after_400_days_all_work_is_done_and_keys_segments_and_memory_are_back_at_their_start():
+    """Workers rest at weekends, one comes monthly, brokers restart, and the cluster is off for a month."""
+
+    async def story(world, client):
+        shop, sent, done = Shop(client), [], []
+        for topic in ("monthly", "forgotten"):
+            await make_queue(client, topic)
+
+        async def visit_once(name):
+            await read_as_group(client, "monthly", name)
+            async with client.producer(transactional_id=name) as producer, producer.transaction():
+                await producer.send("forgotten", b"never handled")
+
+        async def workday(day):
+            sent.append(b"%d" % day)
+            await send(client, "monthly", sent[-1])
+            await shop.jobs.enqueue(shop.call("plain"), is_named=False)
+            if day % 7 == 0:
+                await visit_once(f"once-{day}")
+            if day % 7 < 5:
+                await shop.work()
+            if day % 31 == 0:
+                done.extend(await work(client, "monthly"))
+
+        async def rest():
+            await shop.work()
+            for days in (31, 31, 31, 2):
+                done.extend(await work(client, "monthly"))
+                await run_for(world, days)
+            assert (done, shop.ran) == (sent, len(sent))
+            assert not [name for name in await group_names(client) if name.startswith("once")]
+            return holdings(world)
+
+        for number in range(60):  # a partition gets some files for good with its first records
+            await visit_once(f"once-before-{number}")
+            await shop.jobs.enqueue(shop.call("plain"), is_named=False)
+        await shop.work()
+        shop.ran = 0
+        await workday(0)
+        start = await rest()
+        for day in range(1, 271):
+            await run_for(world, 1)
+            await workday(day)
+            if day in (20, 40, 60):
+                await switch_off(world, 0)
+            if day == 100:
+                await switch_off(world, 35)
+        await shop.work()
+        busy = holdings(world)
+        end = await rest()
+        print(f"at the start: {start}, on the last workday: {busy}, after 400 days: {end}")
+        assert busy["keys"] > end["keys"] == start["keys"]
+        assert busy["segments"] > end["segments"] == start["segments"]
+        assert end["objects"] <= 1.05 * start["objects"]
+
+    play(story, brokers=1, voters=1)
