@@ -243,6 +243,7 @@ def holdings(world):
     }
 
 
+@pytest.mark.timeout(600)  # it takes most of a minute on an idle machine
 def test_after_400_days_all_work_is_done_and_keys_segments_and_memory_are_back_at_their_start():
     """Workers rest at weekends, one comes monthly, brokers restart, and the cluster is off for a month."""
 
