@@ -22,6 +22,7 @@ LASTING: Final = frozenset(
         TroubleKind.ADDRESS_UNREACHABLE,
         TroubleKind.CERTIFICATE,
         TroubleKind.DISK_LOW,
+        TroubleKind.QUEUE_UNATTENDED,
     }
 )
 """The troubles during which balancing goes on: it mends them, or they only wait for an administrator."""
