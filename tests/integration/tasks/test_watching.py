@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import threading
 import time
 import weakref
@@ -18,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from millpond._core.tasks.attempts import Attempts
 from millpond.errors import OperationTimeout
 from millpond.tasks import App, Snooze
-from millpond.tasks._working import listeners
+from millpond.tasks._working import listeners, unreported
 from millpond.tasks._working.abandoned import stand_in
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
@@ -172,12 +171,9 @@ def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_asy
 
 @pytest.mark.parametrize("real", ["directory"], indirect=True)
 def test_a_slow_hook_keeps_few_frames_and_each_job_that_it_misses_is_named(real, monkeypatch, caplog):
-    monkeypatch.setattr(listeners, "FRAMES_MAX", 2)
+    monkeypatch.setattr(unreported, "FRAMES_MAX", 2)
     monkeypatch.setattr(listeners, "END_SECONDS", 0)
     monkeypatch.setattr(listeners, "HOOK_SECONDS", 10 * WAIT)
-    monkeypatch.setattr(
-        "millpond.tasks._working.failures.LOG.disabled", True
-    )  # its captured records have frames too
     alive, heard = weakref.WeakSet(), []
     real.app.on_failure(lambda failure: heard.append(repr(failure.exception)))
 
@@ -193,7 +189,7 @@ def test_a_slow_hook_keeps_few_frames_and_each_job_that_it_misses_is_named(real,
     jobs = load.enqueue_many([()] * 20).jobs
     with working(real.app):
         block_until(lambda: heard == ["KeyError(1)"] * 20)
-        block_until(lambda: gc.collect() >= 0 and len(alive) <= 2 + listeners.CALLS_MAX)
+        block_until(lambda: len(alive) == 2)
     assert all(f"hang has not handled job {job.id}" in caplog.text for job in jobs)
 
 

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 from millpond._core.worker.messages import Message, Verdict, reason_of
 from millpond._runner.failures import Failures
 from millpond._runner.job import Around, Handler
+from millpond._runner.variables import free_variables
 from millpond._runtime.tasks import Tasks
 from millpond.wire.companions import REPLY_TO
 from millpond.wire.errors import DeserializationError, OperationTimeout
@@ -233,7 +234,7 @@ class Handlers:
     ) -> None:
         assert self._work.reply is not None, "it asks"
         if error is not None:
-            self._tell(message, error)
+            self._report(message, error)
         try:
             await self._work.reply(message, result, error)
         except asyncio.CancelledError:
@@ -250,7 +251,11 @@ class Handlers:
             message.reject(reason_of(error))
         else:
             message.nack(reason=reason_of(error))
+        self._report(message, error)
+
+    def _report(self, message: Message[Any, Any], error: BaseException) -> None:
         self._tell(message, error)
+        free_variables(error)
 
     def _fail_soon(self, message: Message[Any, Any], error: BaseException) -> None:
         """Fail a message from the event loop. For a request, a task sends the error as the reply."""

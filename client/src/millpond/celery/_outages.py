@@ -20,6 +20,7 @@ from celery.exceptions import Reject
 from celery.utils.threads import LocalStack
 from kombu.exceptions import OperationalError
 
+from millpond._runner.variables import free_variables
 from millpond.celery._time_limits import stalls
 from millpond.celery.address import Address
 from millpond.celery.session import TEMPORARY_ERRORS, log
@@ -147,9 +148,12 @@ def watch_tasks() -> None:
                 is_skipped = outcome.info is None and outcome.runtime is None  # it had succeeded before
                 if is_skipped and hasattr(task.backend, "count_succeeded"):
                     task.backend.count_succeeded(Context(request))
+                if outcome.info is not None and isinstance(outcome.info.retval, BaseException):
+                    free_variables(outcome.info.retval)  # Celery leaves those of its causes
             except _Abandoned as error:
                 log.error("task %s[%s] will run again, since the cluster is away: %s", name, task_id, error)
                 outcome = requeued(str(error))
+                free_variables(error)
             finally:
                 _running.remove(task_id)
                 _traced.pop()

@@ -28,6 +28,7 @@ from millpond._runner.job import (
     needs_awaiting,
     surrounded,
 )
+from millpond._runner.variables import free_variables
 from millpond._runtime import process
 from millpond.tasks._raised import Snooze, Suspended, described
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
@@ -74,7 +75,8 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
         job.is_running = False
     if process.forks != forks:
         end_forked_child(None)
-    return _after_steps(job, ending._replace(started_ms=started_ms, progress=job.last_progress))
+    ending = ending._replace(started_ms=started_ms, progress=job.last_progress)
+    return _conclude(job, ending, is_awaited=not job.is_stopped)
 
 
 def _arounds(app: App) -> list[Callable[..., Any]]:
@@ -113,7 +115,13 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Endin
         job.is_running = False
     if process.forks != forks:
         end_forked_child(None)
-    return _after_steps(job, ending._replace(started_ms=started_ms, progress=job.last_progress))
+    ending = ending._replace(started_ms=started_ms, progress=job.last_progress)
+    return _conclude(job, ending, is_awaited=not _is_being_cancelled())
+
+
+def _is_being_cancelled() -> bool:
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 class _Passing:
@@ -154,10 +162,7 @@ class _Passing:
             steps.leave(error)
         if isinstance(error, GeneratorExit) or _is_interrupt(error):
             return False
-        task = asyncio.current_task()
-        is_cancelled = (
-            isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0
-        )
+        is_cancelled = isinstance(error, asyncio.CancelledError) and _is_being_cancelled()
         await close_loop(steps, cancels=is_cancelled)
         if steps.end_pass(error):
             with suppress(Suspended):
@@ -167,6 +172,17 @@ class _Passing:
 
 def _is_interrupt(error: BaseException | None) -> bool:
     return error is not None and not isinstance(error, Suspended) and is_from_signal(error)
+
+
+def _conclude(job: Current, of_body: Ending, *, is_awaited: bool) -> Ending:
+    """Return how the attempt has ended, and free the variables of all exceptions that nobody will report."""
+    ending = _after_steps(job, of_body)
+    errors = [] if job.stepper is None else job.stepper.failures.errors()
+    if of_body.exception is not None:
+        errors.append(of_body.exception)
+    if errors:
+        free_variables(*errors, sparing=ending.exception if is_awaited else None)
+    return ending
 
 
 def _after_steps(job: Current, ending: Ending) -> Ending:
@@ -309,5 +325,9 @@ def run_in_process(given: InProcess) -> Ending:
     )
     job._place(Path(given.stop_flag).exists, None)  # noqa: SLF001 - not for users
     if task.is_async:
-        return loop.run(run_async(task, job, call.arguments))._replace(raised=None)
-    return run_plain(task, job, call.arguments, loop)._replace(raised=None)
+        ending = loop.run(run_async(task, job, call.arguments))
+    else:
+        ending = run_plain(task, job, call.arguments, loop)
+    if ending.exception is not None:
+        free_variables(ending.exception)
+    return ending._replace(raised=None)

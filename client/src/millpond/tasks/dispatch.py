@@ -41,6 +41,7 @@ from millpond.tasks._working.metrics import Metrics
 from millpond.tasks._working.overruns import Overruns
 from millpond.tasks._working.spans import in_span, trace_of
 from millpond.tasks._working.stopping import Stopping
+from millpond.tasks._working.unreported import Unreported
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -117,7 +118,8 @@ class Dispatch:
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs
         self._unfit = Failures()
-        self._listeners = Listeners(app, self._user)
+        self._unreported = Unreported()
+        self._listeners = Listeners(app, self._user, self._unreported)
         self._threads: Runner[Any, Ending]
         self._pool: Runner[Any, Ending] | None = None
         self._ended: deque[Ended] = deque()
@@ -214,9 +216,13 @@ class Dispatch:
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
         if self._logs_jobs or ended.ending.kind == "unfit":
             self._log_ending(ended)
+        self._unreported.add(ended.ending.exception)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
-            with suppress(MillpondError):  # in which case the job's owner ends it
-                await self._finish([ended])
+            try:
+                with suppress(MillpondError):  # in which case the job's owner ends it
+                    await self._finish([ended])
+            finally:
+                self._unreported.release(ended.ending.exception)
             return
         if message.is_deferred:  # its body still runs
             ended = ended._replace(lease=stand_in(message))
@@ -331,6 +337,8 @@ class Dispatch:
                 left = [each for each in left if each.lease.outcome is None]
             else:
                 left, self._trouble = [], ""
+        for each in batch:
+            self._unreported.release(each.ending.exception)
         self._unstored -= len(batch)
         self._unstored_bytes -= sum(map(_size_of, batch))
         self._has_stored.set()
@@ -422,4 +430,4 @@ def _start_ttl_ms(limit_s: float | None) -> int:
 
 
 def _size_of(ended: Ended) -> int:
-    return len(ended.call.arguments) + len(ended.ending.result)
+    return len(ended.call.arguments) + len(ended.ending.result) + sum(map(len, ended.ending.error))

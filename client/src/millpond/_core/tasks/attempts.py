@@ -92,6 +92,11 @@ class Ending(NamedTuple):
     next_run: NextRun | None = None
     """With `snooze`: how the job goes on after `continue_as`."""
 
+    @property
+    def exception(self) -> BaseException | None:
+        """The exception of `raised`."""
+        return None if self.raised is None else self.raised[0]
+
 
 class Ended(NamedTuple):
     """An attempt whose ending is to be stored."""

@@ -24,6 +24,7 @@ from millpond._core.tasks.call import VALUE_BYTES_MAX, encode
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised, result_of
 from millpond._core.typed_json import Json
+from millpond._runner.variables import free_variables
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
@@ -378,6 +379,7 @@ class StepCall:
             self.branch.raise_cancellation()
             until_ms = self.stepper.now_ms() + round(1000 * function.waits[tries - 1])
             seen = without_parts(stored_error(error))
+            free_variables(error)
             waiting = self._entry("waiting", until_ms=until_ms, error=seen, tries=tries)
 
     async def _prepare(self) -> None:

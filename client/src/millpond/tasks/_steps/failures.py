@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.tasks.journal import Entry, final_of
 from millpond._core.tasks.passes import Pass
+from millpond._runner.variables import free_variables
 from millpond.tasks._raised import leaves_of
 from millpond.tasks._steps.errors import what_is_not_kept
 
@@ -51,7 +52,11 @@ class Failures:
         return bool(self._held or self._cancellations)
 
     def note(self, entry: Entry, error: BaseException, branch: object) -> None:
-        """Note that a call raises this exception."""
+        """Note that a call raises this exception. Of the held failures, only the first keeps its variables,
+        since that one usually ends the body.
+        """
+        if self._held:
+            free_variables(error)
         with self._lock:
             if entry.state == "held":
                 self._held[entry.name] = _Raised(error, entry.turn, branch)
@@ -61,6 +66,11 @@ class Failures:
     def note_cancellation(self, entry: Entry) -> None:
         with self._lock:
             self._cancellations[entry.name] = entry
+
+    def errors(self) -> list[BaseException]:
+        """Return all exceptions that the body has got."""
+        with self._lock:
+            return [*(it.error for it in self._held.values()), *self._final]
 
     def held_names(self) -> list[str]:
         return list(self._held)
@@ -75,13 +85,16 @@ class Failures:
             latest = max((entry.turn for entry in self._cancellations.values()), default=0)
             final |= {name for name, it in self._held.items() if it.turn < latest}
 
+            caught = [self._held.pop(name).error for name in final]
+            self._final += caught
             for name in final:
-                self._final.append(self._held.pop(name).error)
                 self._warn_of_losses(name)
             self._rules.bind(sorted(final))
             for entry in self._cancellations.values():
                 self._rules.add(final_of(entry))
             self._cancellations.clear()
+        if caught:
+            free_variables(*caught)
 
     def _warn_of_losses(self, name: str) -> None:
         entry = self._rules.failures.get(name)

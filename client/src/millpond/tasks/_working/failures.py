@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import Context
-from copy import copy
 from dataclasses import replace
 from typing import Any, Final
 
@@ -102,21 +101,6 @@ def _event(
         traceback=trace,
         arguments=arguments,
     ), context
-
-
-def without_frames(failure: FailedAttempt) -> FailedAttempt:
-    """Return the event with a copy of its exception, which keeps no variables of the job alive."""
-    original = failure.exception
-    if original.__traceback__ is None:
-        return failure
-    light: BaseException = RemoteFailure(f"{failure.type}: {failure.message}")
-    light.add_note(failure.traceback)
-    if not isinstance(original, BaseExceptionGroup):  # whose members have frames
-        with suppress(Exception):  # of the program's own class
-            copied = copy(original)
-            copied.args, copied.__notes__ = original.args, light.__notes__
-            light = copied
-    return replace(failure, exception=light)
 
 
 def log_failure(failure: FailedAttempt) -> None:

@@ -14,15 +14,9 @@ from millpond._runner.job import is_asynchronous
 from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks._failure import FailedAttempt
-from millpond.tasks._working.failures import (
-    Hook,
-    call_async,
-    call_plain,
-    log_failure,
-    name_of,
-    without_frames,
-)
+from millpond.tasks._working.failures import Hook, call_async, call_plain, log_failure, name_of
 from millpond.tasks._working.trackers import trackers
+from millpond.tasks._working.unreported import Unreported
 from millpond.tasks.app import App
 from millpond.tasks.hooks import LoopUser
 
@@ -32,8 +26,6 @@ CALLS_MAX: Final = 4
 """How many calls of one hook run at once."""
 BACKLOG_MAX: Final = 10_000
 """How many failures wait for one hook. Those that are not final may use a tenth of it."""
-FRAMES_MAX: Final = 50
-"""How many of them keep their frames, whose variables can have any size."""
 END_SECONDS: Final = 5.0
 """How long a worker that stops waits for the backlogs."""
 
@@ -43,8 +35,9 @@ _log: Final = logging.getLogger("millpond")
 class Listeners:
     """All listeners of one worker. Call `close` at the end."""
 
-    def __init__(self, app: App, loop: LoopUser) -> None:
+    def __init__(self, app: App, loop: LoopUser, unreported: Unreported) -> None:
         self._app, self._loop = app, loop
+        self._unreported = unreported
         self._listeners: dict[int, _Listener] = {}
 
     def tell(self, failure: FailedAttempt, context: Context) -> None:
@@ -57,7 +50,7 @@ class Listeners:
 
     def _listener(self, hook: Hook, calls: int) -> _Listener:
         if id(hook) not in self._listeners:
-            self._listeners[id(hook)] = _Listener(hook, calls, self._loop)
+            self._listeners[id(hook)] = _Listener(hook, calls, self._loop, self._unreported)
         return self._listeners[id(hook)]
 
     async def close(self) -> None:
@@ -74,8 +67,9 @@ class Listeners:
 class _Listener:
     """One hook, and the failures that wait for it."""
 
-    def __init__(self, hook: Hook, calls: int, loop: LoopUser) -> None:
+    def __init__(self, hook: Hook, calls: int, loop: LoopUser, unreported: Unreported) -> None:
         self._hook, self._loop = hook, loop
+        self._unreported = unreported
         self.backlog = asyncio.Queue[tuple[FailedAttempt, Context]]()
         self._threads = Runner(self._call_in_thread, concurrency=calls)
         self._tasks = Tasks("worker")
@@ -83,10 +77,9 @@ class _Listener:
             Context().run(self._tasks.start, self._listen(), "failures")
 
     def add(self, failure: FailedAttempt, context: Context) -> None:
-        if self.backlog.qsize() < min(FRAMES_MAX, BACKLOG_MAX // 10):
+        if self.backlog.qsize() < (BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10):
+            self._unreported.share(failure.exception)
             self.backlog.put_nowait((failure, context))
-        elif self.backlog.qsize() < (BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10):
-            self.backlog.put_nowait((without_frames(failure), context))
         else:
             self._skip(failure, "too many failures wait for it")
 
@@ -104,7 +97,10 @@ class _Listener:
 
     async def _listen(self) -> None:
         while True:
-            await self._call(*await self.backlog.get())
+            failure, context = await self.backlog.get()
+            await self._call(failure, context)
+            self._unreported.release(failure.exception)
+            del failure, context  # an idle listener keeps nothing alive
             self.backlog.task_done()
 
     async def _call(self, failure: FailedAttempt, context: Context) -> None:

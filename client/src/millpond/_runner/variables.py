@@ -1,0 +1,59 @@
+"""Frees the local variables that an exception keeps alive through its traceback.
+
+Dropping the exception is not enough. Its frames usually refer back to it, and Python collects such cycles by
+the number of objects, whatever their size.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from traceback import walk_tb
+from types import FrameType
+
+
+def free_variables(*errors: BaseException, sparing: BaseException | None = None) -> None:
+    """Clear the finished frames of these exceptions, except those that `sparing` has too. The tracebacks keep
+    their files and lines.
+    """
+    spared = set() if sparing is None else _finished_frames([sparing])
+    for frame in _finished_frames(errors) - spared:
+        with suppress(RuntimeError):  # the frame still runs
+            frame.clear()
+            # Before Python 3.13, a frame keeps the copy that an error tracker has read, until the next read.
+            _ = frame.f_locals
+
+
+def _finished_frames(errors: Iterable[BaseException]) -> set[FrameType]:
+    """Return the frames of the tracebacks, and those of their callers, which they keep alive too."""
+    found: set[FrameType] = set()
+    for error in _with_related(errors):
+        for innermost, _ in walk_tb(error.__traceback__):
+            frame: FrameType | None = innermost
+            while frame is not None and frame not in found and _has_finished(frame):
+                found.add(frame)
+                frame = frame.f_back
+    return found
+
+
+def _has_finished(frame: FrameType) -> bool:
+    """Clearing the frame of a suspended coroutine would close it, and it may serve other jobs. The collector
+    tracks a frame only once its call has ended.
+    """
+    return gc.is_tracked(frame)
+
+
+def _with_related(errors: Iterable[BaseException]) -> Iterator[BaseException]:
+    """Yield the exceptions with their causes, their contexts and the members of their groups, each once."""
+    seen: set[int] = set()
+    left: list[BaseException | None] = list(errors)
+    while left:
+        error = left.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        yield error
+        left += [error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            left += error.exceptions
