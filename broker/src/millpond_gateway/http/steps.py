@@ -85,6 +85,11 @@ class Affected(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+async def verdicts(items: Iterable[T], matches: Callable[[T], bool]) -> list[bool]:
+    """Return whether each item matches. A thread finds that out, since a large value can take seconds."""
+    return await asyncio.to_thread(lambda: [matches(item) for item in items])
+
+
 class Walk(Generic[T]):
     """One request's part of a scan. `cursor` is where the next request goes on, or None at the end."""
 

@@ -4,18 +4,43 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
-from unicodedata import normalize
+from unicodedata import category, normalize
 
 ESCAPINGS_MAX: Final = 3
 """How often a text is unescaped. JSON in a string of JSON, as in Celery's messages, is escaped twice."""
 
-_ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])+')
+PIECE_CHARACTERS: Final = 256
+"""A text is normalised in pieces of this length, since sorting a letter's accents takes quadratic time."""
+MARKS_MAX: Final = 30
+"""How far a piece grows so that a letter keeps its accents. No language puts more on one letter."""
+
+_ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])++')
 
 
 def _folded(text: str) -> str:
-    return text.lower() if text.isascii() else normalize("NFKC", text.casefold())
+    if text.isascii():
+        return text.lower()
+    return "".join(normalize("NFKC", piece) for piece in _pieces(text.casefold()))
+
+
+def _pieces(text: str) -> Iterator[str]:
+    start = 0
+    while start < len(text):
+        end = start + PIECE_CHARACTERS
+        end_max = min(end + MARKS_MAX, len(text))
+        while end < end_max and _joins_previous(text[end]):
+            end += 1
+        yield text[start:end]
+        start = end
+
+
+def _joins_previous(character: str) -> bool:
+    """Whether it is an accent, or the vowel or the last consonant of a Korean syllable."""
+    first = normalize("NFKD", character)[0]
+    return category(first).startswith("M") or "\u1160" <= first <= "\u11ff"
 
 
 def has_text(text: str, *parts: bytes | str | None) -> bool:
@@ -47,13 +72,18 @@ def has_field(field: str, value: bytes | None) -> bool:
     return False
 
 
-def _at(node: Any, path: str | None) -> list[Any]:
-    """Return the values at a path, which is None at its end. Names may have dots of their own."""
-    if isinstance(node, list) and node:
-        return [found for item in node for found in _at(item, path)]
-    if path is None:
-        return [node]
-    if not isinstance(node, dict):
-        return []
-    names = [name for name in node if f"{path}.".startswith(f"{name}.")]
-    return [found for name in names for found in _at(node[name], path[len(name) + 1 :] or None)]
+def _at(root: Any, whole_path: str) -> list[Any]:
+    """Return the values at a path, in any order. Names may have dots of their own."""
+    found = []
+    left: list[tuple[list[Any], str | None]] = [([root], whole_path)]  # a path is None at its end
+    while left:
+        nodes, path = left.pop()
+        for node in nodes:
+            if isinstance(node, list) and node:
+                left.append((node, path))
+            elif path is None:
+                found.append(node)
+            elif isinstance(node, dict):
+                names = [name for name in node if f"{path}.".startswith(f"{name}.")]
+                left += [([node[name]], path[len(name) + 1 :] or None) for name in names]
+    return found

@@ -6,17 +6,21 @@ Every scalar is taken as the text that stands there, so a topic named `no` or `1
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from difflib import get_close_matches
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import yaml
 
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 
 VALUES_MAX: Final = 1_000_000
-"""The most values that are visited. With aliases, a small file could stand for billions."""
+"""The most values that a file has, with its keys. No more are visited either: with aliases, a small file
+could stand for billions.
+"""
+DEPTH_MAX: Final = 400
+"""How deeply lists and mappings may be nested. The scanner's work for each value grows with its depth."""
 _NULL: Final = "tag:yaml.org,2002:null"
 _NO_BREAK_SPACE: Final = re.compile(r"(?:^ *-?|:)\xa0", re.MULTILINE)
 """Where YAML needs a space. Text that was copied from a web page may have these."""
@@ -59,10 +63,49 @@ def reason_of(error: ValueError | MillpondError, place: Place) -> str:
     return error.reason if isinstance(error, InvalidRequest) else str(error)
 
 
+class _Loader(yaml.SafeLoader):
+    """Gives all nodes of a line the same mark. Two marks of its own would triple the memory of a node."""
+
+    _mark: Any = None
+
+    def get_event(self) -> Any:
+        event = super().get_event()  # type: ignore[no-untyped-call]  # the library's
+        if self._mark is None or self._mark.line != event.start_mark.line:
+            self._mark = event.start_mark
+        event.start_mark = event.end_mark = self._mark
+        return event
+
+
+def _check_size(text: str) -> None:
+    """Raise Unreadable if the text has too many values, before any is built. Raises YAMLError."""
+    if yaml.__with_libyaml__:
+        # It is twenty times as fast, but refuses some texts that the loader takes.
+        with suppress(yaml.YAMLError, UnicodeError):
+            _count_values(yaml.parse(text, yaml.CSafeLoader))
+            return
+    _count_values(yaml.parse(text, yaml.SafeLoader))
+
+
+def _count_values(events: Iterable[Any]) -> None:
+    values = depth = 0
+    for event in events:
+        if isinstance(event, yaml.NodeEvent):
+            values += 1
+        if isinstance(event, yaml.CollectionStartEvent):
+            depth += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            depth -= 1
+        if values > VALUES_MAX:
+            raise Unreadable(event.start_mark.line + 1, f"has more than {VALUES_MAX:,} keys and values")
+        if depth > DEPTH_MAX:
+            raise Unreadable(1, "is nested too deeply")
+
+
 def document_of(text: str) -> Value:
     """Parse the text. Raises Unreadable."""
     try:
-        node = yaml.compose(text, yaml.SafeLoader)
+        _check_size(text)
+        node = yaml.compose(text, _Loader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         reason = ", ".join(filter(None, (error.context, error.problem)))

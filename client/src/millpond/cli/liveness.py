@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import io
 import json
+import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Final
 
 from millpond import _system
 from millpond._runner.forks import private
@@ -16,9 +20,56 @@ from millpond.cli.output import say
 Troubles = Callable[[], list[str]]
 Metrics = Callable[[], str]
 
+CONNECTION_SECONDS: Final = 10.0
+"""How long a connection may take to send its request and to read the answer."""
+CONNECTIONS_MAX: Final = 64
+"""Each has a thread. One more ends the oldest, so that silent connections keep no health check out."""
+REQUEST_BYTES_MAX: Final = 32 << 10
+
 
 class _Server(ThreadingHTTPServer):
     allow_reuse_address = _system.IS_POSIX  # on Windows, it would let two workers have the same port
+    request_queue_size = CONNECTIONS_MAX
+
+    def __init__(self, address: tuple[str, int], handler: type[BaseHTTPRequestHandler]) -> None:
+        self._lock = threading.Lock()
+        self._deadlines: dict[socket.socket, float] = {}
+        """The open connections, the oldest first."""
+        super().__init__(address, handler)
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        with self._lock:
+            self._deadlines[request] = time.monotonic() + CONNECTION_SECONDS
+        super().process_request(request, client_address)
+
+    def shutdown_request(self, request: Any) -> None:
+        with self._lock:
+            self._deadlines.pop(request, None)
+        super().shutdown_request(request)
+
+    def service_actions(self) -> None:
+        """End the connections beyond a limit. This is called after each new one, and ten times a second."""
+        with self._lock:
+            for connection, deadline in list(self._deadlines.items()):
+                if len(self._deadlines) > CONNECTIONS_MAX or deadline <= time.monotonic():
+                    del self._deadlines[connection]
+                    with suppress(OSError):  # the peer has gone
+                        connection.shutdown(socket.SHUT_RDWR)
+
+
+class _BoundedHandler(BaseHTTPRequestHandler):
+    """Parses a request only if it is complete and within REQUEST_BYTES_MAX. Otherwise it hangs up."""
+
+    def handle(self) -> None:
+        with suppress(OSError):  # the connection has ended
+            head = bytearray()
+            while line := self.rfile.readline(REQUEST_BYTES_MAX - len(head)):
+                head += line
+                if line in (b"\r\n", b"\n"):
+                    self.rfile.close()
+                    self.rfile = io.BytesIO(head)
+                    self.handle_one_request()
+                    return
 
 
 @contextmanager
@@ -30,7 +81,7 @@ def answering(host: str, port: int, troubles: Troubles, metrics: Metrics) -> Ite
     the port is not free.
     """
 
-    class Handler(BaseHTTPRequestHandler):
+    class Handler(_BoundedHandler):
         def do_GET(self) -> None:
             if self.path.partition("?")[0] == "/metrics":
                 self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", metrics().encode())

@@ -112,6 +112,9 @@ def _keys_of(password: str, hash_name: str, salt: bytes, iterations: int) -> Scr
 
 def _saslprep(password: str) -> str:
     """Normalise a password with SASLprep (RFC 4013), so that it is the same from every keyboard."""
+    wrong_length = InvalidRequest(reason=f"a password must have 1 to {PASSWORD_CHARACTERS_MAX} characters")
+    if len(password) > 4 * PASSWORD_CHARACTERS_MAX:  # normalising is slow, and joins at most four into one
+        raise wrong_length
     mapped = "".join(
         " " if stringprep.in_table_c12(character) else character
         for character in password
@@ -119,7 +122,7 @@ def _saslprep(password: str) -> str:
     )
     prepared = unicodedata.normalize("NFKC", mapped)
     if not 0 < len(prepared) <= PASSWORD_CHARACTERS_MAX:
-        raise InvalidRequest(reason=f"a password must have 1 to {PASSWORD_CHARACTERS_MAX} characters")
+        raise wrong_length
     if any(map(_is_prohibited, prepared)):
         raise InvalidRequest(
             reason="the password has control characters, or others that passwords cannot have"

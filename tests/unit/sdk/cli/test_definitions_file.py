@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -95,3 +96,17 @@ def test_any_text_is_read_as_it_was_written(note: str) -> None:
     assert found.topics["a"].config["note.x"].text == note
     assert [rule.name for rule in found.rules] == [f"g{note}"]
     assert text.replace("\n", "").isprintable()
+
+
+@pytest.mark.parametrize("has_libyaml", [False, yaml.__with_libyaml__])
+@pytest.mark.parametrize(
+    ("text", "says"), [("[" + "a," * 1000 + "]", "more than 1,000 keys"), ("[" * 500, "nested too deeply")]
+)
+def test_a_file_with_too_much_is_refused_before_it_is_built(
+    monkeypatch: pytest.MonkeyPatch, text: str, says: str, has_libyaml: bool
+) -> None:
+    monkeypatch.setattr("millpond._definitions.nodes.VALUES_MAX", 1000)
+    monkeypatch.setattr(yaml, "__with_libyaml__", has_libyaml)
+    monkeypatch.delattr(yaml, "compose")
+    ((_, reason),) = read(text, {})[1]
+    assert says in reason

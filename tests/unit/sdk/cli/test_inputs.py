@@ -281,3 +281,11 @@ def test_spaces_that_the_header_lacks_are_kept_and_mentioned():
     records = read(b"item,who\npen, c1\n", "csv")
     assert json.loads(records.found[0])["who"] == " c1"
     assert "spaces" in records.notice
+
+
+def test_a_file_beyond_its_limit_is_not_read_to_its_end() -> None:
+    assert read_text(io.BytesIO(b"x" * 10), 10) == "x" * 10
+    file = io.BytesIO(b"x" * 100)
+    with pytest.raises(click.UsageError, match="more than 10 bytes"):
+        read_text(file, 10)
+    assert file.tell() == 11

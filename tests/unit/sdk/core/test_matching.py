@@ -1,9 +1,11 @@
 """Searches find values however their JSON was written."""
 
 import json
+import unicodedata
 
 import pytest
 
+from millpond._core import matching
 from millpond._core.matching import has_field, has_text
 
 ORDER = json.dumps(
@@ -36,3 +38,21 @@ def test_a_field_has_to_match_as_a_whole(field, is_found):
 @pytest.mark.parametrize("value", [None, b"", b"\xff\xfe\xfd", b"a=1", b"7", b"[" * 100_000])
 def test_what_is_no_json_object_has_no_field(value):
     assert not has_field("a", value)
+
+
+@pytest.mark.parametrize("spelling", ["u\u0308\u0304", "\u1112\u1161\u11ab", "\uff76\uff9e"])
+def test_a_letter_keeps_its_parts_wherever_a_piece_ends(spelling):
+    for before in range(matching.PIECE_CHARACTERS - 4, matching.PIECE_CHARACTERS + 1):
+        assert has_text(unicodedata.normalize("NFKC", spelling), "я" * before + spelling)
+
+
+def test_no_run_of_accents_is_normalised_whole(monkeypatch):
+    lengths = []
+
+    def normalize(form, text):
+        lengths.append(len(text))
+        return unicodedata.normalize(form, text)
+
+    monkeypatch.setattr(matching, "normalize", normalize)
+    assert has_text("order", "a" + "\u0301\u0316" * 2000 + " ORDER")
+    assert max(lengths) == matching.PIECE_CHARACTERS + matching.MARKS_MAX

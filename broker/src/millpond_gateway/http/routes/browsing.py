@@ -16,7 +16,7 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Offset, Operation, Partition, Time, Wait, milliseconds_of
 from millpond_gateway.http.pages import Next, Rows, decode_cursor, encode_opaque
 from millpond_gateway.http.readers import AnyRecord
-from millpond_gateway.http.steps import JsonField, Needle, Walk
+from millpond_gateway.http.steps import JsonField, Needle, Walk, verdicts
 from millpond_gateway.http.values import Message, message_of
 
 POLL_SECONDS: Final = 0.25
@@ -122,8 +122,12 @@ async def browse(gateway: Gateway, call: Call) -> Browsed:
         return await admin.scan_records(cursor, backward=place.is_backward, each=each)
 
     async def rows_of(records: list[AnyRecord]) -> Iterator[Message | None]:
-        pairs = zip(records, await converter.to_json([record.value for record in records]), strict=True)
-        return (message_of(*pair) if _matches(wanted, *pair) else None for pair in pairs)
+        decoded = await converter.to_json([record.value for record in records])
+        pairs = list(zip(records, decoded, strict=True))
+        matched = await verdicts(pairs, lambda pair: _matches(wanted, *pair))
+        return (
+            message_of(*pair) if is_match else None for pair, is_match in zip(pairs, matched, strict=True)
+        )
 
     with gateway.readers.count_reader():
         place = (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import timedelta
+from itertools import compress
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -19,7 +20,17 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, to_milliseconds
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, Waiting, job_of, tasks_of
-from millpond_gateway.http.steps import Affected, Counted, JsonField, Most, Needle, Reach, Scanned, Walk
+from millpond_gateway.http.steps import (
+    Affected,
+    Counted,
+    JsonField,
+    Most,
+    Needle,
+    Reach,
+    Scanned,
+    Walk,
+    verdicts,
+)
 
 READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
@@ -119,6 +130,12 @@ def _matches(wanted: JobFilter, job: ScannedJob) -> bool:
     ).matches(job.info)
 
 
+async def _matching(wanted: JobFilter, jobs: list[ScannedJob | None]) -> list[ScannedJob | None]:
+    """Return the jobs, with None in place of each that does not match."""
+    matched = await verdicts(jobs, lambda job: job is not None and _matches(wanted, job))
+    return [job if is_match else None for job, is_match in zip(jobs, matched, strict=True)]
+
+
 def _state_of(wanted: JobFilter) -> State | None:
     """Return the state that a filter names or implies."""
     return wanted.state or ("scheduled" if wanted.waiting else None)
@@ -150,7 +167,7 @@ async def search_jobs(gateway: Gateway, call: Call) -> FoundJobs:
     wanted: JobSearch = call.query
 
     async def rows_of(jobs: list[ScannedJob | None]) -> Iterator[Job | None]:
-        return (job_of(job.info) if job is not None and _matches(wanted, job) else None for job in jobs)
+        return (None if job is None else job_of(job.info) for job in await _matching(wanted, jobs))
 
     with gateway.readers.count_reader():
         walk = _walk(await tasks_of(gateway, call), wanted, wanted.state)
@@ -168,8 +185,8 @@ async def job_failures(gateway: Gateway, call: Call) -> FailureGroups:
     with gateway.readers.count_reader():
         walk = _walk(await tasks_of(gateway, call), wanted, _state_of(wanted) or "failed")
         async for jobs in walk.all():
-            for job in jobs:
-                if job is not None and _matches(wanted, job) and (kind := failure_kind(job.info)) is not None:
+            for job in await _matching(wanted, jobs):
+                if job is not None and (kind := failure_kind(job.info)) is not None:
                     error = job.info.errors[-1]
                     tally.add(kind, error.message, to_milliseconds(error.at), job.info.id)
     return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
@@ -200,7 +217,8 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
         most, each = (CANCEL_MAX, READ_EACH // 2) if are_waiting else (CHANGE_MAX, 4 * CHANGE_MAX)
         walk = _walk(tasks, wanted, state, READ_EACH if is_quick else each)
         async for step in walk.all():
-            jobs = [job for job in step if job is not None and is_chosen(job)]
+            known = [job for job in step if job is not None]
+            jobs = list(compress(known, await verdicts(known, is_chosen)))
             if wanted.limit is not None:
                 del jobs[wanted.limit - count :]
             if not is_quick and len(jobs) > most:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import compress
 from typing import Annotated, Literal
 
 import msgspec
@@ -15,7 +16,17 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, Time, milliseconds_of
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
-from millpond_gateway.http.steps import Affected, Counted, JsonField, Most, Needle, Reach, Scanned, Walk
+from millpond_gateway.http.steps import (
+    Affected,
+    Counted,
+    JsonField,
+    Most,
+    Needle,
+    Reach,
+    Scanned,
+    Walk,
+    verdicts,
+)
 from millpond_gateway.http.values import message_of
 
 
@@ -85,7 +96,7 @@ async def _matching(
 ) -> list[QueueMessage]:
     values = [message.record.value if wanted.text or wanted.field else None for message in messages]
     pairs = zip(messages, await (await gateway.converter()).to_json(values), strict=True)
-    return [message for message, decoded in pairs if _matches(wanted, message, decoded)]
+    return list(compress(messages, await verdicts(pairs, lambda pair: _matches(wanted, *pair))))
 
 
 async def _walk(gateway: Gateway, call: Call, default: State | None) -> tuple[Walk[QueueMessage], str]:
