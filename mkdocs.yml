@@ -75,6 +75,7 @@ nav:
       - operate/runbook.md
       - operate/scaling-and-upgrades.md
       - operate/backup.md
+      - operate/personal-data.md
   - Reference:
       - API:
           - reference/api/README.md

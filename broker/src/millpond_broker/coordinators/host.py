@@ -304,15 +304,19 @@ class MachineHost:
         written_at = self._clock.monotonic()
         while True:
             age_s = self._clock.monotonic() - written_at
-            if self._begins_anew or is_snapshot_due(
-                self._event_bytes, self._snapshot_bytes, age_s, self._snapshots
-            ):
-                try:
+            has_grown = is_snapshot_due(self._event_bytes, self._snapshot_bytes, age_s, self._snapshots)
+            try:
+                if self._begins_anew or has_grown or self._has_outlived_segment():
                     await self._write_snapshot()
                     self._begins_anew, written_at = False, self._clock.monotonic()
-                except MillpondError as error:  # the next attempt starts from scratch
-                    event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
+            except MillpondError as error:  # the next attempt starts from scratch
+                event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
             await asyncio.sleep(RETRY_SECONDS)
+
+    def _has_outlived_segment(self) -> bool:
+        """Whether the log is to be trimmed however small it is, so that obsolete records leave the disk."""
+        log = self.partition.log
+        return log is not None and log.has_outlived_segment(self._clock.now_ms())
 
     async def _write_snapshot(self) -> None:
         taken_at = self.partition.leading()[0].log_end

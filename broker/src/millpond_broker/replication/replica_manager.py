@@ -558,7 +558,7 @@ class ReplicaManager:
                 self._stand_by(partition, state)
             return
         if partition.log is None:
-            self._work.ask(partition, Open(log_options_of(topic.config)))
+            self._work.ask(partition, Open(log_options_of(topic.config, topic.name)))
         elif partition.spoilt_in is not None:
             self._stand_by(partition, state)
             self._repair.start_over(partition, partition.log, state)
@@ -584,7 +584,9 @@ class ReplicaManager:
             settings = self._settings[topic.topic_id] = (
                 shown_name(topic),
                 self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions))),
-                log_options_of(topic.config, postpones_files=self._image.feature_level >= COMPARISON_LEVEL),
+                log_options_of(
+                    topic.config, topic.name, postpones_files=self._image.feature_level >= COMPARISON_LEVEL
+                ),
             )
         return settings
 

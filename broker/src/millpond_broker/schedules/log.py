@@ -346,6 +346,8 @@ class ScheduledLog(MachineHost):
         log = self.partition.leading()[0]
         if self._trim_end <= log.log_start:
             return False
+        if self._has_outlived_segment():
+            return True
         live_bytes = self.messages.live_bytes * self._stored_bytes / self._record_bytes
         if not live_bytes and not self.messages.batches:
             return log.size_bytes > TRIM_BYTES // 16

@@ -9,7 +9,13 @@ from __future__ import annotations
 import errno
 
 from millpond.wire.ranges import OffsetSet
-from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due, is_full_compaction_due
+from millpond_broker.core.storage.compaction import (
+    DIRTY_BYTES_MIN,
+    ERASURE_MS,
+    Rules,
+    is_due,
+    is_full_compaction_due,
+)
 from millpond_broker.storage.appending import AppendingLog
 from millpond_broker.storage.checkpoint import Compacted
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
@@ -146,12 +152,33 @@ class CompactingLog(AppendingLog):
         )
 
     def _sweep_if_due(self, options: CompactionOptions, now_ms: int, *, is_forced: bool) -> None:
-        if is_forced or is_full_compaction_due(
-            self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max
-        ):
+        if is_forced or self._is_sweep_due(options, now_ms):
             if self._segments.last.size_bytes:
                 self._seal_last_segment()
             self._owed_to, self._swept_ms = self.log_end, now_ms
+
+    def _is_sweep_due(self, options: CompactionOptions, now_ms: int) -> bool:
+        lag_ms_max = options.lag_ms_max
+        if lag_ms_max is None and options.erases:
+            lag_ms_max = options.lag_ms_min + ERASURE_MS
+            if self._swept_ms is None:  # a sweep at each start would rewrite every such log
+                self._swept_ms = self._dirty_since_ms(now_ms)
+        return is_full_compaction_due(self._swept_ms, now_ms, options.lag_ms_min, lag_ms_max)
+
+    def _dirty_since_ms(self, now_ms: int) -> int:
+        """Return when the first segment began that is not cleaned yet, or `now_ms` if there is none."""
+        cleaned_to = self.compacted.cleaned_to
+        dirty = next((each for each in self._segments.as_list() if each.next_offset > cleaned_to), None)
+        with self.safely():
+            began_ms = None if dirty is None else self._segments.first_timestamp(dirty)
+        return now_ms if began_ms is None else began_ms
+
+    def owes_erasure(self, now_ms: int) -> bool:
+        """Whether a sweep is due or unfinished. Raises as `plan_cleaning`."""
+        options = self.options.compaction
+        if options is None or self.failure is not None or self.corruption is not None:
+            return False
+        return self.compacted.cleaned_to < self._owed_to or self._is_sweep_due(options, now_ms)
 
     def _end_of_old_segments(self, end: int, latest_ms: int) -> int:
         """Return the base offset of the first segment with a record or a write after `latest_ms`, at most

@@ -336,6 +336,20 @@ class Log(CompactingLog):
             )
         self.trim(start)
 
+    def has_outlived_segment(self, now_ms: int) -> bool:
+        """Whether the first segment began more than `segment_ms` ago, and so takes no further record.
+
+        An owner that trims its log itself then appends again what it needs, and trims the rest. That removes
+        the segment's file, with all that was obsolete in it (rule H7). Raises StorageFailed, CorruptBatch.
+        """
+        span_ms = self.options.segment_ms
+        if span_ms is None or self.log_start == self.log_end:
+            return False
+        first = next(each for each in self._segments.as_list() if each.next_offset > self.log_start)
+        with self.safely():
+            began_ms = self._segments.first_timestamp(first)
+        return began_ms is not None and now_ms - began_ms > span_ms
+
     # --- close ----------------------------------------------------------------------------------------
 
     def close(self, broker_epoch: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from millpond.wire.companions import BUILT_IN_TOPICS
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
 PREPARE_AFTER_SYNCS: Final = 32
@@ -23,6 +24,8 @@ class CompactionOptions:
     """How old a segment's records must be before it is cleaned."""
     lag_ms_max: int | None = None
     """How long it may take until a record has been cleaned. None means no limit."""
+    erases: bool = False
+    """Whether ERASURE_MS is the limit if there is no `lag_ms_max`."""
     delete_retention_ms: int | None = 24 * 3600 * 1000
     """How long tombstones stay after they were cleaned for the first time. None means for ever: the values
     that they delete may be in other logs."""
@@ -62,15 +65,17 @@ class LogOptions:
 
 
 def log_options_of(
-    config: TopicConfig, *, prepares_space: bool = True, postpones_files: bool = False
+    config: TopicConfig, name: str = "", *, prepares_space: bool = True, postpones_files: bool = False
 ) -> LogOptions:
-    """Return the topic settings that concern its logs."""
+    """Return the topic settings that concern its logs. `name` is that of the topic."""
     is_deleted, compaction = config.cleanup_policy != "compact", None
     if config.cleanup_policy != "delete":
         compaction = CompactionOptions(
             dirty_percent=config.compaction_dirty_percent,
             lag_ms_min=config.compaction_lag_ms_min,
             lag_ms_max=config.compaction_lag_ms_max,
+            # The tables of tasks and of Celery, whose names vary, have an index.
+            erases=config.key_index == "true" or name in BUILT_IN_TOPICS,
             delete_retention_ms=None if config.has_grown == "true" else config.delete_retention_ms,
         )
     return LogOptions(

@@ -199,6 +199,11 @@ class Segment:
         """Raise FileNotFoundError if the file was removed, moved or replaced."""
         check_not_removed(self.file, self.path)
 
+    @property
+    def knows_first_timestamp(self) -> bool:
+        """Whether `first_timestamp` reads nothing."""
+        return self._first_timestamp is not None or not self.size_bytes
+
     def first_timestamp(self) -> int | None:
         """Return the timestamp of the first batch, from which the age of a segment counts, or None. Batches
         without records have no time. Raises LogDamaged, OSError.

@@ -269,6 +269,15 @@ class Segments:
         finally:
             self._note_read(segment)
 
+    def first_timestamp(self, segment: Segment) -> int | None:
+        """Return the timestamp from which the age of a segment counts, or None. Raises as `max_timestamp`."""
+        if segment.knows_first_timestamp:  # as above
+            return segment.first_timestamp()
+        try:
+            return segment.first_timestamp()
+        finally:
+            self._note_read(segment)
+
     # --- changes --------------------------------------------------------------------------------------
 
     def add(self, *, is_sealed: bool = True) -> None:

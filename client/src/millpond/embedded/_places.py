@@ -71,7 +71,7 @@ class Places:
         with self._lock:
             if place == SCHEDULED:
                 if self.scheduled is None:
-                    options = LogOptions(segment_bytes=_SCHEDULED_SEGMENT_BYTES, segment_ms=None)
+                    options = LogOptions(segment_bytes=_SCHEDULED_SEGMENT_BYTES)
                     self.scheduled = self._open_log(_TOPICS[place], options)
                 return self.scheduled
             if place not in self.messages:

@@ -88,6 +88,7 @@ class Store:
                 self.upkeep = self._create_upkeep(files)
                 self.upkeep.retain()
                 self.work.trim_letters()
+                self.upkeep.erase()
             except OSError as error:
                 raise _storage_error(path, error) from error
             self.upkeep.start()
@@ -177,6 +178,7 @@ class Store:
             inventory=self._inventory,
             commits=self.commits,
             keys=self.keys,
+            erasers=[self.intake.scheduler.erase_outlived, self.work.erase_outlived],
         )
 
     @contextmanager

@@ -48,6 +48,12 @@ class Partition:
         log = self.log
         return log.durable_end if self.waits_for_sync or log.failure is not None else log.log_end
 
+    def has_outlived_segment(self, now_ms: int) -> bool:
+        """As `Log.has_outlived_segment`. A log that is out of service has none."""
+        with self.lock:
+            is_sound = self.log.failure is None and self.log.corruption is None
+            return is_sound and self.log.has_outlived_segment(now_ms)
+
     def bounds(self) -> tuple[int, int]:
         """(log start, log end), read under the lock so that they are consistent."""
         with self.lock:

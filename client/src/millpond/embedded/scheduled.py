@@ -133,6 +133,16 @@ class Scheduler:
             self._trim_log(log)
             return True
 
+    def erase_outlived(self) -> None:
+        """Remove old segments, after moving the messages that wait in them. Raises as an append."""
+        log = self._places.scheduled
+        while log is not None and log.has_outlived_segment(_now_ms()):
+            start = log.bounds()[0]
+            with self._own_turn():
+                self._trim_log(log, is_forced=True)
+            if log.bounds()[0] == start:  # the rest is not durable yet
+                return
+
     def find(self, name: str) -> ScheduledMessage | None:
         """Return the waiting message with this id, or None."""
         with self._own_turn() as log:
@@ -257,10 +267,11 @@ class Scheduler:
         )
         self._write(log, [marker])
 
-    def _trim_log(self, log: Partition) -> None:
+    def _trim_log(self, log: Partition, *, is_forced: bool = False) -> None:
         """Trim obsolete records. If the oldest waiting messages hold back too many, move them to the end."""
         spent = self._read_to - self._first_offset() - len(self._waiting)
-        if spent > len(self._waiting) + SPARE_RECORDS:
+        is_held_back = spent > len(self._waiting) + SPARE_RECORDS
+        if is_held_back or (is_forced and self._waiting):
             moved, size_bytes = list[Batch](), 0
             for number, waiting in islice(self._waiting.items(), 2 * MESSAGES_MAX):
                 record = self._read_message(log, number)
@@ -274,7 +285,8 @@ class Scheduler:
             self._write(log, [_marker_batch(_REMOVED, json.dumps(replaced).encode())])
         with log.lock:
             first_offset = min(self._first_offset(), log.log.durable_end)
-            if first_offset - log.log.log_start > SPARE_RECORDS or log.log.size_bytes > _READ_BYTES:
+            is_large = first_offset - log.log.log_start > SPARE_RECORDS or log.log.size_bytes > _READ_BYTES
+            if is_large or is_forced:
                 log.log.trim(first_offset)
 
     def _first_offset(self) -> int:

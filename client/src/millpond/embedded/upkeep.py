@@ -60,8 +60,11 @@ class Upkeep:
         inventory: Inventory,
         commits: Commits,
         keys: Keys | None,
+        erasers: Sequence[Callable[[], None]],
     ) -> None:
-        """`partitions`: all logs, including those created later. `needs` returns the `Needs` of a place."""
+        """`partitions`: all logs, including those created later. `needs` returns the `Needs` of a place.
+        `erasers` remove what is obsolete from the logs that retention leaves alone.
+        """
         self._files = files
         self._path = path
         self._config = config
@@ -72,6 +75,7 @@ class Upkeep:
         self._inventory = inventory
         self._commits = commits
         self._keys = keys
+        self._erasers = erasers
         self._has_limit = config.retention_ms is not None or config.retention_bytes is not None
         self._retention_due = 0.0
         self._stopping = threading.Event()
@@ -95,14 +99,19 @@ class Upkeep:
         thread.start()
 
     def stop(self) -> None:
-        """End the threads. With `compaction_lag_ms_max`, compact now, since nothing runs afterwards."""
+        """End the threads. If values are due to be erased, compact now, since nothing runs afterwards."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
         self._is_paced = False
-        if self._config.compaction_lag_ms_max is not None:
-            for partition in self._data:
+        for partition in self._data:
+            if self._config.compaction_lag_ms_max is not None or self._owes_erasure(partition):
                 self._compact_to_end(partition)
+
+    def _owes_erasure(self, partition: Partition) -> bool:
+        with suppress(MillpondError), partition.lock:  # a log that cannot be read cannot be compacted
+            return partition.log.owes_erasure(_now_ms())
+        return False
 
     def _flush_forever(self) -> None:
         failed: set[Partition] = set()
@@ -136,6 +145,15 @@ class Upkeep:
     def _retain_forever(self) -> None:
         while not self._stopping.wait(UNATTENDED_SECONDS):
             self.retain_if_due()
+            self.erase()
+
+    def erase(self) -> None:
+        """Call the erasers. Errors are only logged, and the next call tries again."""
+        for eraser in self._erasers:
+            try:
+                eraser()
+            except (MillpondError, OSError) as error:
+                _logger.warning("old records of %s were not erased: %s", self._path, str(error))
 
     def retain_if_due(self) -> None:
         """Apply retention, at most every RETENTION_SECONDS. Errors are only logged, because the caller's

@@ -106,6 +106,13 @@ class WorkLog:
                         _logger.warning("the log of work queues could not be compacted: %s", str(error))
         return [decision.reply for decision in decisions]
 
+    def erase_outlived(self) -> None:
+        """Write a snapshot if that removes an old segment (rule H7). Raises the errors of an append."""
+        with self._lock:
+            now_ms = _now_ms()
+            if self._matches_log and self._partition.has_outlived_segment(now_ms):
+                self._compact(now_ms)
+
     def _append(self, events: Sequence[Event], now_ms: int) -> PendingAppend:
         """Append events and apply them. The caller has the lock."""
         records = [self._machine.codec.encode(event) for event in events]

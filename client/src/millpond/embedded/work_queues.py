@@ -120,7 +120,7 @@ class WorkQueues:
 
     def _open_progress(self) -> Partition:
         if self._stored is None:
-            options = LogOptions(segment_bytes=_PROGRESS_SEGMENT_BYTES, segment_ms=None)
+            options = LogOptions(segment_bytes=_PROGRESS_SEGMENT_BYTES)
             self._stored = self._open_log(PROGRESS, options)
         return self._stored
 
@@ -171,6 +171,12 @@ class WorkQueues:
         """Delete the dead letters that are finished or too old."""
         if (progress := self._progress_of_letters()) is not None:
             self.letters.trim(progress)
+
+    def erase_outlived(self) -> None:
+        """Remove old dead letters and old reasons of failures, also without a worker. Raises as an append."""
+        if (progress := self._log) is not None:
+            self.letters.trim_if_due(progress)
+            progress.erase_outlived()
 
     def worker(
         self,

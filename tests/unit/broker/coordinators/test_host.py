@@ -22,7 +22,7 @@ from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core import coordination
 from millpond_broker.core.cluster.internal_topics import GROUPS, InternalTopic
-from millpond_broker.core.metadata.commands import CreateTopic, FenceBroker
+from millpond_broker.core.metadata.commands import CreateTopic, FenceBroker, SetTopicConfig
 from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.serving.admin_topics import _accept_losses
 from millpond_broker.system import SystemClock
@@ -190,6 +190,17 @@ async def test_a_snapshot_replaces_the_log_before_it(monkeypatch):
         await made.cluster.led()
         assert made.cluster.leader().log().log_start > 0
         assert [await made.ask(Read(f"key-{number}")) for number in range(10)] == [11] + [10] * 9
+
+
+async def test_old_events_leave_the_disk_however_few_they_are():
+    """Rule H7."""
+    async with counters() as made:
+        await made.ask(Add("key"))
+        log = made.cluster.leader().log()
+        end = log.log_end
+        made.cluster.propose(SetTopicConfig(TOPIC, (("segment_ms", "1"),), ()))
+        await until(lambda: log.segments()[0].base_offset >= end)
+        assert await made.ask(Read("key")) == 1
 
 
 async def test_a_coordinator_serves_no_state_whose_middle_is_missing(monkeypatch):

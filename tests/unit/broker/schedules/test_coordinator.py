@@ -441,3 +441,20 @@ async def test_a_schedule_of_each_second_misses_none():
             await asyncio.sleep(0.1)
             made.clock.ahead_ms += 1  # a real timer is a little late
         assert len(made.topics.posted) >= 60
+
+
+@pytest.mark.usefixtures("own_clock")
+async def test_a_posted_message_leaves_all_replicas_within_a_week_although_another_waits():
+    """Rule S2."""
+    async with schedules() as made:
+        await made.schedule(b"distant", delay_ms=YEAR_MS)
+        await made.schedule(b"posted", producer_id=77)
+        await made.until_posted(b"posted")
+        machine = (await made.leading()).host.messages
+        await until(lambda: not machine.batches)
+        end = made.cluster.leader().log().log_end
+        made.clock.ahead_ms = 7 * 86_400_000 + 1000
+        logs = [node.log() for node in made.cluster.nodes.values()]
+        await until(lambda: all(log.segments()[0].base_offset >= end for log in logs))
+        await made.fail_over()
+        assert len((await made.leading()).host.messages.pending) == 1

@@ -10,12 +10,13 @@ import pytest
 
 from millpond.wire.batch import encode_batch
 from millpond.wire.record import TopicPartition
+from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.storage import compaction
 from millpond_broker.storage import compacting
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.options import CompactionOptions
+from millpond_broker.storage.options import CompactionOptions, log_options_of
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import segment_path
 from tests.sim.disk import SimFiles
@@ -190,3 +191,23 @@ def test_a_pass_does_not_hide_a_segment_that_was_removed_while_the_log_was_close
     with pytest.raises(LogDamaged) as found:
         cleaned.do(cleaned.plan(is_forced=True))
     assert (found.value.offset, found.value.resumes_at) == gone[:2]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("name", "key_index"), [("tasks.shop.state", "true"), ("mqtt.sessions", "false")])
+def test_a_quiet_table_of_our_own_is_cleaned_within_a_day(name: str, key_index: str, restarts: bool) -> None:
+    """Rule 34: that takes neither a setting nor a pass at each start."""
+    cleaned = Cleaned()
+    options = log_options_of(TopicConfig(cleanup_policy="compact", key_index=key_index), name)
+    cleaned.log.options = options
+    cleaned.write(2, keys=1)
+    cleaned_at = []
+    for hour in range(48):
+        if restarts:
+            cleaned.log.close(1)
+            cleaned.log = Log.open(cleaned.files, cleaned.log.directory, cleaned.log.partition, options)
+        if (job := cleaned.plan()) is not None:
+            assert cleaned.do(job).records_removed == 1
+            cleaned_at.append(hour)
+        cleaned.now_ms += HOUR_MS
+    assert cleaned_at == [12]

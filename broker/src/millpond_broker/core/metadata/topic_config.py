@@ -101,7 +101,8 @@ class TopicConfig:
     )
     """How long a value that was overwritten or deleted stays on the disk of any running replica. Half of the
     time beyond `compaction_lag_ms_min` is left for the work, so allow some seconds at least. Only for topics
-    that are compacted and have not grown."""
+    that are compacted and have not grown. Without it, topics with `key_index` and the gateways' own tables
+    have a day."""
     delete_retention_ms: int = _integer_field(_DAY_MS, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
     """How long a record that deletes its key stays after it was first compacted. Readers that are further
     behind may miss it."""

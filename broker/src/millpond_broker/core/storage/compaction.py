@@ -42,6 +42,8 @@ _OVERDUE_MS: Final = 3_600_000
 """When to retry removing expired tombstones that some replica still lacks."""
 DIRTY_BYTES_MIN: Final = 1 << 20
 """Fewer new bytes than this are not worth a compaction pass."""
+ERASURE_MS: Final = 24 * 3600 * 1000
+"""How long a replaced or expired value stays in a table that millpond keeps for itself."""
 
 
 def is_due(clean_bytes: int, dirty_bytes: int, dirty_percent: int) -> bool:

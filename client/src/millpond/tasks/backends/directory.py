@@ -6,6 +6,7 @@ The embedded queue blocks, so its calls run in threads, where they share their s
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -64,6 +65,12 @@ THREADS: Final = 16
 PAGE: Final = 5000
 READINGS_MAX: Final = 16
 """How many histories can be read at a time."""
+LANE_CONFIG: Final = {"retention_ms": 86_400_000, "segment_ms": 86_400_000}
+"""Settled messages go within two days. Statuses stay for as long as their `keep` says."""
+UNUSED_SECONDS: Final = 60.0
+"""After this long, the holder also opens the lanes that nobody has used, so that their old messages go."""
+
+_log: Final = logging.getLogger("millpond")
 
 Offsets: TypeAlias = dict[str, int]
 """Where the next page of a queue begins, by the topic of each of its logs."""
@@ -98,6 +105,19 @@ class DirectoryPort(RealPort):
         self._numbers = count(1)
         self.owner = JobOwner(_OwnerHost(self, self._apply))
         self.owner.start_timers()
+        self._opening = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._open_unused_lane, set())
+
+    def _open_unused_lane(self, tried: set[str]) -> None:
+        """Open one at a time, since that blocks the event loop."""
+        unused = set(self._stored_lanes()) - self._queues.keys() - tried
+        if not unused:
+            return
+        lane = min(unused)
+        self._opening = asyncio.get_running_loop().call_later(0, self._open_unused_lane, tried | {lane})
+        try:
+            self._queue(lane)
+        except MillpondError as error:
+            _log.warning("the old messages of queue %s in %s stay: %s", lane, self._path, error)
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
         result: T = await self._threads.call(call)
@@ -105,10 +125,7 @@ class DirectoryPort(RealPort):
 
     def _queue(self, lane: str) -> Any:
         if lane not in self._queues:
-            # A day after all have been settled, messages go. Statuses stay for as long as their `keep` says.
-            queue = self._open(
-                self._path / f"{LANE}{lane}", partitions=1, config={"retention_ms": 86_400_000}
-            )
+            queue = self._open(self._path / f"{LANE}{lane}", partitions=1, config=LANE_CONFIG)
             self._queues[lane] = self._stack.enter_context(queue)
             # Retention spares what a known group has not settled. The terms of this first worker also decide
             # which jobs count an attempt if the last process has died: all that had begun. It wants no jobs.
@@ -116,6 +133,7 @@ class DirectoryPort(RealPort):
         return self._queues[lane]
 
     async def close(self) -> None:
+        self._opening.cancel()
         await self.owner.stop(ClientClosed(what="app", outcome=Outcome.UNKNOWN))
         await self._threads.close()
         self._stack.close()
@@ -194,6 +212,9 @@ class DirectoryPort(RealPort):
         return await self._in_thread(lambda: int(queue.purge(GROUP, state="dead")))
 
     async def lanes(self) -> list[str]:
+        return self._stored_lanes()
+
+    def _stored_lanes(self) -> list[str]:
         return [lane for each in sorted(self._path.iterdir()) if (lane := lane_in(each.name)) is not None]
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
