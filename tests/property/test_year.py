@@ -26,7 +26,6 @@ from tests.sim.tasks.steps import the_app
 
 DAY = 86_400
 CONTAINERS = (dict, list, set, tuple, deque)
-QUEUE_TOPICS = ("monthly", "forgotten", "tasks.shop.queue")
 CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "Log")
 """These fill up to bounds of their own. A log also has objects for its segments, which are counted apart."""
 LOOK_SECONDS = 2.2
@@ -214,7 +213,7 @@ def test_a_run_that_has_ended_by_a_wrong_clock_overlaps_no_later_run():
 
 
 def segments_on(disk):
-    logs = [name for name in disk.list(DATA_DIR / "partitions") if name.startswith(QUEUE_TOPICS)]
+    logs = disk.list(DATA_DIR / "partitions")
     return sum(name.endswith(".log") for log in logs for name in disk.list(DATA_DIR / "partitions" / log))
 
 
