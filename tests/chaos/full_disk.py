@@ -21,6 +21,7 @@ from pathlib import Path
 from millpond.errors import MillpondError, StorageFull
 from millpond.tasks import App
 from millpond.testing import LocalCluster
+from millpond_broker.storage.reserve import default_reserve_bytes
 from tests.integration.tasks.conftest import working
 from tests.support.moved_clocks import MovedClocks
 
@@ -85,8 +86,9 @@ def wait_while(left, what):
         time.sleep(0.2)
 
 
-def half_full(disks):
-    return sum(2 * usage.used > usage.total for usage in map(shutil.disk_usage, disks))
+def count_short(disks):
+    """A broker frees space until it has twice its reserve."""
+    return sum(it.free < 1.9 * default_reserve_bytes(it.total) for it in map(shutil.disk_usage, disks))
 
 
 def run(directory, clocks, *, brokers, disk_mb, rounds):
@@ -106,7 +108,7 @@ def run(directory, clocks, *, brokers, disk_mb, rounds):
             refusal = shop.fill()
             shop.work_off()
             clocks.sleep(timedelta(hours=2))  # a done job is remembered for an hour at least
-            wait_while(lambda: half_full(disks), "disks stay half full")
+            wait_while(lambda: count_short(disks), "disks stay short")
             yield len(shop.accepted) - before, refusal
 
 
@@ -127,7 +129,7 @@ def main():
     began = time.monotonic()
     for jobs, refusal in run(Path(directory), MovedClocks(Path(directory)), **options):
         seconds = time.monotonic() - began
-        print(f"at {seconds:.0f} s: all {jobs} jobs are done, and the disk is free; refused with: {refusal}")
+        print(f"at {seconds:.0f} s: all {jobs} jobs are done, and there is room again; refused with: {refusal}")
         sys.stdout.flush()
     return 0
 
