@@ -18,6 +18,7 @@ from millpond.wire.companions import companion_id
 from millpond.wire.errors import BrokerNotReady, Forbidden, InvalidRequest, MillpondError, UnknownTopic
 from millpond_broker.access.quotas import Meter, Quotas
 from millpond_broker.core.access.changes import PARTY_CHARACTERS_MAX
+from millpond_broker.core.access.disclosure import Content, rights_to_see
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import (
     CLUSTER,
@@ -305,7 +306,16 @@ def permission_for_topic(
     """
     if is_internal(topic.topic_id):
         return (operation if operation is Operation.DESCRIBE else Operation.ADMINISTER), CLUSTER
-    return operation, Resource(Kind.TOPIC, topic.name, owners_of(image, topic))
+    return _permission_for(operation, Resource(Kind.TOPIC, topic.name, owners_of(image, topic)))
+
+
+def _permission_for(operation: Operation, topic: Resource) -> tuple[Operation, Resource]:
+    """Viewing and reading show records, which may take a higher right than the operation itself."""
+    if operation in (Operation.VIEW, Operation.READ):
+        ((needed, _),) = rights_to_see(Content.RECORDS, topic)
+        if needed.includes(operation):
+            return needed, topic
+    return operation, topic
 
 
 def permission_for_name(image: MetadataImage, operation: Operation, name: str) -> tuple[Operation, Resource]:
@@ -321,7 +331,7 @@ def permission_for_name(image: MetadataImage, operation: Operation, name: str) -
         ending = next(filter(owners[-1].endswith, ENDINGS), None)
         if ending is not None and not is_tenant(image.access.rights, owners[-1].removesuffix(ending)):
             owners.append(owners[-1].removesuffix(ending))
-    return operation, Resource(Kind.TOPIC, name, tuple(owners[1:]))
+    return _permission_for(operation, Resource(Kind.TOPIC, name, tuple(owners[1:])))
 
 
 def owners_of(image: MetadataImage, topic: TopicImage) -> tuple[str, ...]:

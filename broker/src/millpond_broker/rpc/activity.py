@@ -12,10 +12,11 @@ import grpc
 from millpond.v1 import activity_pb2 as pb
 from millpond.wire.companions import PRIORITIES, companion
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.disclosure import Content
 from millpond_broker.core.activity.history import Series
 from millpond_broker.observe.metrics import OTHER_TOPICS
 from millpond_broker.rpc.calls import unary
-from millpond_broker.rpc.gate import sees_cluster, sees_group, sees_topic
+from millpond_broker.rpc.gate import sees, sees_cluster, sees_group, sees_topic
 from millpond_broker.rpc.names import INTERNAL
 from millpond_broker.serving.activity import RECENT_STEPS
 
@@ -45,8 +46,10 @@ class ActivityService:
             disk_free_bytes=self._broker.disk_free_bytes if sees_cluster() else None,
         )
         if request.with_queues:
-            sees = cache(lambda topic, group: sees_topic(topic) and sees_group(group))
-            queues, is_complete = await self._broker.queues().census.count(self._broker.metadata(), sees)
+            sees_queue = cache(lambda topic, group: sees_topic(topic) and sees_group(group))
+            queues, is_complete = await self._broker.queues().census.count(
+                self._broker.metadata(), sees_queue
+            )
             response.incomplete = not is_complete
             for (topic, group), its in queues.items():
                 added = response.of_queues.add(
@@ -64,8 +67,9 @@ class ActivityService:
                     oldest_ms=its.oldest_ms,
                     full=its.full,
                 )
-                for reason, count in its.reasons.most_common(REASONS_MAX):
-                    added.reasons[reason[:REASON_CHARACTERS_MAX]] += count
+                if its.reasons and sees(Content.FAILURE_TEXTS, topic, group):
+                    for reason, count in its.reasons.most_common(REASONS_MAX):
+                        added.reasons[reason[:REASON_CHARACTERS_MAX]] += count
         return response
 
     def _topics(self) -> Iterator[pb.TopicFigures]:

@@ -11,14 +11,14 @@ import grpc
 from millpond.v1 import admin_pb2
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.broker import Broker
-from millpond_broker.core.access.rules import Operation
+from millpond_broker.core.access.disclosure import OF_SETTINGS
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import SetBalancing
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
-from millpond_broker.core.queues.settings import DEFAULTS, shown_pairs
+from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, shown_pairs
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
-from millpond_broker.rpc.gate import meter, sees_cluster, sees_group, visible_metadata
+from millpond_broker.rpc.gate import meter, sees, sees_cluster, sees_group, visible_metadata
 from millpond_broker.serving.admin_replicas import LedPartition
 from millpond_broker.serving.docstrings import docstrings
 
@@ -201,7 +201,7 @@ class AdminService:
                 if sees_group(group)
             ],
             defaults=[
-                admin_pb2.QueueDefaults(pattern=pattern, settings=dict(shown_pairs(settings)))
+                admin_pb2.QueueDefaults(pattern=pattern, settings=_shown_settings(settings))
                 for pattern, settings in image.queue_defaults.items()
                 if sees_cluster()
             ],
@@ -232,10 +232,19 @@ class AdminService:
 
 
 def _queue_message(topic: TopicImage, group: str) -> admin_pb2.Queue:
-    settings = dict(shown_pairs(topic.queues.get(group, DEFAULTS)))  # the queue may have been deleted again
-    if not sees_group(group, Operation.ADMINISTER):
-        settings.pop("webhook", None)  # the addresses of many services are secrets
-    return admin_pb2.Queue(topic=topic.name, group=group, settings=settings)
+    stored = topic.queues.get(group, DEFAULTS)  # the queue may have been deleted again
+    return admin_pb2.Queue(topic=topic.name, group=group, settings=_shown_settings(stored, topic.name, group))
+
+
+def _shown_settings(
+    settings: QueueSettings, topic: str | None = None, group: str | None = None
+) -> dict[str, str]:
+    """Return what the caller may see of a queue's settings, or of the defaults for new queues."""
+    return {
+        key: text
+        for key, text in shown_pairs(settings)
+        if key not in OF_SETTINGS or sees(OF_SETTINGS[key], topic, group)
+    }
 
 
 def _voters_response(image: MetadataImage) -> admin_pb2.VotersResponse:

@@ -26,6 +26,7 @@ from millpond_broker.access.authorizer import (
 )
 from millpond_broker.access.context import RequestContext
 from millpond_broker.access.quotas import Meter
+from millpond_broker.core.access.disclosure import Content, rights_to_see
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource
 from millpond_broker.core.cluster.companions import owner_of
@@ -167,6 +168,14 @@ class Gate:
         asked = permission_for_name(self._broker.metadata(), Operation.DESCRIBE, name)
         return self.caller.decide(*asked).allowed
 
+    def sees(self, content: Content, topic: str | None, group: str | None) -> bool:
+        """Whether the caller may be shown this content of a queue, or else of the cluster."""
+        of_topic = CLUSTER
+        if topic is not None:
+            _, of_topic = permission_for_name(self._broker.metadata(), Operation.DESCRIBE, topic)
+        of_group = CLUSTER if group is None else Resource(Kind.GROUP, group)
+        return all(self.caller.decide(*right).allowed for right in rights_to_see(content, of_topic, of_group))
+
     def shown(self, response: Message) -> None:
         """Remove the tenant's prefix from the names in a response."""
         if self.caller.prefix:
@@ -279,16 +288,22 @@ def reading_paced() -> Callable[[], float] | None:
     return None if gate() is None else read_wait_seconds
 
 
+def sees(content: Content, topic: str | None = None, group: str | None = None) -> bool:
+    """Whether the caller may be shown this content of a queue, or else of the cluster."""
+    its = gate()
+    return its is None or its.sees(content, topic, group)
+
+
 def sees_cluster() -> bool:
     """Whether the caller may read the cluster's administrative information."""
     its = gate()
     return its is None or its.caller.decide(Operation.VIEW, CLUSTER).allowed
 
 
-def sees_group(group: str, operation: Operation = Operation.DESCRIBE) -> bool:
-    """Whether the caller may see this group, or perform another `operation` on it."""
+def sees_group(group: str) -> bool:
+    """Whether the caller may see this group."""
     its = gate()
-    return its is None or its.caller.decide(operation, Resource(Kind.GROUP, group)).allowed
+    return its is None or its.caller.decide(Operation.DESCRIBE, Resource(Kind.GROUP, group)).allowed
 
 
 def sees_topic(name: str) -> bool:

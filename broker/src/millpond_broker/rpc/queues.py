@@ -21,6 +21,7 @@ from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import Range
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.disclosure import Content
 from millpond_broker.core.queues.administration import Listed, State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.progress import Limit
@@ -45,6 +46,7 @@ from millpond_broker.rpc.gate import (
     may_dead_letter,
     read_wait_seconds,
     reading_paced,
+    sees,
     topics_admitted,
 )
 from millpond_broker.rpc.streams import Stream
@@ -142,6 +144,8 @@ class QueueService:
     async def _describe(self, request: pb.DescribeWorkRequest) -> pb.DescribeWorkResponse:
         end = request.end if request.HasField("end") else None
         found = await self._broker.queues().describe(_queue_of(request), end)
+        topic = self._broker.metadata().topics.get(request.topic_id)
+        shows_reasons = topic is not None and sees(Content.FAILURE_TEXTS, topic.name, request.group)
         return pb.DescribeWorkResponse(
             ready=found.ready,
             leased=found.leased,
@@ -150,7 +154,7 @@ class QueueService:
             expired=found.expired,
             oldest_offset=found.oldest_offset,
             workers=[_encode_worker(worker, leased, terms) for worker, leased, terms in found.workers],
-            reasons=found.reasons,
+            reasons=found.reasons if shows_reasons else None,
             settled=found.finished,
             full=found.is_full,
             begun=found.has_begun,

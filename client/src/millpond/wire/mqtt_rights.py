@@ -11,6 +11,8 @@ MESSAGES: Final = "mqtt.messages"
 """A right for this topic applies to all ordinary MQTT topics, since its holder could use it directly."""
 SESSIONS: Final = "mqtt.sessions"
 """Whoever may write to this topic is trusted as a gateway."""
+WEBHOOKS: Final = "mqtt.webhooks"
+"""This topic holds secrets, so it takes `administer` to see its records."""
 TOPICS: Final = (MESSAGES, SESSIONS, "mqtt.live", "mqtt.retained")
 NAME: Final = "{name}"
 """In a rule's filter, the name of the principal."""

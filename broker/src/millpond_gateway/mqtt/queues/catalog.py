@@ -1,7 +1,7 @@
 """The queues that were made over MQTT, and the ordinary topics that they bind.
 
 They are in a compacted topic, which every gateway follows. So all of them store what is published to a bound
-topic, from a moment after the binding was made.
+topic, from a moment after the binding was made. Many may read that topic, so `webhooks` keeps what is secret.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ import millpond
 from millpond.errors import Forbidden, InvalidRequest, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.names import parse_address, topic_of
-from millpond_gateway.mqtt.queues.settings import Settings, StoredSettings
+from millpond_gateway.mqtt.queues.settings import DEFAULTS, Settings, StoredSettings
+from millpond_gateway.mqtt.queues.webhooks import NO_WEBHOOK, Webhooks
 from millpond_gateway.mqtt.routing.filters import matches
 from millpond_gateway.shared.cluster import Cluster
 
@@ -43,6 +44,9 @@ class Catalog:
         self._table: millpond.Table[str, StoredSettings] | None = None
         """None until the table is read, and for good if this credential may not read it."""
         self._read = asyncio.Event()
+        self._webhooks = Webhooks(cluster)
+        self._has_exposed = asyncio.Event()
+        """Set when the table has a webhook in clear, as earlier gateways store it."""
         self._bound: tuple[tuple[str, str], ...] = ()
         """The bindings, as pairs of an MQTT topic filter and the topic of the queue that binds it."""
         self._known: dict[str, tuple[str, ...]] = {}
@@ -53,7 +57,7 @@ class Catalog:
         """The topics of queues, by the MQTT topics that they have chosen for their dead letters."""
 
     async def run(self) -> None:
-        """Open the table, and retry until the cluster answers."""
+        """Open the table, and retry until the cluster answers. Then keep secrets out of it."""
         while not self._read.is_set():
             try:
                 self._table = await self._open_table()
@@ -64,6 +68,30 @@ class Catalog:
                 continue
             self._follow_table()
             self._read.set()
+        with suppress(Forbidden):  # left to a client that has the rights
+            while True:
+                await self._has_exposed.wait()
+                self._has_exposed.clear()
+                try:
+                    await self._move_exposed_webhooks()
+                except Forbidden:
+                    raise
+                except MillpondError:
+                    self._has_exposed.set()
+                    await asyncio.sleep(RETRY_SECONDS)
+
+    async def _move_exposed_webhooks(self) -> None:
+        """Store settings again that have a webhook in clear, and remove the records that had it."""
+        for topic in self._exposed():
+            # The slow step comes first, so that the second overwrites no change that was made meanwhile.
+            if (found := self._settings.get(topic)) is not None and found.hidden != NO_WEBHOOK:
+                await self._webhooks.write(topic, found.hidden)
+                if self._settings.get(topic) == found:
+                    await self._store_sealed(topic, found)
+        await (await self._cluster.client()).admin.compact_topic(TOPIC)
+
+    def _exposed(self) -> list[str]:
+        return [topic for topic, settings in self._settings.items() if settings.hidden != NO_WEBHOOK]
 
     async def _open_table(self) -> millpond.Table[str, StoredSettings]:
         client = await self._cluster.client()
@@ -100,6 +128,8 @@ class Catalog:
                 (each, topic) for topic, settings in sorted(self._settings.items()) for each in settings.binds
             )
             self._known.clear()
+            if self._exposed():
+                self._has_exposed.set()
             self._dead_letters = {
                 settings.dead_letter_topic: topic
                 for topic, settings in self._settings.items()
@@ -125,6 +155,13 @@ class Catalog:
     def loaded_settings_of(self, topic: str) -> Settings | None:
         """The same as `settings_of`, for a caller that knows that the table has been read."""
         return self._settings.get(topic) or self._settings.get(FIRST_USE + topic)
+
+    async def unsealed(self, topic: str, settings: Settings) -> Settings:
+        """Return a queue's stored settings with its webhook. Raises Forbidden."""
+        if settings.hidden != NO_WEBHOOK or not settings.may_have_webhook:
+            return settings
+        webhook = await self._webhooks.read(topic)
+        return msgspec.structs.replace(settings, **msgspec.structs.asdict(webhook), digests={})
 
     async def owner_of_dead_letters(self, mqtt_topic: str) -> str | None:
         """Return the topic of the queue that has chosen this MQTT topic for its dead letters, or None."""
@@ -156,16 +193,25 @@ class Catalog:
         with suppress(Forbidden):  # its workers need no right to write here
             await self.record_first_use(f"{topic} {group}")  # no topic's name has a space
 
-    async def store(self, topic: str, settings: Settings) -> None:
-        """Store a queue's settings. On return they are durable, and this gateway applies their bindings."""
+    async def store(self, topic: str, settings: Settings, *, with_webhook: bool) -> None:
+        """Store a queue's settings. On return they are durable, and this gateway applies their bindings.
+        `with_webhook`: the settings' webhook, or their lack of one, replaces the stored one.
+        """
         await self.wait_until_loaded()
         if self._table is not None:
-            await self._table.set(topic, StoredSettings(**msgspec.structs.asdict(settings)))
-            self._follow_table()
+            had_webhook = self._settings.get(topic, DEFAULTS).may_have_webhook
+            if settings.hidden != NO_WEBHOOK or (with_webhook and had_webhook):
+                await self._webhooks.write(topic, settings.hidden)
+            await self._store_sealed(topic, settings)
         elif settings.binds or settings.dead_letter_topic or settings.batch:
             raise InvalidRequest(
                 reason=f"this client has no right to use topic {TOPIC}, which stores these settings"
             )
+
+    async def _store_sealed(self, topic: str, settings: Settings) -> None:
+        assert self._table is not None, "the caller has read it"
+        await self._table.set(topic, StoredSettings(**msgspec.structs.asdict(settings.sealed(topic))))
+        self._follow_table()
 
     # --- bindings -------------------------------------------------------------------------------------
 

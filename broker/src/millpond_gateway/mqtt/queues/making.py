@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, Final, Literal
@@ -24,6 +25,7 @@ from millpond_gateway.mqtt.queues.names import (
 from millpond_gateway.mqtt.queues.nested import flattened
 from millpond_gateway.mqtt.queues.settings import (
     DEFAULTS,
+    HIDDEN,
     SET_BY,
     Settings,
     parse_changes,
@@ -33,8 +35,8 @@ from millpond_gateway.mqtt.queues.settings import (
 from millpond_gateway.shared.cluster import Cluster
 
 Order = Literal["none", "key", "strict"]
-_HIDDEN: Final = ("webhook", "webhook_secret")
-"""Brokers hide these from those who may not change them, so only the stored ones can be compared."""
+
+_log: Final = logging.getLogger("millpond")
 
 
 class _Creation:
@@ -86,6 +88,12 @@ class QueueAdmin:
                 return found.settings.order
         if settings is None:
             await self._catalog.record_group(topic, group)
+        else:
+            try:
+                settings = await self._catalog.unsealed(topic, settings)
+            except Forbidden as error:
+                if settings.digests:
+                    _log.warning("the new group %s on %s gets no webhook: %s", group, topic, error)
         wanted = {} if settings is None else settings.for_new_group()
         try:
             try:
@@ -149,12 +157,11 @@ class QueueAdmin:
             except UnknownTopic:
                 await self._catalog.check_name_is_free(topic)
                 # Bindings are stored last, so that a queue that cannot be created binds nothing.
-                await self._catalog.store(
-                    topic, with_changes(settings, {"binds": (), "dead_letter_topic": None})
-                )
+                unbound = with_changes(settings, {"binds": (), "dead_letter_topic": None})
+                await self._catalog.store(topic, unbound, with_webhook=True)
                 await self._create_topic(topic, settings)
                 if settings.binds or settings.dead_letter_topic:
-                    await self._catalog.store(topic, settings)
+                    await self._catalog.store(topic, settings, with_webhook=False)
             making.count += 1
 
     async def configure(self, topic: str, changes: dict[str, Any]) -> None:
@@ -165,6 +172,13 @@ class QueueAdmin:
         changes = flattened(changes, before or DEFAULTS)
         if (name := changes.pop("name", None)) is not None and topic_of(parse_queue_name(str(name))) != topic:
             raise ValueError("name: a queue cannot be renamed")
+        if before is not None and not HIDDEN.isdisjoint(changes):
+            try:
+                before = await self._catalog.unsealed(topic, before)
+            except Forbidden:
+                if not all(before.has_sealed(topic, name, changes[name]) for name in HIDDEN & changes.keys()):
+                    raise
+                changes = {name: value for name, value in changes.items() if name not in HIDDEN}
         changes = _in_effect(groups, changes, before or DEFAULTS) | changes
         if before is None:  # the queue was not created over MQTT
             partitions = len((await admin.describe_topic(topic)).partitions)
@@ -176,7 +190,8 @@ class QueueAdmin:
         if changes.keys() & {"partitions", *SET_BY.values()}:
             await self._configure_topic(topic, settings, changes)
         wanted = {name: it for name, it in settings.group_settings().items() if name in touched_by(changes)}
-        same = {name for name in _HIDDEN if before and getattr(before, name) == getattr(settings, name)}
+        # Brokers hide these from those who may not change them, so only the stored ones can be compared.
+        same = {name for name in HIDDEN if before and getattr(before, name) == getattr(settings, name)}
         for found in groups:
             if differing := _differing(found, wanted):
                 with suppress(Forbidden) if differing <= same else nullcontext():
@@ -185,7 +200,7 @@ class QueueAdmin:
         if (new := msgspec.structs.asdict(settings)) != stored:
             is_same = stored is not None and stored | {"chosen": settings.chosen} == new
             with suppress(Forbidden) if is_same else nullcontext():
-                await self._catalog.store(topic, settings)
+                await self._catalog.store(topic, settings, with_webhook=not HIDDEN.isdisjoint(changes))
 
     async def _configure_topic(self, topic: str, settings: Settings, changes: dict[str, Any]) -> None:
         """Change only what was asked for: the topic may have settings that were not chosen here."""

@@ -73,7 +73,11 @@ class Report:
 
     async def _fetch_config(self) -> dict[str, object]:
         admin = (await self._cluster.client()).admin
-        groups = {found.group: found.settings.as_dict() for found in await admin.list_queues(self._topic)}
+        # The credential may be the gateway's, which is shown more than the subscribers may see.
+        groups = {
+            found.group: found.settings.as_dict() | {"webhook": None}
+            for found in await admin.list_queues(self._topic)
+        }
         settings = await self._catalog.settings_of(self._topic)
         return {
             "queue": self._queue,

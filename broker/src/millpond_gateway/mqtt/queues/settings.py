@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Annotated, Any, Final, Literal
@@ -11,6 +12,7 @@ import msgspec
 from millpond.admin.queues import new_webhook_secret
 from millpond.gateways import QUEUE_SETTINGS
 from millpond_gateway.mqtt.queues.names import QUEUE, Verb, is_queue_address, parse_address
+from millpond_gateway.mqtt.queues.webhooks import Webhook
 from millpond_gateway.mqtt.routing.filters import is_filter
 from millpond_gateway.shared.queue_settings import JSON_TYPES
 
@@ -22,7 +24,9 @@ HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
 """For each topic setting, the queue setting from which it is derived."""
-_OWN_FIELDS: Final = frozenset(("more", "chosen"))
+HIDDEN: Final = frozenset(Webhook.__struct_fields__)
+"""The settings that are stored apart from the others, and that no report shows."""
+_OWN_FIELDS: Final = frozenset(("more", "chosen", "digests"))
 _IMPLIED: Final = {"total_timeout": "retries", "backoff": "retries", "webhook": "webhook_secret"}
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
@@ -77,6 +81,29 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The settings of groups for which this gateway has no default of its own."""
     chosen: frozenset[str] = frozenset()
     """The settings of groups that a client has given. Earlier gateways do not store this."""
+    digests: dict[str, str] = {}
+    """Hashes of the HIDDEN settings. With them, a client that may not read those can still declare them."""
+
+    @property
+    def hidden(self) -> Webhook:
+        """The HIDDEN settings, as far as this object has them."""
+        return Webhook(self.webhook, self.webhook_secret)
+
+    @property
+    def may_have_webhook(self) -> bool:
+        """Whether a webhook may be stored apart. Earlier gateways drop `digests` when they store."""
+        return bool(self.digests) or not HIDDEN.isdisjoint(self.chosen)
+
+    def sealed(self, topic: str) -> Settings:
+        """Return a copy that has digests in place of the HIDDEN settings."""
+        values = msgspec.structs.asdict(self.hidden)
+        digests = {name: _digest(topic, value) for name, value in values.items() if value is not None}
+        return msgspec.structs.replace(self, **dict.fromkeys(HIDDEN), digests=self.digests | digests)
+
+    def has_sealed(self, topic: str, name: str, value: object) -> bool:
+        """Whether one of the HIDDEN settings has this value."""
+        digest = None if value is None else _digest(topic, str(value))
+        return self.sealed(topic).digests.get(name) == digest
 
     def group_settings(self) -> dict[str, Any]:
         """Return the settings for a group of workers, by their names in `admin.alter_queue`."""
@@ -93,7 +120,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def shown(self) -> dict[str, Any]:
         """Return what clients are told."""
         fields = {name: it for name, it in msgspec.structs.asdict(self).items() if name not in _OWN_FIELDS}
-        return fields | self.more | {"webhook_secret": None}
+        return fields | self.more | dict.fromkeys(HIDDEN)
 
     def retry_delays(self) -> list[float]:
         """Return the delays of the retries that fit into `total_timeout`."""
@@ -120,6 +147,11 @@ class StoredSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=
 
 DEFAULTS: Final = Settings()
 _More: Final = msgspec.defstruct("More", [(name, kind | None, None) for name, kind in JSON_TYPES.items()])
+
+
+def _digest(topic: str, value: str) -> str:
+    """Hash a value with its queue's topic, so that two queues do not show that they share it."""
+    return hashlib.sha256(f"{topic} {value}".encode()).hexdigest()
 
 
 def parse_changes(payload: bytes) -> dict[str, Any]:
