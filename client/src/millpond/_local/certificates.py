@@ -34,7 +34,13 @@ DAYS: Final = 365
 COMMON_NAME_CHARACTERS_MAX: Final = 64  # the limit of X.509
 THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
 """Names in every broker's certificate, so that commands on the broker's own machine can connect."""
+PRIVATE_DOMAINS: Final = ("localhost", "internal", "local", "home.arpa", "test", "example")
+"""Reserved domains, in which no public site can be."""
+NUMBER_MAX: Final = 99
+"""Beside a machine `b1`, an authority signs for `b0` to `b99`: a constraint cannot be a pattern."""
 
+_PUBLIC_SUFFIX: Final = re.compile(r"[a-z]{2,3}\.[a-z]{2}")
+"""Domains such as co.uk, in which anybody can register a name."""
 _CLOCK_SKEW: Final = dt.timedelta(hours=1)
 """How much the clocks of other machines may be behind."""
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_@][A-Za-z0-9_.@-]{0,199}")
@@ -54,25 +60,62 @@ class Issued(NamedTuple):
 class Authority:
     """A certificate authority whose files are in a directory. Both are created if they are missing.
 
+    A new one with `domains` signs only for these host names and the names below them.
+
     Raises InvalidConfig if its files are not valid or not complete, and OSError.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, domains: Sequence[str] = ()) -> None:
         self._directory = directory
         self.certificate: Final = directory / f"{CA}.crt"
         if not self.certificate.exists():
             directory.mkdir(parents=True, exist_ok=True)
-            self._create_authority()
+            self._write_authority(domains, dt.timedelta(days=CA_DAYS))
         self._own = _read_certificate(self.certificate)
         self._key = _read_key(directory / f"{CA}.key")
         if self._own.public_key() != self._key.public_key():
             raise InvalidConfig(key=str(self.certificate), reason=f"does not belong to {CA}.key beside it")
+
+    @property
+    def domains(self) -> tuple[str, ...]:
+        """The name constraints: the host names for which it signs, with all names below them. Empty: all."""
+        try:
+            found = self._own.extensions.get_extension_for_class(x509.NameConstraints).value
+        except x509.ExtensionNotFound:
+            return ()
+        return tuple(each.value for each in found.permitted_subtrees or () if isinstance(each, x509.DNSName))
+
+    def allow(self, domains: Sequence[str]) -> bool:
+        """Sign for these domains too. Return whether that has changed the authority's certificate. It keeps
+        its key and its end, so all that it has signed stays valid.
+        """
+        added = [domain for domain in domains if not self._signs_for(domain)]
+        if added:
+            left = self._own.not_valid_after_utc - dt.datetime.now(dt.UTC)
+            self._write_authority((*self.domains, *added), left)
+            self._own = _read_certificate(self.certificate)
+        return bool(added)
+
+    def check_names(self, names: Sequence[str]) -> None:
+        """Raise InvalidConfig if clients would refuse a certificate of this authority with these names."""
+        for name in names:
+            if isinstance(_alternative_name(name), x509.DNSName) and not self._signs_for(name):
+                reason = (
+                    "is outside of the names that the authority signs for; use an IP address or a name that"
+                    " ends in .internal, or first run: millpond init --renew --allow DOMAIN"
+                )
+                raise InvalidConfig(key=name, reason=reason)
+
+    def _signs_for(self, host: str) -> bool:
+        domains = self.domains
+        return not domains or any(f".{host.lower()}".endswith(f".{domain}") for domain in domains)
 
     def broker(self, names: Sequence[str], days: int = DAYS) -> Issued:
         """Make or renew the certificate of a broker with these host names and IP addresses. The first one is
         the name of its files.
         """
         names = tuple(dict.fromkeys((*names, *THIS_MACHINE)))
+        self.check_names(names)
         alternatives = x509.SubjectAlternativeName([_alternative_name(name) for name in names])
         # Brokers are also clients of each other.
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -83,18 +126,24 @@ class Authority:
         if not name.isprintable() or len(name) > COMMON_NAME_CHARACTERS_MAX:
             reason = f"{name!r} is not a name of up to {COMMON_NAME_CHARACTERS_MAX} characters"
             raise InvalidConfig(key="client", reason=reason)
+        if "." in name and _HOST.fullmatch(name):  # OpenSSL applies the constraints to such a common name
+            self.check_names([name])
         return self._issue((name,), [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
-    def _create_authority(self) -> None:
-        """Create the CA's files. The certificate is written last, so it never exists without its key."""
+    def _write_authority(self, domains: Sequence[str], life: dt.timedelta) -> None:
+        """Write the CA's files. The certificate is written last, so it never exists without its key."""
         path = self._directory / f"{CA}.key"
         key = _read_key(path) if path.exists() else _create_key_file(path)
         name = _x509_name("millpond private authority")
         builder = (
-            _certificate_builder(name, name, key, dt.timedelta(days=CA_DAYS))
+            _certificate_builder(name, name, key, life)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs=True), critical=True)
         )
+        if domains:
+            # Addresses stay free: gRPC's TLS library refuses every certificate under a constraint on them.
+            permitted = [x509.DNSName(domain) for domain in dict.fromkeys(domains)]
+            builder = builder.add_extension(x509.NameConstraints(permitted, None), critical=True)
         _write_certificate(self.certificate, builder.sign(key, hashes.SHA256()))
 
     def _issue(
@@ -128,6 +177,35 @@ class Authority:
         made = builder.sign(self._key, hashes.SHA256())
         _write_certificate(path, made)
         return Issued(path, key_path, names, made.not_valid_after_utc)
+
+
+def domains_for(names: Sequence[str]) -> list[str]:
+    """Return name constraints that admit these machines, and those that are likely to be added to them.
+    Raises InvalidConfig.
+    """
+    domains = list(PRIVATE_DOMAINS)
+    for name in names:
+        if not isinstance(_alternative_name(name), x509.DNSName):
+            continue
+        first, dot, parent = name.partition(".")
+        if first == "*" or ("." in parent and not _PUBLIC_SUFFIX.fullmatch(parent)):
+            domains.append(parent)
+            continue
+        domains.append(name)
+        stem = first.rstrip("0123456789")
+        if stem != first:
+            width = len(first) - len(stem)
+            domains += [f"{stem}{number:0{width}}{dot}{parent}" for number in range(NUMBER_MAX + 1)]
+    return domains
+
+
+def checked_domains(names: Sequence[str]) -> list[str]:
+    """Return domains that a user has typed, in lower case. Raises InvalidConfig."""
+    domains = [name.lower().removeprefix("*.") for name in names]
+    for domain in domains:
+        if not isinstance(_alternative_name(domain), x509.DNSName):
+            raise InvalidConfig(key=domain, reason="is an address, and those are always allowed")
+    return domains
 
 
 def _certificate_builder(

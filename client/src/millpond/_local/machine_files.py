@@ -4,6 +4,7 @@ them.
 
 from __future__ import annotations
 
+import hashlib
 import json
 from dataclasses import dataclass
 from typing import Final
@@ -61,6 +62,25 @@ def files_of(layout: Layout, machine: Machine) -> dict[str, str]:
         ),
         "install.sh": _INSTALL.replace("@PROGRAM@", layout.program).replace("@HOST@", machine.host),
     }
+
+
+def replacing_certificate(certificate: str, key: str) -> str:
+    """Return a script that replaces the installed certificate, if the machine has the key for it."""
+    key_hash = hashlib.sha256(key.encode()).hexdigest()
+    return f"""\
+set -eu
+cd "${{DESTDIR:-}}/etc/millpond"
+if [ "$(sha256sum < broker.key)" != "{key_hash}  -" ]; then
+    echo "$PWD belongs to another machine or cluster" >&2
+    exit 1
+fi
+cat > {CERTIFICATE}.new <<'END'
+{certificate.strip()}
+END
+chmod 644 {CERTIFICATE}.new
+sync {CERTIFICATE}.new
+mv {CERTIFICATE}.new {CERTIFICATE}
+"""
 
 
 def _settings(layout: Layout, machine: Machine) -> str:

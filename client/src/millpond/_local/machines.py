@@ -7,7 +7,7 @@ admin/ca.crt, token, env    what the administrator's commands need
 HOST/                       see `machine_files`
 
 A machine's folder can be written again from `admin/`. No file is ever replaced but a certificate, and the
-list of machines.
+list of machines. The authority signs only for names like those of the machines, since browsers trust it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import json
 import secrets
 import shlex
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -25,8 +26,8 @@ from typing import Final, NamedTuple
 
 from millpond import _system
 from millpond._local.atomic_file import sync_directory, write_whole
-from millpond._local.certificates import Authority, Issued
-from millpond._local.machine_files import CERTIFICATE, Layout, Machine, files_of
+from millpond._local.certificates import Authority, Issued, checked_domains, domains_for
+from millpond._local.machine_files import CERTIFICATE, Layout, Machine, files_of, replacing_certificate
 from millpond.wire.credentials import SECRET_BYTES, make_token
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.text_files import read_text
@@ -35,6 +36,9 @@ ADMIN: Final = "admin"
 RECORD: Final = "machines.json"
 PRIVATE_FILE: Final = 0o600
 PRIVATE_FOLDER: Final = 0o700
+INSTALL_SECONDS_MAX: Final = 60.0
+"""How long one machine may hold up the renewal of the others."""
+_AS_ROOT: Final = 'if [ "$(id -u)" = 0 ]; then sh -s; else sudo -n sh -s; fi'
 _UNREACHABLE: Final = ("0.0.0.0", "::")  # noqa: S104 - refused, not bound
 
 
@@ -46,10 +50,10 @@ class Written(NamedTuple):
 
 
 def create(
-    directory: Path, hosts: Sequence[str], *, port: int, program: str, days: int
+    directory: Path, hosts: Sequence[str], *, port: int, program: str, days: int, allowed: Sequence[str] = ()
 ) -> tuple[Layout, list[Written]]:
-    """Write the directory of a new cluster, whole or not at all. Each host is NAME[,NAME…]. Raises
-    InvalidConfig and OSError.
+    """Write the directory of a new cluster, whole or not at all. Each host is NAME[,NAME…]. `allowed` has
+    further domains for the authority. Raises InvalidConfig and OSError.
     """
     if directory.exists() or directory.is_symlink():
         reason = "exists already; use --add or --renew for that cluster, or choose another --directory"
@@ -63,7 +67,8 @@ def create(
         admin = draft / ADMIN
         for folder in (admin, admin / "certs"):
             folder.mkdir(PRIVATE_FOLDER)
-        authority = Authority(admin / "certs")
+        names = [name for machine in layout.machines for name in machine.names]
+        authority = Authority(admin / "certs", [*domains_for(names), *checked_domains(allowed)])
         token = f"{make_token('first', secrets.token_bytes(SECRET_BYTES))}\n"
         for name, text in (
             ("secret", f"{secrets.token_hex()}\n"),
@@ -113,6 +118,41 @@ def renew(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, 
         return layout, _write_machines(directory, layout, chosen, days)
 
 
+def allow(directory: Path, domains: Sequence[str]) -> Path | None:
+    """Let the authority sign for further domains. Return its certificate if that has changed, since brokers
+    and clients then need it. Raises InvalidConfig and OSError.
+    """
+    with _opened(directory) as layout:
+        authority = Authority(directory / ADMIN / "certs")
+        if not authority.allow(checked_domains(domains)):
+            return None
+        for folder in (ADMIN, *(machine.folder for machine in layout.machines)):
+            if (directory / folder).is_dir():
+                write_whole(directory / folder / "ca.crt", read_text(authority.certificate), PRIVATE_FILE)
+        return directory / ADMIN / "ca.crt"
+
+
+def install_certificate(written: Written) -> str | None:
+    """Replace the certificate on a machine over SSH, without any prompt. Return why that failed, or None.
+
+    Nothing else is changed or started there, and the key does not travel.
+    """
+    machine, issued = written
+    script = replacing_certificate(read_text(issued.certificate), read_text(issued.key))
+    command = ["ssh", "-o", "BatchMode=yes", "--", machine.host, _AS_ROOT]
+    try:
+        done = subprocess.run(  # noqa: S603 - the host is a checked name, and no local shell reads it
+            command, input=script, capture_output=True, text=True, timeout=INSTALL_SECONDS_MAX, check=False
+        )
+    except subprocess.TimeoutExpired:
+        return f"no answer within {INSTALL_SECONDS_MAX:g} s"
+    except OSError as error:
+        return f"ssh cannot be run: {error.strerror}"
+    if done.returncode == 0:
+        return None
+    return done.stderr.strip().rpartition("\n")[2] or f"ssh ended with status {done.returncode}"
+
+
 def _names_of(host: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name.strip().lower() for name in host.split(",")))
 
@@ -159,6 +199,7 @@ def _write_machines(directory: Path, layout: Layout, machines: Sequence[Machine]
     """The list is stored before the folders, so that no id is given twice, and `renew` can finish them."""
     admin = directory / ADMIN
     authority = Authority(admin / "certs")
+    authority.check_names([name for machine in machines for name in machine.names])
     written = [Written(machine, authority.broker(machine.names, days)) for machine in machines]
     write_whole(admin / RECORD, json.dumps(asdict(layout), indent=2) + "\n", PRIVATE_FILE)
     for machine, issued in written:

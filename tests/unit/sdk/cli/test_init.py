@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import ssl
 import stat
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from millpond._local.certificates import Authority
 from millpond.cli import main
 from millpond_broker.config import load
 
@@ -95,6 +99,9 @@ def test_an_added_machine_gets_the_next_id_and_the_same_voters() -> None:
         ("b1 b2 b3", "exists already"),
         ("--add B2", "is in the cluster already"),
         ("--add b4 --port 8000", "only for a new cluster"),
+        ("--add b4 --install", "only for --renew"),
+        ("--renew b1,bank.com", "outside of the names"),
+        ("--renew --allow 10.0.0.1", "always allowed"),
         ("--renew b9", "is none of the machines"),
         ("--renew --directory other", "is missing"),
         ("--directory other b1 b1", "is in the cluster already"),
@@ -156,3 +163,99 @@ def test_systemd_takes_the_units() -> None:
     assert [
         line for line in done.stderr.splitlines() if "millpond" in line and "world-inacc" not in line
     ] == []
+
+
+def domains(path: str = "admin/ca.crt") -> set[str]:
+    found = x509.load_pem_x509_certificate(files()[path]).extensions
+    constraints = found.get_extension_for_class(x509.NameConstraints)
+    assert constraints.critical
+    return {each.value for each in constraints.value.permitted_subtrees}
+
+
+@pytest.mark.parametrize(
+    ("first", "allowed", "refused"),
+    [
+        ("b1", "b99 10.1.2.3 fd00::7 any.internal", "b100"),
+        ("node01", "node02 node10", "bank.com"),
+        ("b1.prod.acme.com", "other.prod.acme.com", "www.acme.com"),
+        ("b1.acme.com", "other.acme.com", "notacme.com"),
+        ("q1.co.uk", "q2.co.uk", "bank.co.uk"),
+        ("acme.com", "b2.acme.com", "bank.com"),
+        ("10.0.0.1 --allow Acme.com", "b2.acme.com", "b2"),
+    ],
+)
+def test_only_machines_with_names_like_the_first_can_be_added(capsys, first, allowed, refused) -> None:
+    assert (init(first), init(f"--add {allowed}")) == (0, 0)
+    before = files()
+    assert init(f"--add 10.9.9.9 {refused}") == 1
+    assert "--allow" in capsys.readouterr().err
+    assert files() == before
+
+
+def test_clients_refuse_what_a_stolen_key_signs_for_other_sites(monkeypatch: pytest.MonkeyPatch) -> None:
+    def handshake(name: str) -> None:
+        issued = Authority(CLUSTER / "admin/certs").broker([name])
+        serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        serving.load_cert_chain(issued.certificate, issued.key)
+        trusting = ssl.create_default_context(cafile=CLUSTER / "admin/ca.crt")
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = trusting.wrap_bio(back, there, server_hostname=name)
+        for side in (client, serving.wrap_bio(there, back, server_side=True)):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+        client.do_handshake()
+
+    assert init("b1") == 0
+    monkeypatch.setattr(Authority, "check_names", lambda *_: None)
+    handshake("b2")
+    with pytest.raises(ssl.SSLCertVerificationError, match="permitted subtree"):
+        handshake("bank.com")
+
+
+def test_an_authority_is_widened_in_a_step_of_its_own_and_keeps_its_key(capsys) -> None:
+    assert init("b1") == 0
+    before = files()
+    assert init("--add q.acme.com --allow acme.com") == 2
+    assert init("--renew --allow acme.com") == 0
+    assert "Give it to all clients" in capsys.readouterr().err
+    assert "acme.com" in domains() == domains("b1/ca.crt") > {"b1", "b2"}
+    authority = x509.load_pem_x509_certificate(files()["admin/ca.crt"])
+    x509.load_pem_x509_certificate(before["b1/broker.crt"]).verify_directly_issued_by(authority)
+    assert init("--add q.acme.com") == 0
+
+
+def test_an_authority_without_constraints_stays_so() -> None:
+    assert init("b1") == 0
+    (CLUSTER / "admin/certs/ca.crt").unlink()
+    before = Authority(CLUSTER / "admin/certs").certificate.read_bytes()
+    assert (init("--renew --allow acme.com"), init("--add bank.com")) == (0, 0)
+    assert files()["admin/certs/ca.crt"] == before
+
+
+SSH = """#!/bin/sh
+[ "$2" = BatchMode=yes ] || exit 9
+[ -d "machines/$4" ] || { echo "no route to $4" >&2; exit 255; }
+DESTDIR="$PWD/machines/$4" exec sh -c "$5"
+"""
+"""In place of the network: each machine is a folder."""
+
+
+@pytest.mark.skipif(shutil.which("sha256sum") is None, reason="the machines run Linux")
+def test_a_renewal_installs_on_each_machine_that_it_reaches_and_fails_for_the_rest(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("bin").mkdir()
+    for name, text in (("ssh", SSH), ("sudo", '#!/bin/sh\nshift; exec "$@"\n')):
+        Path("bin", name).write_text(text)
+        Path("bin", name).chmod(0o700)
+    monkeypatch.setenv("PATH", f"{Path('bin').absolute()}:{os.environ['PATH']}")
+    assert init("b1 b2 b3") == 0
+    assert install("cluster/b3").returncode == 0
+    for host in ("b2", "b3"):  # b1 is down, and b2 has the files of another machine
+        shutil.copytree("root", f"machines/{host}")
+    before = files(Path("machines"))
+    assert init("--renew --install") == 1
+    assert re.search(r"on b1 \(no route to b1\), b2 \(.*another machine", capsys.readouterr().err)
+    assert files(Path("machines")) == before | {"b3/etc/millpond/broker.crt": files()["b3/broker.crt"]}
+    assert files(Path("machines")) != before
+    assert init("--renew b3 --install") == 0

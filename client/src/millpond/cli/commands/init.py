@@ -13,7 +13,7 @@ from click.core import ParameterSource
 
 from millpond._local.machine_files import GATEWAY, Layout
 from millpond.cli.app import Command
-from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, print_table
+from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, print_table, say
 from millpond.cli.texts import PORT_MAX
 
 if TYPE_CHECKING:
@@ -33,6 +33,16 @@ def _checked_program(_context: click.Context, _parameter: click.Parameter, path:
 @click.argument("hosts", nargs=-1, metavar="HOST...")
 @click.option("--add", is_flag=True, help="Add the machines to the cluster in the directory.")
 @click.option("--renew", is_flag=True, help="Renew the certificates of the machines, by default of all.")
+@click.option(
+    "--install", is_flag=True, help="With --renew: put them on the machines over SSH, without any prompt."
+)
+@click.option(
+    "--allow",
+    "allowed",
+    metavar="DOMAIN",
+    multiple=True,
+    help="Let the authority sign for this name and those below it, too. Can be repeated.",
+)
 @click.option(
     "--directory",
     metavar="DIR",
@@ -71,6 +81,8 @@ def command(
     *,
     add: bool,
     renew: bool,
+    install: bool,
+    allowed: tuple[str, ...],
     directory: Path,
     port: int,
     program: str,
@@ -84,23 +96,39 @@ def command(
     the key that signs certificates. Nothing is overwritten, except certificates by --renew.
 
     HOST is the name or address by which clients and brokers reach a machine. Further names for its
-    certificate may follow after commas.
+    certificate may follow after commas. The authority signs only for addresses, private domains such as
+    .internal, and names like those of the first machines: b4 beside b1, or any in the domain of
+    b1.example.com.
 
     Examples:
       millpond init b1 b2 b3
       millpond init b1.example.com,10.0.0.1 b2.example.com,10.0.0.2 b3.example.com,10.0.0.3
       millpond init --add b4
-      millpond init --renew
+      millpond init --renew --install
     """
     _check_usage(hosts, add=add, renew=renew)
+    if install and not renew:
+        raise click.UsageError("--install is only for --renew")
+    if allowed and (add or (renew and hosts)):
+        # A certificate with the new name would be refused by all who still have the old ca.crt.
+        raise click.UsageError("first run: millpond init --renew --allow DOMAIN, and hand out the new ca.crt")
     from millpond._local import machines  # noqa: PLC0415 - help needs none of it
 
+    if renew and allowed and (changed := machines.allow(directory, allowed)):
+        say(f"{changed} has changed. Give it to all clients, and copy it to /etc/millpond on each machine,")
+        say("before you use one of the new names.")
     if add or renew:
         layout, written = (machines.add if add else machines.renew)(directory, hosts, days=days)
     else:
-        layout, written = machines.create(directory, hosts, port=port, program=program, days=days)
+        layout, written = machines.create(
+            directory, hosts, port=port, program=program, days=days, allowed=allowed
+        )
     _print_machines(directory, layout, written, output)
-    if output == "table":
+    if install:
+        failures = {each.machine.host: machines.install_certificate(each) for each in written}
+        if failed := [f"{host} ({why})" for host, why in failures.items() if why is not None]:
+            raise click.ClickException(f"the certificate was not installed on {', '.join(failed)}")
+    elif output == "table":
         _print_next_steps(directory, layout, written, add=add, renew=renew)
 
 
