@@ -137,8 +137,25 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook_url: docs/operate/runbook.md#brokers-and-replicas
-          summary: The certificate of {{ $labels.instance }} expires within two weeks, has expired, or cannot be replaced
+          summary: The certificate of {{ $labels.instance }} expires soon, has expired, or cannot be replaced
           description: Its log and /readyz name the file and the reason. Once it has expired, no client connects.
+
+      - alert: MillpondTokenExpires
+        expr: max by (job) (millpond_trouble{kind="token_expires"}) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#what-runs-out-or-expires
+          summary: Tokens expire within two weeks
+          description: Programs that still use them are then locked out. `millpond token list` has the dates.
+
+      - alert: MillpondLimitNear
+        expr: max by (job) (millpond_trouble{kind="limit_near"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#what-runs-out-or-expires
+          summary: A quota, or a limit of the cluster, is used to 80 % or more
+          description: At the limit, what would add to it is refused. `millpond cluster status` names it.
 
       - alert: MillpondSyncFailures
         expr: increase(millpond_sync_failures_total[10m]) > 0

@@ -31,10 +31,13 @@ from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests,
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
+from millpond_broker.core.cluster.outlook import Use, ending_tokens, near_limits, uses_of_access
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
+from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.core.metadata.incarnations import new_incarnation
+from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.groups.member_stream import MemberStream
@@ -264,7 +267,7 @@ class Broker:
                 tasks.create_task(parts.controller.run(), name="controller"),
                 tasks.create_task(parts.features.run(), name="features"),
                 tasks.create_task(member.heartbeats.run(), name="heartbeats"),
-                tasks.create_task(chore(self._clock, lambda: self._upkeep(partitions)), name="upkeep"),
+                tasks.create_task(chore(self._clock, lambda: self._upkeep(parts)), name="upkeep"),
                 tasks.create_task(self._check_for_trouble(partitions), name="troubles"),
                 tasks.create_task(parts.disks.run(), name="slow disks"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
@@ -421,13 +424,32 @@ class Broker:
             run_blocking=self._disk.run,
         )
 
-    async def _upkeep(self, partitions: ReplicaManager) -> None:
+    async def _upkeep(self, parts: _Parts) -> None:
         while True:
             await asyncio.sleep(self.options.upkeep_seconds)
             assert self._features is not None, "it runs beside them"
-            await partitions.upkeep(self._features.queues.backlogs.is_needed)
+            if self.phase is Phase.RUNNING:
+                self._look_ahead(parts)
+            await parts.partitions.upkeep(self._features.queues.backlogs.is_needed)
             if self.access.is_required and self.phase is Phase.RUNNING:
                 self.quotas.warn_near_limits(self.metadata())
+
+    def _look_ahead(self, parts: _Parts) -> None:
+        """Announce what runs out or expires. What concerns the whole cluster is left to the controller."""
+        metadata = parts.membership.metadata
+        image = metadata.image
+        now_ms = self._clock.now_ms()
+        uses = [Use("replicas that ulimit -n allows", len(parts.partitions), self._files.logs_max)]
+        uses += parts.features.keys.uses()
+        if self.access.is_required:
+            uses += self.quotas.uses(image)
+        ending = ""
+        if parts.controller.is_controller:
+            uses.append(Use("limits.partitions_max", tally(image).partitions, self.options.partitions_max))
+            uses += [metadata.room.use(image), *uses_of_access(image, now_ms)]
+            ending = ending_tokens(image.access.tokens.values(), now_ms)
+        self.troubles.announce(TroubleKind.LIMIT_NEAR, near_limits(uses))
+        self.troubles.announce(TroubleKind.TOKEN_EXPIRES, ending)
 
     async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
         while True:

@@ -31,8 +31,11 @@ _log: Final = logging.getLogger(__name__)
 
 POLL_SECONDS: Final = 2.0
 """How soon a changed file is noticed."""
-WARN_SECONDS: Final = 14 * 86_400.0
+WARN_SECONDS: Final = 30 * 86_400.0
 """How long before it expires a certificate is reported."""
+SHORT_WARN_SECONDS: Final = 14 * 86_400.0
+SHORT_LIFE_SECONDS: Final = 180 * 86_400.0
+"""Certificates with a shorter life are reported later, since programs renew those in their last third."""
 FILE_BYTES_MAX: Final = 4 << 20
 """Larger files are refused: they are not certificates."""
 
@@ -59,6 +62,12 @@ class Validity(NamedTuple):
     what: str
     valid_from: float
     expires_at: float
+
+    @property
+    def warn_at(self) -> float:
+        """From when its end is announced."""
+        is_short = self.expires_at - self.valid_from < SHORT_LIFE_SECONDS
+        return self.expires_at - (SHORT_WARN_SECONDS if is_short else WARN_SECONDS)
 
 
 class Certificate(NamedTuple):
@@ -173,9 +182,10 @@ class CertificateFiles:
         # An expired client authority beside a valid one is a leftover of a rotation, and is ignored.
         client_authorities = [each for each in self.current.client_authorities if now < each.expires_at]
         watched = (*self.current.path, *(client_authorities or self.current.client_authorities))
-        what, _, expires_at = min(watched, key=lambda each: each.expires_at)
-        if expires_at - now > WARN_SECONDS:
+        ending = [each for each in watched if now >= each.warn_at]
+        if not ending:
             return None
+        what, _, expires_at = min(ending, key=lambda each: each.expires_at)
         verb = "expires" if now < expires_at else "has expired"
         return f"{what} {verb} on {_iso_date(expires_at)}; replace it"
 

@@ -15,9 +15,10 @@ from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import QuotaExceeded
-from millpond_broker.core.access.limits import WARNING
+from millpond_broker.core.access.limits import LIMITS, WARNING
 from millpond_broker.core.access.pace import Pace
 from millpond_broker.core.access.rules import TENANT, Rights, prefix_of
+from millpond_broker.core.cluster.outlook import Use
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -255,6 +256,12 @@ class Quotas:
                 yield LimitUsage(subject, limit, used, maximum, throttled_ms)
 
     # --- for administrators -----------------------------------------------------------------------------
+
+    def uses(self, image: MetadataImage) -> Iterator[Use]:
+        """Yield the use of the quotas at which requests are refused. Rates only delay them."""
+        for subject, limit, used, maximum, _ in self.usage(image):
+            if not LIMITS[limit].is_rate:
+                yield Use(f"quota {limit} of {subject}", used, maximum)
 
     def warn_near_limits(self, image: MetadataImage) -> None:
         """Warn about limits that are nearly reached. Call this periodically."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.core.cluster.outlook import Use
 from millpond_broker.core.keys.ages import Arrivals
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.observe.logs import event
@@ -100,6 +101,13 @@ class Keys:
         if has_more:
             await asyncio.sleep(0)
         return has_more
+
+    def uses(self) -> Iterator[Use]:
+        """Yield how full each index is."""
+        for partition, keys in self._led.items():
+            if not keys.has_ended and (rules := partition.options.keys) is not None:
+                topic, number = partition.name
+                yield Use(f"keys_max of {topic}-{number}", keys.index.weight, rules.keys_max)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics that are computed when they are scraped."""

@@ -77,7 +77,7 @@ class Metadata:
         # results, so none may be further than that behind the latest.
         self._in_flight: dict[int, None] = {}
         self._next_sequence = 1
-        self._room = MetadataRoom()
+        self.room: Final = MetadataRoom()
         # Each event is used once: it is set by the next change and then replaced.
         self._changed = asyncio.Event()
         self._end = log.subscribe(self._on_new_image)
@@ -139,7 +139,7 @@ class Metadata:
 
     async def propose(self, command: Command, timeout: float = PROPOSE_SECONDS_MAX) -> object:
         """Apply a command exactly once, retrying across changes of leader. See `Proposing.propose`."""
-        with self._room.held_for(command, self.image):
+        with self.room.held_for(command, self.image):
             return await self._propose(command, timeout)
 
     async def _propose(self, command: Command, timeout: float) -> object:

@@ -13,6 +13,7 @@ from typing import Final
 
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidRequest
+from millpond_broker.core.cluster.outlook import Use
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     AddPartitions,
@@ -55,6 +56,10 @@ class MetadataRoom:
             yield
         finally:
             self._proposed_bytes -= size
+
+    def use(self, image: MetadataImage) -> Use:
+        """Return how much of their room the topics take."""
+        return Use("bytes of metadata", self._measure(image), TOPICS_BYTES_MAX)
 
     def _measure(self, image: MetadataImage) -> int:
         before, self._sizes = self._sizes, {}

@@ -35,6 +35,8 @@ FEW_LOOKS_MIN: Final = 3
 moment when brokers stop or leaders change."""
 DOUBT_LOOKS: Final = 3600
 """For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
+_WARNINGS: Final = (TroubleKind.ELECTION_IN_DOUBT, TroubleKind.TOKEN_EXPIRES, TroubleKind.LIMIT_NEAR)
+"""The kinds that are not logged as errors, since nothing is known to have failed."""
 
 
 class Troubles:
@@ -131,6 +133,13 @@ class Troubles:
         else:
             self.clear(TroubleKind.CLOCK)
 
+    def announce(self, kind: TroubleKind, reason: str) -> None:
+        """Report a problem of the whole broker, or clear it if the reason is empty."""
+        if reason:
+            self.report(kind, reason=reason)
+        else:
+            self.clear(kind)
+
     def gauges(self) -> Iterator[Gauge]:
         """Yield 1 for each kind of problem that exists, and 0 for all others."""
         kinds = {trouble.kind for trouble in self._current}
@@ -142,7 +151,7 @@ class Troubles:
         was, now = ({trouble.kind for trouble in troubles} for troubles in (before, self._current))
         for trouble in self._current:
             if trouble.kind not in was:
-                level = logging.WARNING if trouble.kind is TroubleKind.ELECTION_IN_DOUBT else logging.ERROR
+                level = logging.WARNING if trouble.kind in _WARNINGS else logging.ERROR
                 event(_log, level, "trouble", kind=trouble.kind.value, reason=trouble.text)
         for trouble in before:
             if trouble.kind not in now:

@@ -18,6 +18,9 @@ LATE_SECONDS: Final = 60.0
 """How long a group may be behind, a scheduled message overdue, or a message without a worker."""
 SLOW_SECONDS: Final = 300.0
 """How long a message may wait in a queue that has workers."""
+ALIKE_MAX: Final = 3
+"""How many findings of one kind are listed one by one. More are folded into one."""
+_MILD_TROUBLES: Final = ("election_in_doubt", "token_expires", "limit_near")
 
 Severity = Literal["critical", "warning"]
 Kind = Literal[
@@ -53,6 +56,7 @@ _EFFECTS: Final[dict[Kind, str]] = {
 class Finding(msgspec.Struct):
     """Something that needs attention. `cause` says more, and may be empty. `topic`, `group`, `app` and
     `broker` say where it is, `trouble` what kind a broker reports, and `effects` what follows from it.
+    One that sums up many of its kind has those in `effects`.
     """
 
     kind: Kind
@@ -98,7 +102,9 @@ def rank_of(finding: Finding) -> tuple[str, int, str, str, str]:
 
 
 def folded(found: list[Finding], figures: Figures) -> list[Finding]:
-    """Move what brokers that are down explain into the `effects` of the first of them."""
+    """Move what brokers that are down explain into the `effects` of the first of them. Of the rest,
+    sum up those of which there are many alike.
+    """
     down = {each.broker: each for each in found if each.kind == "broker_down" and each.broker is not None}
     lacking = {topic.name: set(topic.lacking) for topic in figures.topics}
     short = [lacking[topic.name] for topic in figures.topics if topic.under_min_insync]
@@ -121,7 +127,20 @@ def folded(found: list[Finding], figures: Figures) -> list[Finding]:
     for finding in down.values():
         if finding.effects:
             finding.cause = _cost_of(finding, is_alone=is_alone)
-    return rest
+    return list(_summed_up(rest))
+
+
+def _summed_up(found: list[Finding]) -> Iterator[Finding]:
+    alike: dict[tuple[Kind, Severity, str | None], list[Finding]] = {}
+    for finding in found:
+        alike.setdefault((finding.kind, finding.severity, finding.trouble), []).append(finding)
+    for (kind, severity, trouble), its in alike.items():
+        if len(its) <= ALIKE_MAX or kind == "broker_down":  # each of those has effects of its own
+            yield from its
+            continue
+        text = f"{its[0].text} There are {len(its) - 1:,} more like this."
+        count = sum(each.count for each in its)
+        yield Finding(kind, severity, text, its[0].cause, count, trouble=trouble, effects=its)
 
 
 def _cost_of(broker: Finding, *, is_alone: bool) -> str:
@@ -153,7 +172,7 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
             text = f"Broker {broker.id} reports a problem: {each.kind.replace('_', ' ')}."
             yield Finding(
                 "broker_trouble",
-                "warning" if each.kind == "election_in_doubt" else "critical",
+                "warning" if each.kind in _MILD_TROUBLES else "critical",
                 text,
                 each.text,
                 each.partitions,

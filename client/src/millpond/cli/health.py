@@ -442,14 +442,29 @@ _TROUBLE_TEXTS: Final = {
     ),
     "certificate": (
         "whose certificate has to be replaced",
-        "replace its file (millpond cert); brokers notice that by themselves",
+        "renew it (millpond init --renew --install, or millpond cert); brokers notice that by themselves",
+    ),
+    "token_expires": (
+        "warning of tokens that expire",
+        "find them (millpond token list{b}), hand out new ones, and revoke the old ones",
+    ),
+    "limit_near": (
+        "near a limit",
+        'delete what is not used, or raise the limit; see "What runs out or expires" in the runbook',
     ),
 }
 """The troubles that brokers report about themselves, by kind: in words, and what to do."""
 _DUPLICATE_TROUBLE: Final = "too_few_in_sync"
 """A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
-_POSSIBLY_HARMLESS_TROUBLES: Final = ("address_unreachable", "election_in_doubt")
-"""Clients may use another route than the broker itself, and a leader in doubt may have all records."""
+_POSSIBLY_HARMLESS_TROUBLES: Final = (
+    "address_unreachable",
+    "election_in_doubt",
+    "token_expires",
+    "limit_near",
+)
+"""Clients may use another route than the broker itself, and a leader in doubt may have all records. The
+others announce what has not happened yet.
+"""
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
 """Behind mapped ports every broker reports this, and only the rest differs."""
 

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 from millpond._local.certificates import Authority
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.access import certificates
-from millpond_broker.access.certificates import WARN_SECONDS, CertificateFiles, TlsFiles
+from millpond_broker.access.certificates import CertificateFiles, TlsFiles
 from millpond_broker.rpc.encryption import try_handshake
 from tests.unit.broker.access.authorities import install, made, store
 
@@ -143,11 +143,13 @@ def test_a_broker_survives_whatever_a_file_has_in_it(issued, monkeypatch):
     assert files.current is before
 
 
-def test_a_certificate_is_reported_two_weeks_before_it_expires(issued):
-    files = files_of(issued)
+@pytest.mark.parametrize(("days", "warn_days"), [(365, 30), (90, 14)])
+def test_a_certificate_is_reported_weeks_before_it_expires(authority, days, warn_days):
+    files = files_of(authority.broker(["b1"], days))
+    warn_seconds = warn_days * 86_400
     expires = files.current.expires_at
-    assert files.problem(expires - WARN_SECONDS - 60) is None
-    assert "b1.crt expires on" in files.problem(expires - WARN_SECONDS + 60)
+    assert files.problem(expires - warn_seconds - 60) is None
+    assert "b1.crt expires on" in files.problem(expires - warn_seconds + 60)
     assert "b1.crt has expired on" in files.problem(expires + 60)
 
 

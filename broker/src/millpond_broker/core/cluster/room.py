@@ -21,6 +21,8 @@ LASTING: Final = frozenset(
         TroubleKind.TOO_FEW_IN_SYNC,
         TroubleKind.ADDRESS_UNREACHABLE,
         TroubleKind.CERTIFICATE,
+        TroubleKind.TOKEN_EXPIRES,
+        TroubleKind.LIMIT_NEAR,
     }
 )
 """The troubles during which balancing goes on: it mends them, or they only wait for an administrator."""

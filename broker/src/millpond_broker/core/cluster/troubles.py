@@ -34,6 +34,8 @@ class TroubleKind(enum.StrEnum):
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
+    TOKEN_EXPIRES = "token_expires"  # noqa: S105 - a label
+    LIMIT_NEAR = "limit_near"
 
 
 class Problem(NamedTuple):
@@ -70,6 +72,8 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",
+        TroubleKind.TOKEN_EXPIRES: "programs will soon be locked out",
+        TroubleKind.LIMIT_NEAR: "a limit is nearly or fully used",
     }
 )
 assert set(_DESCRIPTIONS) == set(TroubleKind), "every kind has its words"

@@ -51,7 +51,7 @@ def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[Met
     }
     tokens[command.token_id] = Token(command.name, command.token_hash, command.created_ms, command.expires_ms)
     ended = [(its.expires_ms, key) for key, its in tokens.items() if _is_expired_at(its, command.created_ms)]
-    most = _credentials_max(image)
+    most = credentials_max(image)
     for _, key in sorted(ended)[: max(0, len(tokens) - most)]:
         del tokens[key]  # no room to keep this expired token
     _require(len(tokens) <= most, f"the cluster has {most} tokens, the most allowed")
@@ -82,7 +82,7 @@ def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[Metad
         f"a password has up to {OTHER_KEYS_MAX} other pairs of keys, of SHA-256 or SHA-512",
     )
     users = {**image.access.users, command.name: User(verifier, command.other_keys)}
-    most = _credentials_max(image)
+    most = credentials_max(image)
     _require(len(users) <= most, f"the cluster has {most} users, the most allowed")
     return _with_access(image, users=users), Applied()
 
@@ -101,7 +101,8 @@ def with_withdrawal_recorded(image: MetadataImage) -> MetadataImage:
     return replace(image, access=replace(image.access, has_withdrawals=True))
 
 
-def _credentials_max(image: MetadataImage) -> int:
+def credentials_max(image: MetadataImage) -> int:
+    """Return how many tokens, and how many users, the cluster may have."""
     return TOKENS_MAX if image.feature_level >= DEVICES_LEVEL else min(TOKENS_MAX, OLDER_TOKENS_MAX)
 
 

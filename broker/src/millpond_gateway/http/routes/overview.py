@@ -21,7 +21,9 @@ class Findings(msgspec.Struct, kw_only=True):
 
 
 class FindingListing(Listing, kw_only=True, forbid_unknown_fields=True):
-    """Which findings. With `fold`, what follows from a broker that is down is among its `effects`."""
+    """Which findings. With `fold`, what follows from a broker that is down is among its `effects`, and many
+    findings of one kind are the `effects` of one.
+    """
 
     fold: bool = False
 

@@ -19,7 +19,7 @@ function causeOf({ kind, topic, group, app, broker }) {
 
 const Severity = ({ item }) => html`<${Badge} tone=${item.severity === "critical" ? "bad" : "warn"}>${item.severity}<//>`;
 const Text = ({ item }) => (causeOf(item) ? html`<a href=${causeOf(item)}>${item.text}</a>` : item.text);
-const keyOf = (item) => JSON.stringify([item.kind, item.topic, item.group, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause]);
+const keyOf = (item) => JSON.stringify([item.kind, item.severity, item.topic, item.group, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause]);
 
 const Findings = ({ items }) => html`
   <ul class="attention">
@@ -29,8 +29,9 @@ const Findings = ({ items }) => html`
       </div></li>`)}
   </ul>`;
 
-const Effects = ({ item: { effects } }) => effects.length > 0 && html`
-  <details class="more"><summary>${plural(effects.length, "warning follows", "warnings follow")} from this</summary><${Findings} items=${effects} /></details>`;
+const headingOf = (kind, { length }) => kind === "broker_down" ? `${plural(length, "warning follows", "warnings follow")} from this` : `All ${count(length)}`;
+const Effects = ({ item: { kind, effects } }) => effects.length > 0 && html`
+  <details class="more"><summary>${headingOf(kind, effects)}</summary><${Findings} items=${effects} /></details>`;
 
 const ATTENTION = [
   { label: "Severity", cell: (item) => html`<${Severity} item=${item} />` },

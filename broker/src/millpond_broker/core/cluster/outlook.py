@@ -1,0 +1,70 @@
+"""What will stop a cluster's users if nobody acts: limits that are nearly used, and tokens that expire.
+
+Each kind is summed up in one line, however many there are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from millpond_broker.core.access.changes import RULES_MAX
+from millpond_broker.core.access.credentials import Token
+from millpond_broker.core.access.limits import WARNING
+from millpond_broker.core.cluster.troubles import NAMED_MAX
+from millpond_broker.core.metadata.credentials import credentials_max
+from millpond_broker.core.metadata.image import MetadataImage
+
+DAY_MS: Final = 86_400_000
+TOKEN_WARN_MS: Final = 14 * DAY_MS
+"""How long before its end a token is announced, but only in the last quarter of its life."""
+TOKEN_LIFE_MS_MIN: Final = 7 * DAY_MS
+"""A token with a shorter life is meant to end, or is replaced by a program."""
+
+
+class Use(NamedTuple):
+    """How much of a limit is used. `what` names the limit for operators."""
+
+    what: str
+    used: int
+    maximum: int
+
+
+def uses_of_access(image: MetadataImage, now_ms: int) -> Iterator[Use]:
+    """Yield the use of the limits on tokens, users and rules. Expired tokens give way to new ones."""
+    access = image.access
+    valid = sum(token.expires_ms is None or now_ms < token.expires_ms for token in access.tokens.values())
+    yield Use("tokens", valid, credentials_max(image))
+    yield Use("users", len(access.users), credentials_max(image))
+    yield Use("rules", len(access.rights.rules), RULES_MAX)
+
+
+def near_limits(uses: Iterable[Use]) -> str:
+    """Describe the limits that are nearly used, the fullest first. Return "" if there is none."""
+    near = [each for each in uses if each.maximum > 0 and each.used >= WARNING * each.maximum]
+    near.sort(key=lambda each: (-each.used / each.maximum, each.what))
+    named = [f"{each.what} ({each.used:,} of {each.maximum:,})" for each in near[:NAMED_MAX]]
+    more = f" and {len(near) - NAMED_MAX:,} more" if len(near) > NAMED_MAX else ""
+    return ", ".join(named) + more
+
+
+def ending_tokens(tokens: Iterable[Token], now_ms: int) -> str:
+    """Describe the tokens that expire soon, or return "". It names none: only administrators list tokens."""
+    left_ms = [left for token in tokens if (left := _announced_ms(token, now_ms)) is not None]
+    if not left_ms:
+        return ""
+    days = -(-min(left_ms) // DAY_MS)
+    within = "within a day" if days == 1 else f"within {days} days"
+    if len(left_ms) == 1:
+        return f"a token expires {within}"
+    return f"{len(left_ms):,} tokens expire soon, the first {within}"
+
+
+def _announced_ms(token: Token, now_ms: int) -> int | None:
+    """Return the time that a token has left, if its end is to be announced now."""
+    if token.expires_ms is None:
+        return None
+    life_ms = token.expires_ms - token.created_ms
+    left_ms = token.expires_ms - now_ms
+    is_near = 0 < left_ms <= min(TOKEN_WARN_MS, life_ms // 4)
+    return left_ms if is_near and life_ms >= TOKEN_LIFE_MS_MIN else None
