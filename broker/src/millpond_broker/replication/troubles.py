@@ -38,7 +38,14 @@ FEW_LOOKS_MIN: Final = 3
 moment when brokers stop or leaders change."""
 DOUBT_LOOKS: Final = 3600
 """For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
-_WARNINGS: Final = (TroubleKind.ELECTION_IN_DOUBT, TroubleKind.DISK_LOW)
+_WARNINGS: Final = (
+    TroubleKind.ELECTION_IN_DOUBT,
+    TroubleKind.DISK_LOW,
+    TroubleKind.QUEUE_UNATTENDED,
+    TroubleKind.TOKEN_EXPIRES,
+    TroubleKind.LIMIT_NEAR,
+)
+"""The kinds that are not logged as errors, since nothing is known to have failed."""
 
 
 class Troubles:
@@ -150,6 +157,13 @@ class Troubles:
             self.report(TroubleKind.CLOCK, reason=reason)
         else:
             self.clear(TroubleKind.CLOCK)
+
+    def announce(self, kind: TroubleKind, reason: str) -> None:
+        """Report a problem of the whole broker, or clear it if the reason is empty."""
+        if reason:
+            self.report(kind, reason=reason)
+        else:
+            self.clear(kind)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield 1 for each kind of problem that exists, and 0 for all others."""

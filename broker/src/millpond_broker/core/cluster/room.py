@@ -23,6 +23,8 @@ LASTING: Final = frozenset(
         TroubleKind.CERTIFICATE,
         TroubleKind.DISK_LOW,
         TroubleKind.QUEUE_UNATTENDED,
+        TroubleKind.TOKEN_EXPIRES,
+        TroubleKind.LIMIT_NEAR,
     }
 )
 """The troubles during which balancing goes on: it mends them, or they only wait for an administrator."""

@@ -37,6 +37,8 @@ class TroubleKind(enum.StrEnum):
     CERTIFICATE = "certificate"
     DISK_LOW = "disk_low"
     QUEUE_UNATTENDED = "queue_unattended"
+    TOKEN_EXPIRES = "token_expires"  # noqa: S105 - a label
+    LIMIT_NEAR = "limit_near"
 
 
 class Problem(NamedTuple):
@@ -76,6 +78,8 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",
         TroubleKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
+        TroubleKind.TOKEN_EXPIRES: "programs will soon be locked out",
+        TroubleKind.LIMIT_NEAR: "a limit is nearly or fully used",
     }
 )
 assert set(_DESCRIPTIONS) == set(TroubleKind), "every kind has its words"
