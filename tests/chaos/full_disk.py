@@ -26,7 +26,10 @@ from tests.integration.tasks.conftest import working
 from tests.support.moved_clocks import MovedClocks
 
 JOB_BYTES = 50_000
-STALL_SECONDS = 60
+QUIET_SECONDS = 30
+EXPIRY = timedelta(hours=2)
+"""A done job is remembered for an hour at least."""
+EXPIRIES_MAX = 6
 DIRECTORY = "FULL_DISK_DIRECTORY"
 
 
@@ -45,7 +48,8 @@ class Shop:
 
     def __init__(self, **where):
         self.app = App("shop", timeout=3, **where)
-        self.accepted, self.done, self._numbers = set(), set(), count()
+        self.accepted, self.begun, self.done = set(), set(), set()
+        self._numbers = count()
 
         @self.app.task(name="receipt", keep=1)
         def receipt(number: int) -> None:
@@ -54,6 +58,7 @@ class Shop:
         @self.app.task(name="order", keep=1, retries=[1] * 100)
         def order(number: int, text: str) -> None:
             receipt.enqueue(number)
+            self.begun.add(number)
 
         self._order = order
 
@@ -70,20 +75,32 @@ class Shop:
             else:
                 self.accepted.add(number)
 
-    def work_off(self):
-        """Return when all accepted jobs are done."""
+    def work_off(self, clocks):
+        """Return when all accepted jobs are done, and how often results had to expire for that. They have
+        to if a job that waits for a retry keeps the start of its log.
+        """
+
+        def left():
+            return len(self.accepted - self.begun) + len(self.accepted - self.done)
+
         with working(self.app):
-            wait_while(lambda: len(self.accepted - self.done), "jobs are not done")
+            for expiries in range(EXPIRIES_MAX):
+                if falls_to_zero(left, QUIET_SECONDS):
+                    return expiries
+                clocks.sleep(EXPIRY)
+        raise AssertionError(f"{len(self.accepted - self.done)} jobs are not done")
 
 
-def wait_while(left, what):
-    """Wait until a number is 0, as long as it changes."""
+def falls_to_zero(left, seconds):
+    """Wait until a number is 0, or has not changed for this time."""
     last, since = None, time.monotonic()
     while now := left():
         if now != last:
             last, since = now, time.monotonic()
-        assert time.monotonic() - since < STALL_SECONDS, f"{now} {what}"
+        if time.monotonic() - since > seconds:
+            return False
         time.sleep(0.2)
+    return True
 
 
 def count_short(disks):
@@ -92,7 +109,7 @@ def count_short(disks):
 
 
 def run(directory, clocks, *, brokers, disk_mb, rounds):
-    """`brokers` is 0 for an app's directory. Yields what each round has accepted, and its refusal."""
+    """`brokers` is 0 for an app's directory. Yields a line about each round."""
     with ExitStack() as stack:
         homes = [directory / f"broker-{number + 1}" / "data" for number in range(brokers)]
         disks = [stack.enter_context(small_disk(it, disk_mb)) for it in homes or [directory / "jobs"]]
@@ -106,10 +123,10 @@ def run(directory, clocks, *, brokers, disk_mb, rounds):
         for _ in range(rounds):
             before = len(shop.accepted)
             refusal = shop.fill()
-            shop.work_off()
-            clocks.sleep(timedelta(hours=2))  # a done job is remembered for an hour at least
-            wait_while(lambda: count_short(disks), "disks stay short")
-            yield len(shop.accepted) - before, refusal
+            expiries = shop.work_off(clocks)
+            clocks.sleep(EXPIRY)
+            assert falls_to_zero(lambda: count_short(disks), 3 * QUIET_SECONDS), "a disk stays short"
+            yield f"{len(shop.accepted) - before} jobs are done, after {expiries} expiries; refusal: {refusal}"
 
 
 def main():
@@ -127,10 +144,8 @@ def main():
             return subprocess.run(command, env=variables, check=False).returncode
 
     began = time.monotonic()
-    for jobs, refusal in run(Path(directory), MovedClocks(Path(directory)), **options):
-        seconds = time.monotonic() - began
-        print(f"at {seconds:.0f} s: all {jobs} jobs are done, and there is room again; refused with: {refusal}")
-        sys.stdout.flush()
+    for line in run(Path(directory), MovedClocks(Path(directory)), **options):
+        print(f"at {time.monotonic() - began:.0f} s: {line}", flush=True)
     return 0
 
 
