@@ -126,7 +126,7 @@ def run(directory, clocks, *, brokers, disk_mb, rounds):
             expiries = shop.work_off(clocks)
             clocks.sleep(EXPIRY)
             assert falls_to_zero(lambda: count_short(disks), 3 * QUIET_SECONDS), "a disk stays short"
-            yield f"{len(shop.accepted) - before} jobs are done, after {expiries} expiries; refusal: {refusal}"
+            yield f"{len(shop.accepted) - before} jobs done, {expiries} expiries; refusal: {refusal}"
 
 
 def main():
