@@ -26,7 +26,7 @@ from tests.sim.tasks.steps import the_app
 
 DAY = 86_400
 CONTAINERS = (dict, list, set, tuple, deque)
-CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "Log")
+CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "TopicSummary", "Uptime", "Log")
 """These fill up to bounds of their own. A log also has objects for its segments, which are counted apart."""
 LOOK_SECONDS = 2.2
 """For two notes of the uptime, and a round of each chore."""
