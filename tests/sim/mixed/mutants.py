@@ -362,7 +362,7 @@ ENDS: Final = (
             seconds=4,
             then=the_backup_is_slow,
         ),
-        found_by=12,
+        found_by=33,
     ),
     Mutant(
         "a restore ends before followers know where an empty log begins",

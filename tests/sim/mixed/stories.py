@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
+from millpond_broker.core.cluster.uptime import Span
 from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.process import BrokerHost
@@ -85,7 +86,13 @@ def a_week_passes(stage: Stage) -> None:
         for host in stage.world.hosts.values():
             host.clock.skew_ms += WEEK_MS
 
+    def count_as_uptime() -> None:
+        for host in stage.world.hosts.values():
+            clock = host.broker._clock
+            clock.uptime.restore([Span(clock.uptime.spans[0].start_ms, clock.now_ms())])
+
     stage.world.loop.call_later(1.0, jump)
+    stage.world.loop.call_later(2.0, count_as_uptime)  # when the cluster's time has followed
 
 
 def the_backup_is_slow(stage: Stage) -> None:
