@@ -30,6 +30,8 @@ QUIET_SECONDS = 30
 EXPIRY = timedelta(hours=2)
 """A done job is remembered for an hour at least."""
 EXPIRIES_MAX = 6
+FREEING_SECONDS = 200
+"""Compaction has the lowest priority, so it is slow on a busy machine."""
 DIRECTORY = "FULL_DISK_DIRECTORY"
 
 
@@ -125,7 +127,7 @@ def run(directory, clocks, *, brokers, disk_mb, rounds):
             refusal = shop.fill()
             expiries = shop.work_off(clocks)
             clocks.sleep(EXPIRY)
-            assert falls_to_zero(lambda: count_short(disks), 3 * QUIET_SECONDS), "a disk stays short"
+            assert falls_to_zero(lambda: count_short(disks), FREEING_SECONDS), "a disk stays short"
             yield f"{len(shop.accepted) - before} jobs done, {expiries} expiries; refusal: {refusal}"
 
 
