@@ -113,14 +113,8 @@ class Troubles:
         used_bytes = sum(each.log.size_bytes for each in partitions if each.log is not None)
         is_low = reserve.is_near or free_bytes * LOW_SHARE < free_bytes + used_bytes
         reason = f"{free_bytes >> 20:,} MiB are free, and the reserve is {reserve.size_bytes >> 20:,} MiB"
-        for kind, is_there in (
-            (TroubleKind.DISK_RESERVE, reserve.is_reached),
-            (TroubleKind.DISK_LOW, is_low and not reserve.is_reached),
-        ):
-            if is_there:
-                self.report(kind, reason=reason)
-            else:
-                self.clear(kind)
+        self.announce(TroubleKind.DISK_RESERVE, reason if reserve.is_reached else "")
+        self.announce(TroubleKind.DISK_LOW, reason if is_low and not reserve.is_reached else "")
 
     def check_set_aside(self, copies: Sequence[Path]) -> None:
         """Report the files with records that replicas had to cut (rule 5)."""
