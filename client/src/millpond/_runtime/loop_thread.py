@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from millpond import _system
 from millpond._runtime import process
+from millpond._runtime.crossing import Crossing
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import OwnLoop
 from millpond._runtime.tasks import Tasks
@@ -63,6 +64,7 @@ class LoopThread:
         self._loop = OwnLoop()
         self._loop.set_exception_handler(_handle_loop_exception)
         self._tasks = Tasks("client")
+        self._crossing = Crossing(self._loop)
         self._logs = ThreadLogs(self._loop)
         self._ident: int | None = None
         if self._loop.green:
@@ -166,7 +168,7 @@ class LoopThread:
         """The same as `run`, for a coroutine of any other event loop. Cancelling it cancels the work."""
         self.check()
         fill_level_caches()
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self._loop))
+        return await self._crossing.run(work())
 
     def finish(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a coroutine that closes something. Does nothing if the thread has ended."""

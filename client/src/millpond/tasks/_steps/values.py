@@ -112,6 +112,8 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
     if not inspect.isroutine(plain):
         plain = type(plain).__call__
     returned = _annotations_of(plain).get("return", Any)
+    if isinstance(returned, type) or returned is Any:
+        return returned
     holder = SimpleNamespace(__annotations__={"return": returned})  # parameters may be for type checkers
     hint = typing.get_type_hints(holder, getattr(plain, "__globals__", {}), include_extras=True)["return"]
     return None if hint in (typing.NoReturn, typing.Never) else hint

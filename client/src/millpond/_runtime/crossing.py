@@ -1,0 +1,113 @@
+"""Runs coroutines on one event loop for callers on other loops, in other threads.
+
+Waking a loop from another thread costs a system call, and a switch between the threads. So the calls that
+begin together share one wake-up, and so do the calls that end in the same turn of the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, TypeVar
+
+from millpond.wire.errors import ClientClosed
+
+T = TypeVar("T")
+
+
+class _Call:
+    """`future` belongs to the caller's loop, and `task` to the other."""
+
+    __slots__ = ("context", "future", "task", "work")
+
+    def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
+        self.work = work
+        self.context = copy_context()
+        self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self.task: asyncio.Task[Any] | None = None
+
+
+class Crossing:
+    """The way to one event loop. Calls begin there in the order in which they were made."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._inbox: deque[tuple[Callable[[_Call], None], _Call]] = deque()
+        self._is_woken = False
+        self._ended: dict[asyncio.AbstractEventLoop, list[_Call]] = {}
+        """The calls that have ended in this turn, by the loops of their callers."""
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Return the result of a coroutine, or raise its error. Cancelling this cancels that."""
+        call = _Call(work)
+        self._post(self._begin, call)
+        try:
+            result: T = await call.future
+        except asyncio.CancelledError:
+            with suppress(ClientClosed):
+                self._post(_cancel, call)
+            raise
+        finally:
+            del call  # an error's traceback has this frame, and the call has that error
+        return result
+
+    def _post(self, function: Callable[[_Call], None], call: _Call) -> None:
+        self._inbox.append((function, call))
+        if self._is_woken and not self._loop.is_closed():
+            return
+        try:
+            self._is_woken = True
+            self._loop.call_soon_threadsafe(self._read_inbox)
+        except BaseException as error:  # also Ctrl-C, after which the next call has to wake the loop
+            self._is_woken = False
+            if isinstance(error, RuntimeError):  # another thread has closed the loop meanwhile
+                raise ClientClosed(what="client") from None
+            raise
+
+    # --- on the loop that runs the coroutines -----------------------------------------------------------
+
+    def _read_inbox(self) -> None:
+        self._is_woken = False
+        for _ in range(len(self._inbox)):
+            function, call = self._inbox.popleft()
+            function(call)
+
+    def _begin(self, call: _Call) -> None:
+        call.task = self._loop.create_task(call.work, context=call.context)  # owned by its caller
+        call.task.add_done_callback(partial(self._note_end, call))
+
+    def _note_end(self, call: _Call, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled():
+            task.exception()  # so that the loop does not log it if the caller is gone
+        if not self._ended:
+            self._loop.call_soon(self._tell_callers)
+        self._ended.setdefault(call.future.get_loop(), []).append(call)
+
+    def _tell_callers(self) -> None:
+        ended, self._ended = self._ended, {}
+        for loop, calls in ended.items():
+            with suppress(RuntimeError):  # that loop is closed, so nobody waits
+                loop.call_soon_threadsafe(_settle, calls)
+
+
+def _cancel(call: _Call) -> None:
+    if call.task is not None:
+        call.task.cancel()
+
+
+def _settle(calls: list[_Call]) -> None:
+    for call in calls:
+        future, task = call.future, call.task
+        assert task is not None, "it has ended"
+        if future.done():
+            continue
+        if task.cancelled():
+            future.cancel()
+        elif (error := task.exception()) is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(task.result())
