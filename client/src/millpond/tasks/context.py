@@ -162,6 +162,7 @@ class Current(Steps):
             self._body_thread or threading.get_ident(),
             self._body_task,
             self._threads,
+            task is not None and task.settings.is_graceful,
         )
         admission = self._admission or Admission(Delivery(new_id(), self._call, self.attempt))
         stepper = Stepper(self._app.session, admission, self.attempt, self.delivery, surroundings)

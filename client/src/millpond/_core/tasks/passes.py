@@ -65,8 +65,13 @@ class Pass:
     They raise Overtaken, and InvalidRequest at a bound.
     """
 
-    def __init__(self, admission: Admission, attempt: int, *, has_rival: bool) -> None:
-        """`has_rival`: an earlier delivery of the same message may have begun."""
+    def __init__(
+        self, admission: Admission, attempt: int, *, has_rival: bool, is_graceful: bool = False
+    ) -> None:
+        """`has_rival`: an earlier delivery of the same message may have begun. `is_graceful`: the task has
+        `graceful_cancel`.
+        """
+        self._is_graceful = is_graceful
         self._delivery = admission.delivery
         self._call = call = admission.delivery.call
         self.journal = Journal(call)
@@ -267,9 +272,10 @@ class Pass:
     @property
     def has_unstored_choice(self) -> bool:
         """Whether the body has got something that a later pass could only learn from what is unstored."""
+        # A later pass finds the end of a lone wait again, unless it raises JobCancelled in its place.
+        harmless = ("waiting",) if self._is_graceful else ("waiting", "done")
         return not all(
-            entry.kind != "step" and entry.state in ("done", "waiting") and not entry.overlaps
-            for entry in self.unstored
+            entry.kind != "step" and entry.state in harmless and not entry.overlaps for entry in self.unstored
         )
 
     async def flush(self, jobs: Jobs) -> None:

@@ -76,6 +76,8 @@ class Surroundings(NamedTuple):
     """The asyncio task of the body, if that is a coroutine."""
     threads: Executor | None
     """Where `astep` runs plain functions. None: in the default executor of its event loop."""
+    is_graceful: bool
+    """Whether the task has `graceful_cancel`."""
 
 
 class Stepper:
@@ -86,7 +88,7 @@ class Stepper:
     ) -> None:
         logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
         self.call = admission.delivery.call
-        self.rules = Pass(admission, attempt, has_rival=delivery > 0)
+        self.rules = Pass(admission, attempt, has_rival=delivery > 0, is_graceful=surroundings.is_graceful)
         self.session = session
         self.surroundings = surroundings
         self.activity = Activity()
