@@ -119,10 +119,10 @@ def test_a_late_function_keeps_its_result_unless_the_body_goes_on_or_it_has_stop
 
     def slow() -> bool:
         ran.append(1)
-        time.sleep(0.06 if len(ran) == 1 else 0)
+        time.sleep(0.02)
         return looks and current().cancelled
 
-    task = app.task(retries=[1])(lambda: current().using(timeout=0.05).step("slow", slow))
+    task = app.task(retries=[1])(lambda: current().using(timeout=3600 if ran else 0.01).step("slow", slow))
     assert (task.enqueue().result(), len(ran)) == (False, runs)
 
 

@@ -24,7 +24,18 @@ FAILED_TRIES_MAX: Final = 10
 
 Kind: TypeAlias = Literal["step", "sleep", "signal", "message", "jobs"]
 EntryState: TypeAlias = Literal[
-    "done", "failed", "timed_out", "waiting", "held", "tried", "calls", "child", "drop", "sent", "ended"
+    "done",
+    "failed",
+    "timed_out",
+    "waiting",
+    "held",
+    "tried",
+    "calls",
+    "child",
+    "drop",
+    "sent",
+    "ended",
+    "expired",
 ]
 
 
@@ -55,6 +66,19 @@ class Cancellation(Struct, frozen=True, omit_defaults=True):
     """Whether the step's function has raised CancelledError although nobody had cancelled its task."""
 
 
+class Expiry(Struct, frozen=True, omit_defaults=True):
+    """How a timeout of the event loop has expired around a step, without cancelling its call."""
+
+    timer: str
+    """Names the timeout, as `Cancellation.timers` does."""
+    after_ms: int = 0
+    """How long after the timeout was first seen, or the latest call had ended."""
+    is_beside_call: bool = False
+    """Whether a call within the timeout was still under way."""
+    count: int = 1
+    """How many timeouts of this name have expired in a row."""
+
+
 class Entry(Struct, frozen=True, omit_defaults=True):
     """One fact about the step `name`.
 
@@ -64,6 +88,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     - `waiting`: the start of a wait, also of one between two tries of a function.
     - `calls`: the digests of the step's children from `index` on. `child`: the end of the child `index`.
     - `sent`: a signal. `drop`: the start of the generation after `index`.
+    - `expired`: the job's expiry number `index`, which came after the turn `after`.
     - `ended`: only released SDKs store it.
     """
 
@@ -106,6 +131,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     """For children after a retry by hand: the indexes of those that run again."""
     channel: str = ""
     """For a message: its channel. `index` is its number."""
+    expiry: Expiry | None = None
 
     @property
     def is_outcome(self) -> bool:
@@ -171,6 +197,8 @@ class Journal:
         self.calls: dict[str, dict[int, Raw]] = {}
         """For each step with children: the values of its `calls` entries, by their index."""
         self.failed_tries: dict[str, list[Entry]] = {}
+        self.expiries: dict[str, list[Entry]] = {}
+        """The `expired` entries of each step, which may have no other entry yet."""
         self.generation = 0
         """How often the job was retried from a step, or has begun a new run."""
         self.dropped = ""
@@ -200,6 +228,8 @@ class Journal:
                 return entry.index not in self.children.get(entry.name, ())
             case "calls":
                 return entry.name not in self.waits
+            case "expired":
+                return all(it.index != entry.index for it in self.expiries.get(entry.name, ()))
             case "timed_out" if entry.kind == "signal" and entry.name in self.signals:
                 return entry.is_released and not (known is not None and known.is_outcome)
         if known is not None and known.is_outcome:
@@ -222,6 +252,8 @@ class Journal:
                 self.calls.setdefault(name, {})[entry.index] = entry.value
             case "child":
                 self.children.setdefault(name, {})[entry.index] = entry
+            case "expired":
+                self.expiries.setdefault(name, []).append(entry)
             case "timed_out" if entry.kind == "signal":
                 self.signals.pop(name, None)
                 self.steps[name] = entry
@@ -243,6 +275,7 @@ class Journal:
         for name in self.names_from(entry.name):
             for facts in (self.steps, self.waits, self.signals, self.children, self.calls, self.failed_tries):
                 facts.pop(name, None)
+        self.expiries = {name: entries for name, entries in self.expiries.items() if name in self.steps}
         self.generation = entry.index + 1
         self.dropped = entry.name
         self.dropped_ms = entry.at_ms

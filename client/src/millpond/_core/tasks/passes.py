@@ -100,6 +100,7 @@ class Pass:
         self._unanswered: Sequence[Entry] = ()
         """The entries of a `Store` whose answer has not come. They are sent again as they are."""
         self._stores = 0
+        self._latest_expiry = 0
         self._page: Page | None = None
         self._heard_ms = 0
         if admission.status is not None:
@@ -195,6 +196,8 @@ class Pass:
         steps = self.journal.steps
         self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
         self._stored_names = len(steps)
+        expiries = self.journal.expiries.values()
+        self._latest_expiry = max((it.index for entries in expiries for it in entries), default=0)
         self.is_loaded = True
 
     def may_have_rival(self, now_ms: int) -> bool:
@@ -249,6 +252,11 @@ class Pass:
         if entry.kind == "message" and entry.state == "done":
             self._taken[entry.channel] = entry.index
         self.pending.append(entry)
+
+    def add_expiry(self, entry: Entry) -> None:
+        """Let the next write store that a timeout of the event loop has expired."""
+        self._latest_expiry += 1
+        self.pending.append(replace(entry, index=self._latest_expiry))
 
     def bind(self, names: Iterable[str]) -> None:
         """Make these failures final, since the body has gone on from them."""
@@ -482,5 +490,5 @@ class Pass:
 def _without_replaced(entries: Sequence[Entry]) -> list[Entry]:
     """Leave out the held failures that a later one of these entries makes final, or releases."""
     settled = {entry.name for entry in entries if entry.state in ("failed", "tried")}
-    last = {entry.name: entry for entry in entries if entry.name in settled}
+    last = {entry.name: entry for entry in entries if entry.name in settled and entry.state != "expired"}
     return [it for it in entries if it.state != "held" or it.name not in settled or last[it.name] is it]

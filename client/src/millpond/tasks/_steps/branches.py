@@ -1,7 +1,7 @@
 """Finds out what the asyncio tasks of a job wait for. That takes private parts of asyncio.
 
 A name that is not found makes a task count as busy, or an exception as seen. So a job waits longer before it
-is suspended, or a failure is final sooner. No result depends on it.
+is suspended, or a failure is final sooner. `timers` needs `waiters_of` to find the timeouts around a branch.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ _JOINS: Final = {
     "Turns.take",
     "TaskBranch.repeat_cancellation",
     "TaskBranch.turn_of_cancellation",
+    "TaskBranch.settle_timeouts",
 }
 """Where a task waits for other tasks of its job."""
 _LOCKS: Final = {"Lock.acquire", "Semaphore.acquire", "Queue.get", "Queue.put", "Queue.join"}
@@ -151,3 +152,48 @@ def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
             left += children
         elif future is not None:
             yield future
+
+
+class Waiter(NamedTuple):
+    """A task that waits for another, or has it in this TaskGroup."""
+
+    task: asyncio.Task[Any]
+    group: asyncio.TaskGroup | None = None
+
+
+def waiters_of(task: asyncio.Task[Any]) -> Iterator[Waiter]:
+    """Yield the task that waits for this one, the task that waits for that one, and so on."""
+    seen = {task}
+    while (waiter := _waiter_of(task)) is not None and waiter.task not in seen:
+        yield waiter
+        task = waiter.task
+        seen.add(task)
+
+
+def _waiter_of(task: asyncio.Task[Any]) -> Waiter | None:
+    """Follow the callbacks by which the end of a task wakes another."""
+    futures: list[asyncio.Future[Any]] = [task]
+    for future in futures:  # which grows meanwhile
+        for callback, _context in getattr(future, "_callbacks", None) or ():
+            owner = getattr(callback, "__self__", None)
+            if isinstance(owner, asyncio.Task):
+                return Waiter(owner)
+            if isinstance(owner, asyncio.TaskGroup) and (parent := getattr(owner, "_parent_task", None)):
+                return Waiter(parent, owner)
+            futures += [it for it in _ended_by(callback) if it not in futures]
+    return None
+
+
+def _ended_by(callback: Any) -> Iterator[asyncio.Future[Any]]:
+    """Yield the futures that a callback of `gather`, `wait`, `wait_for`, `shield` or `as_completed` ends."""
+    function = getattr(callback, "func", callback)
+    if getattr(function, "__module__", None) != "asyncio.tasks":
+        return
+    cells = getattr(function, "__closure__", None) or ()
+    held = [*getattr(callback, "args", ()), *gc.get_referents(*cells)]
+    held.append(getattr(getattr(function, "__self__", None), "_done", None))
+    for it in held:
+        if isinstance(it, asyncio.Queue):
+            yield from getattr(it, "_getters", ())
+        elif isinstance(it, asyncio.Future) and not isinstance(it, asyncio.Task):
+            yield it

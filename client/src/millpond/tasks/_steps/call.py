@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -110,6 +110,15 @@ class Branch(Protocol):
     async def give_way(self) -> None:
         """End the pass when the other branches have finished their functions. Raises Suspended."""
 
+    def watching_timeouts(self, name: str) -> AbstractContextManager[None]:
+        """Surround a call, so that the pass notices when a timeout of the event loop around it expires."""
+
+    async def repeat_timeouts(self, name: str) -> None:
+        """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
+
+    async def settle_timeouts(self) -> None:
+        """Before a new call: wait until those have expired, and let the next write store new expiries."""
+
     async def describe_cancellation(self) -> Cancellation:
         """Describe the cancellation that has just reached this task."""
 
@@ -162,9 +171,11 @@ class StepCall:
             if check is not None:
                 check()
             try:
-                if known is not None and _is_repeated(known):
-                    return await self._repeat(known)
-                return await self._get_anew(anew, self._rules.journal.waits.get(self.name), caught)
+                with self.branch.watching_timeouts(self.name):
+                    await self.branch.repeat_timeouts(self.name)
+                    if known is not None and _is_repeated(known):
+                        return await self._repeat(known)
+                    return await self._get_anew(anew, self._rules.journal.waits.get(self.name), caught)
             finally:
                 stepper.order.skip(self._turn)
                 self._rules.waits.pop(self.name, None)
@@ -228,6 +239,7 @@ class StepCall:
             self._started_ms = waiting.started_ms
         try:
             branch.raise_cancellation()
+            await branch.settle_timeouts()
             if stepper.failures.has_open:
                 await branch.let_failures_spread()
                 stepper.check()

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from contextvars import Context, copy_context
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from millpond._core.tasks.jobs import Jobs
@@ -16,6 +17,7 @@ from millpond._runtime.tasks import Tasks
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps import branches, timers
 from millpond.tasks._steps.call import Function, Ran, step_timeout
+from millpond.tasks._steps.expiries import SLACK_SECONDS, Expiries
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.suspension import BRANCH_SECONDS, Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
@@ -25,8 +27,6 @@ T = TypeVar("T")
 
 THREADS_PER_JOB: Final = 32
 """How many plain functions of one job `astep` runs at once."""
-CANCEL_SLACK_SECONDS: Final = 10.0
-"""A later pass waits for a cancellation twice as long as the first one did, and this much more."""
 POLL_SECONDS: Final = 0.05
 
 StepHook = Callable[[], AbstractContextManager[object]]
@@ -41,7 +41,7 @@ class OnLoop:
         self.tasks = Tasks("steps")
         self.turns = Turns(job, stepper, self._start_helper)
         self.suspension = Suspension(job, stepper, self._start_helper)
-        self.timers = timers.Timers(job)
+        self.expiries = Expiries(stepper, self.turns, self._start_helper)
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.callers: set[asyncio.Task[Any]] = set()
         """The tasks that run a step's function."""
@@ -76,6 +76,7 @@ async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
     while stepper.activity.active:
         await until_idle(stepper.activity, asyncio.Event())
     if on_loop is not None:
+        on_loop.expiries.close()
         await on_loop.tasks.stop()
 
 
@@ -95,8 +96,8 @@ class TaskBranch:
         self._cancellation: asyncio.CancelledError | None = None
 
     def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
-        job = self._on_loop.job
-        return branches.tasks_of(job) - {self.task}, timers.line_of(self.task, timers.parents_in(job))[1:]
+        parents = [waiter.task for waiter in branches.waiters_of(self.task)]
+        return branches.tasks_of(self._on_loop.job) - {self.task}, parents
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))
@@ -105,9 +106,11 @@ class TaskBranch:
 
     async def _to_its_end(self, future: asyncio.Future[T]) -> T:
         while not future.done():
+            ended: asyncio.Future[None] = self._loop.create_future()
+            future.add_done_callback(partial(_end, ended))  # `asyncio.wait` does the same at twice the cost
             try:
                 with _shield_of_anyio() if self._cancellation else nullcontext():
-                    await asyncio.wait([future])
+                    await ended
             except asyncio.CancelledError as cancellation:
                 self._cancellation = self._cancellation or cancellation
         return future.result()
@@ -210,16 +213,37 @@ class TaskBranch:
     async def give_way(self) -> None:
         await self._on_loop.suspension.give_way()
 
-    # --- cancellations ----------------------------------------------------------------------------------
+    # --- timeouts of the event loop ---------------------------------------------------------------------
 
-    def _timers(self) -> Awaitable[dict[str, timers.Timer]]:
-        return self._to_its_end(self._on_loop.timers.around(self.task))
+    def watching_timeouts(self, name: str) -> AbstractContextManager[None]:
+        return self._on_loop.expiries.watching(name, self.task)
+
+    async def repeat_timeouts(self, name: str) -> None:
+        if self._on_loop.expiries.begin_repeats(name):
+            await self._timers()
+
+    async def settle_timeouts(self) -> None:
+        expiries = self._on_loop.expiries
+        while expiries.repeats:
+            await asyncio.wait(expiries.repeats)
+            self._stepper.check()
+        expiries.bind()
+
+    def _timers(self) -> Awaitable[timers.Named]:
+        """Find the timeouts around this call. That can be done only while its task waits."""
+        found: asyncio.Future[timers.Named] = self._loop.create_future()
+        self._loop.call_soon(lambda: found.set_result(timers.around(self.task)))
+        return self._to_its_end(found)
+
+    # --- cancellations ----------------------------------------------------------------------------------
 
     async def describe_cancellation(self) -> Cancellation:
         is_from_function = not self.task.cancelling()
         after_ms = self.offset_ms()
-        expired = tuple(name for name, timer in (await self._timers()).items() if timer.expired())
-        return Cancellation(after_ms, expired, is_from_function)
+        expired = {name: it for name, it in (await self._timers()).items() if it.cancels and it.has_expired()}
+        for timer in expired.values():
+            self._on_loop.expiries.note_explained(timer)
+        return Cancellation(after_ms, tuple(expired), is_from_function)
 
     async def turn_of_cancellation(self, turn: int) -> None:
         await self._to_its_end(self._on_loop.turns.enter(turn))
@@ -233,15 +257,23 @@ class TaskBranch:
         try:
             if cancellation.is_from_function:
                 self._cancellation = self._cancellation or asyncio.CancelledError()
-            if self._cancellation is None:
-                timers.expire(await self._timers(), cancellation.timers)
-            until = loop_time() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
+            around = await self._timers() if self._cancellation is None else {}
+            for name, timer in around.items():
+                if name in cancellation.timers:
+                    self._on_loop.expiries.note_explained(timer)
+                    timer.expire()
+            until = loop_time() + 2 * cancellation.after_ms / 1000 + SLACK_SECONDS
             while self._cancellation is None and not stepper.has_ended and loop_time() < until:  # noqa: ASYNC110 - any thread may end the pass
                 await asyncio.sleep(POLL_SECONDS)
             self.raise_cancellation()
         finally:
             stepper.order.deliver(entry.turn)
             turns.release()
+
+
+def _end(ended: asyncio.Future[None], _future: object) -> None:
+    if not ended.done():
+        ended.set_result(None)
 
 
 def _shield_of_anyio() -> AbstractContextManager[object]:

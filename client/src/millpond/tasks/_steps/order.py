@@ -5,7 +5,12 @@ from __future__ import annotations
 import threading
 from heapq import heapify, heappop, heappush
 
-from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.journal import Entry, Journal
+
+
+def rank_of(expiry: Entry) -> float:
+    """Return the place of a timeout's expiry, which is between two turns."""
+    return expiry.after + expiry.index / (expiry.index + 1)
 
 
 class Order:
@@ -14,14 +19,17 @@ class Order:
     def __init__(self, journal: Journal) -> None:
         entries = journal.steps.values()
         self._lock = threading.Lock()
-        self._undelivered = {entry.turn for entry in entries if entry.turn}
+        self._undelivered: set[float] = {entry.turn for entry in entries if entry.turn}
+        self._undelivered.update(rank_of(it) for expiries in journal.expiries.values() for it in expiries)
         self._lowest = list(self._undelivered)
         """A heap of the undelivered turns, and of some that were delivered since."""
         heapify(self._lowest)
-        self.offsets_ms = {entry.turn: entry.offset_ms for entry in entries if entry.offset_ms}
-        self._claimed: set[int] = set()
+        self.offsets_ms: dict[float, int] = {
+            entry.turn: entry.offset_ms for entry in entries if entry.offset_ms
+        }
+        self._claimed: set[float] = set()
         """The undelivered turns whose calls are under way."""
-        self._latest = max(self._undelivered, default=0)
+        self._latest = int(max(self._undelivered, default=0))
         self.delivered = 0
         """The latest turn that the body has got."""
         self.confirmed = max((entry.after for entry in (*entries, *journal.waits.values())), default=0)
@@ -36,13 +44,13 @@ class Order:
             heappush(self._lowest, self._latest)
             return self._latest
 
-    def claim(self, turn: int) -> None:
+    def claim(self, turn: float) -> None:
         """Note that the call of a stored outcome is under way."""
         with self._lock:
             if turn in self._undelivered:
                 self._claimed.add(turn)
 
-    def is_claimed(self, turn: int) -> bool:
+    def is_claimed(self, turn: float) -> bool:
         return turn in self._claimed
 
     def deliver(self, turn: int) -> None:
@@ -50,14 +58,14 @@ class Order:
             self.delivered = max(self.delivered, turn)
         self.skip(turn)
 
-    def skip(self, turn: int) -> None:
+    def skip(self, turn: float) -> None:
         """Note that later outcomes need not wait for this one."""
         with self._lock:
             self._undelivered.discard(turn)
             self._claimed.discard(turn)
 
     @property
-    def next(self) -> int | None:
+    def next(self) -> float | None:
         """The lowest turn that the body has not got."""
         with self._lock:
             while self._lowest and self._lowest[0] not in self._undelivered:

@@ -107,6 +107,8 @@ class Stepper:
         """Whether the body is known to call steps in a thread other than its own."""
         self.divergence: str | None = None
         """Why the body must not go on, if it has not got an outcome from which an earlier pass went on."""
+        self.unrepeated: dict[int, Entry] = {}
+        """The stored expiries of timeouts that this pass has still to repeat, by their numbers."""
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
@@ -219,6 +221,17 @@ class Stepper:
         reason = f"what its step {name!r} has stored does not fit this release: {why}"
         self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
 
+    def end_without_expiry(self, name: str) -> NoReturn:
+        """Stop the job, because a timeout around this step has expired before, and now does not."""
+        self.end(self._stop_without_expiry(name))
+
+    def _stop_without_expiry(self, name: str) -> Stop:
+        reason = (
+            f"a timeout around its step {name!r} has expired in an earlier pass, and the body went on from "
+            "that. Now that timeout is gone, or what it waits for outside steps has ended in time"
+        )
+        return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
+
     # --- the end of the body ----------------------------------------------------------------------------
 
     def leave(self, error: BaseException | None) -> None:
@@ -234,6 +247,8 @@ class Stepper:
             return
         if error is None and self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
+        elif error is None and self.unrepeated:
+            self.stop = self._stop_without_expiry(next(iter(self.unrepeated.values())).name)
         elif self.is_undone_by(error):
             self.stop = self._stop_after_undoing(error)
 

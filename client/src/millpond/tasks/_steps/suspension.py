@@ -181,7 +181,8 @@ class Suspension:
 
     def _warn_of_timers(self) -> None:
         for name, task in self._tasks.items() if self._stepper.has_news else ():
-            if timers.has_running_timer(task):
+            own = timers.scopes_of(task) | timers.blocks_of(task)
+            if any(timer.deadline() is not None for timer in own.values()):
                 what = "job %s waits in step %r within a timeout of the event loop, which ends with the pass"
                 _log.warning(what, self._stepper.call.id, name)
                 return

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final, TypeVar
 
 from millpond._core.tasks.jobs import Jobs
@@ -137,6 +137,15 @@ class ThreadBranch:
                     stepper.ask(stepper.rules.refresh)
                     looked_at = time.monotonic()
                 time.sleep(QUIET_SECONDS / 5)
+
+    def watching_timeouts(self, _name: str) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    async def repeat_timeouts(self, _name: str) -> None:
+        pass  # a thread has no timeouts of an event loop
+
+    async def settle_timeouts(self) -> None:
+        pass
 
     async def describe_cancellation(self) -> Cancellation:
         raise AssertionError("nothing cancels a thread")

@@ -1,7 +1,7 @@
-"""Finds the timeouts of asyncio and anyio that a task is in, by looking into it and its parents.
+"""Finds the timeouts of asyncio and anyio that surround a call of a step, and makes them expire.
 
-A later pass lets the same timeout expire at once that has cancelled a step before. If that one is not found,
-the pass waits until it expires by itself.
+A timeout surrounds a call if its block is in the call's own task, or in a task that waits for that one.
+Finding it takes private parts of asyncio and anyio. `expiries` and `coroutines` use what is found.
 """
 
 from __future__ import annotations
@@ -10,156 +10,221 @@ import asyncio
 import gc
 import math
 import sys
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from types import MethodType
-from typing import Any, Protocol
+from dataclasses import dataclass, field
+from types import GeneratorType, MethodType
+from typing import Any, Final, Protocol
 
-from millpond.tasks._steps.branches import awaited_by, tasks_of
+from millpond.tasks._steps.branches import Waiter, waiters_of
 
 Task = asyncio.Task[Any]
 
+_CALL_OF_STEP: Final = "StepCall.outcome"
+"""The timeouts within this coroutine are those of the step's function."""
+_AS_COMPLETED: Final = getattr(asyncio.tasks, "_AsCompletedIterator", None)
+_HOLDERS: Final = frozenset({MethodType, GeneratorType, asyncio.Timeout, _AS_COMPLETED})
+
 
 class Timer(Protocol):
-    """The part of `asyncio.Timeout` that a pass needs."""
+    """One timeout. Two of these objects are equal if they stand for the same one."""
 
-    def expired(self) -> bool: ...
+    @property
+    def cancels(self) -> bool:
+        """Whether it cancels what it surrounds. That of `asyncio.wait` does not."""
 
-    def reschedule(self, when: float) -> None: ...
+    def deadline(self) -> float | None:
+        """Return when it expires by the loop's clock, or None if its time is not running."""
 
+    def has_expired(self) -> bool:
+        """Only right for a timeout that was still running just before its deadline."""
 
-class _OldWaitFor:
-    """`asyncio.wait_for` of Python 3.11, which has no `Timeout`. Its timer ends this future."""
-
-    def __init__(self, waiter: asyncio.Future[None]) -> None:
-        self._waiter = waiter
-
-    def expired(self) -> bool:
-        return self._waiter.done() and not self._waiter.cancelled()
-
-    def reschedule(self, _when: float) -> None:
-        if not self._waiter.done():
-            self._waiter.set_result(None)
+    def expire(self) -> None:
+        """Let it expire now, if its time is running."""
 
 
+@dataclass(frozen=True)
+class _Block:
+    """`asyncio.timeout`, which `asyncio.wait_for` also uses since Python 3.12."""
+
+    timeout: asyncio.Timeout
+    cancels = True
+
+    def deadline(self) -> float | None:
+        return self.timeout.when() if "[active]" in repr(self.timeout) else None
+
+    def has_expired(self) -> bool:
+        return self.timeout.expired()
+
+    def expire(self) -> None:
+        with suppress(RuntimeError):  # it has expired already, or its block is over
+            self.timeout.reschedule(asyncio.get_running_loop().time())
+
+
+@dataclass(frozen=True)
+class _Wait:
+    """`asyncio.wait`, and `asyncio.wait_for` of Python 3.11. Their timers end a future."""
+
+    future: asyncio.Future[None]
+    when: float = field(compare=False)
+    cancels: bool
+
+    def deadline(self) -> float | None:
+        return None if self.future.done() else self.when
+
+    def has_expired(self) -> bool:
+        return self.future.done() and not self.future.cancelled()
+
+    def expire(self) -> None:
+        if not self.future.done():
+            self.future.set_result(None)
+
+
+@dataclass(frozen=True)
+class _AsCompleted:
+    """`asyncio.as_completed`. Its timer empties the set of the futures that it still waits for."""
+
+    handle_id: int
+    handle: asyncio.TimerHandle = field(compare=False)
+    unfinished: set[object] = field(compare=False)
+    on_timeout: Callable[[], None] = field(compare=False)
+    cancels = False
+
+    def deadline(self) -> float | None:
+        return self.handle.when() if self.unfinished else None
+
+    def has_expired(self) -> bool:
+        return not self.unfinished
+
+    def expire(self) -> None:
+        self.on_timeout()
+
+
+@dataclass(frozen=True)
 class _AnyioScope:
     """A cancel scope of anyio that has a deadline."""
 
-    def __init__(self, scope: Any) -> None:
-        self._scope = scope
+    scope: Any
+    cancels = True
 
-    def expired(self) -> bool:
-        return bool(self._scope.cancel_called)
+    def deadline(self) -> float | None:
+        is_running = getattr(self.scope, "_active", False) and not self.scope.cancel_called
+        return self.scope.deadline if is_running and self.scope.deadline != math.inf else None
 
-    def reschedule(self, when: float) -> None:
-        self._scope.deadline = when
+    def has_expired(self) -> bool:
+        return bool(self.scope.cancel_called)
 
-
-class Timers:
-    """Finds the timeouts of one job on one loop. Frames can only be read while their tasks wait."""
-
-    def __init__(self, job: object) -> None:
-        self._job = job
-        self._asked: list[tuple[Task, asyncio.Future[dict[str, Timer]]]] = []
-
-    def around(self, task: Task) -> asyncio.Future[dict[str, Timer]]:
-        """Name the timeouts that can cancel a task. Tasks that ask together share one search."""
-        loop = task.get_loop()
-        if not self._asked:
-            loop.call_soon(self._answer)
-        self._asked.append((task, found := loop.create_future()))
-        return found
-
-    def _answer(self) -> None:
-        asked, self._asked = self._asked, []
-        parents = parents_in(self._job)
-        for task, found in asked:
-            line = line_of(task, parents)
-            found.set_result(
-                {f"{up}/{name}": it for up, each in enumerate(line) for name, it in _timers_of(each)}
-            )
+    def expire(self) -> None:
+        self.scope.deadline = asyncio.get_running_loop().time()
 
 
-def parents_in(job: object) -> dict[object, Task]:
-    """Return for each task of a job the one that waits for it, as far as that can be found."""
-    return {child: task for task in tasks_of(job) for child in _children_of(task)}
+Named = dict[str, Timer]
+"""Timeouts by names that are the same in each pass. A name says how many tasks above the call the timeout is,
+in which function, and at which place among those of that function.
+"""
 
 
-def line_of(task: Task, parents: dict[object, Task]) -> list[Task]:
-    """Return a task, its parent, that one's parent, and so on."""
-    line = [task]
-    while line[-1] in parents and parents[line[-1]] not in line:
-        line.append(parents[line[-1]])
-    return line
+def around(task: Task) -> Named:
+    """Return the timeouts around the call that a task waits in, while no function of a step runs in it."""
+    return scopes_of(task) | blocks_of(task) | above(task)
 
 
-def expire(timers: dict[str, Timer], names: Iterable[str]) -> None:
-    """Let these timeouts expire now."""
-    for name in names:
-        if name in timers:
-            with suppress(RuntimeError):  # it has expired already, or its block is over
-                timers[name].reschedule(asyncio.get_running_loop().time())
-
-
-def has_running_timer(task: Task) -> bool:
-    """Whether a task that waits is in a block whose time is running."""
-    if any(not scope.expired() for scope in _anyio_scopes_of(task)):
-        return True
-    blocks = (timer for _, timer in _timers_of(task) if isinstance(timer, asyncio.Timeout))
-    return any(timer.when() is not None and "[active]" in repr(timer) for timer in blocks)
-
-
-def _anyio_scopes_of(task: Task) -> Iterator[_AnyioScope]:
+def scopes_of(task: Task, level: int = 0) -> Named:
+    """Return the timeouts of anyio that a task is in."""
     states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
     scope = getattr(states.get(task), "cancel_scope", None)
+    found: Named = {}
     while scope is not None:
         if scope.deadline != math.inf:
-            yield _AnyioScope(scope)
+            found[f"{level}/anyio/{len(found)}"] = _AnyioScope(scope)
         scope = getattr(scope, "_parent_scope", None)
+    return found
+
+
+def blocks_of(task: Task) -> Named:
+    """Return the timeouts of asyncio that a task is in. They can be read only while the task waits."""
+    return _named(list(_coroutines_of(task)), 0)
+
+
+def above(task: Task) -> Named:
+    """Return the timeouts of the tasks that wait for this one."""
+    found: Named = {}
+    for level, waiter in enumerate(waiters_of(task), 1):
+        coroutines = list(_coroutines_of(waiter.task))
+        if _is_busy_beside_group(waiter, coroutines):
+            found |= _named(_down_to(waiter.group, coroutines), level)
+        else:
+            found |= scopes_of(waiter.task, level) | _named(coroutines, level)
+    return found
+
+
+def _is_busy_beside_group(waiter: Waiter, coroutines: list[Any]) -> bool:
+    """The task of a TaskGroup can do other work in its block, and the timeouts of that are not around."""
+    places = {coroutine.cr_code.co_qualname for coroutine in coroutines}
+    return waiter.group is not None and "TaskGroup.__aexit__" not in places
+
+
+def _down_to(group: object, coroutines: list[Any]) -> list[Any]:
+    """Return the coroutines from the outermost one to the one that has the block of this TaskGroup."""
+    for count, coroutine in enumerate(coroutines, 1):
+        if any(held is group for held in _held_by(coroutine)):
+            return coroutines[:count]
+    return []
 
 
 def _coroutines_of(task: Task) -> Iterator[Any]:
     coroutine: Any = task.get_coro()
     while getattr(coroutine, "cr_frame", None) is not None:
+        if coroutine.cr_code.co_qualname == _CALL_OF_STEP:
+            return
         yield coroutine
         coroutine = coroutine.cr_await
 
 
-def _held_by(coroutine: Any) -> Iterator[object]:
-    """Yield a coroutine's variables and context managers, of which a block may hold only a method."""
-    return (it.__self__ if type(it) is MethodType else it for it in gc.get_referents(coroutine))
+def _held_by(coroutine: Any) -> list[object]:
+    """Return a coroutine's variables and context managers, of which a block may hold only a method. Only
+    those that may be or have a timeout are returned, since each step pays for this search.
+    """
+    held = [it for it in gc.get_referents(coroutine) if type(it) in _HOLDERS]
+    return [it.__self__ if type(it) is MethodType else it for it in held] if held else held
 
 
-def _variables_of_old_wait_for(coroutine: Any) -> dict[str, Any]:
-    is_wait_for = coroutine.cr_code is asyncio.wait_for.__code__
-    return (
-        dict(coroutine.cr_frame.f_locals) if is_wait_for and "waiter" in coroutine.cr_code.co_varnames else {}
-    )
+def _named(coroutines: list[Any], level: int) -> Named:
+    found: Named = {}
+    counts: dict[str, int] = {}
+    for coroutine in coroutines:
+        for timer in _timers_in(coroutine):
+            if timer not in found.values():
+                function = coroutine.cr_code.co_qualname
+                counts[function] = counts.get(function, 0) + 1
+                found[f"{level}/{function}/{counts[function]}"] = timer
+    return found
 
 
-def _children_of(task: Task) -> Iterator[object]:
-    """Yield the tasks to which a cancellation of this one may spread."""
-    yield from awaited_by(task)
-    for coroutine in _coroutines_of(task):
-        yield _variables_of_old_wait_for(coroutine).get("fut")
-        for held in _held_by(coroutine):
-            if type(held) is asyncio.TaskGroup and getattr(held, "_parent_task", None) is task:
-                yield from getattr(held, "_tasks", ())
+def _timers_in(coroutine: Any) -> Iterator[Timer]:
+    for held in _held_by(coroutine):
+        if type(held) is asyncio.Timeout:
+            yield _Block(held)
+        elif (timer := _timer_of_as_completed(held)) is not None:
+            yield timer
+
+    if coroutine.cr_frame.f_globals is vars(asyncio.tasks):
+        variables = coroutine.cr_frame.f_locals
+        future, handle = variables.get("waiter"), variables.get("timeout_handle")
+        if future is not None and handle is not None:
+            yield _Wait(future, handle.when(), cancels=coroutine.cr_code.co_name == "wait_for")
 
 
-def _timers_of(task: Task) -> Iterator[tuple[str, Timer]]:
-    """A timeout is named by its function, and by its place among those of that function."""
-    for depth, scope in enumerate(_anyio_scopes_of(task)):
-        yield f"anyio/{depth}", scope
-    counts = Counter[str]()
-    seen: list[Timer] = []
-    for coroutine in _coroutines_of(task):
-        timers: list[Any] = [it for it in _held_by(coroutine) if type(it) is asyncio.Timeout]
-        if (waiter := _variables_of_old_wait_for(coroutine).get("waiter")) is not None:
-            timers.append(_OldWaitFor(waiter))
-        for timer in timers:
-            if timer not in seen:
-                seen.append(timer)
-                counts[name := coroutine.cr_code.co_qualname] += 1
-                yield f"{name}/{counts[name]}", timer
+def _timer_of_as_completed(held: Any) -> Timer | None:
+    """`as_completed` returns an iterator since Python 3.13, and a generator before."""
+    if type(held) is GeneratorType and held.gi_code is asyncio.as_completed.__code__ and held.gi_frame:
+        variables = held.gi_frame.f_locals
+        handle, unfinished, on_timeout = map(variables.get, ("timeout_handle", "todo", "_on_timeout"))
+    elif type(held) is _AS_COMPLETED:
+        names = "_timeout_handle", "_todo", "_handle_timeout"
+        handle, unfinished, on_timeout = (getattr(held, name, None) for name in names)
+    else:
+        return None
+    if handle is None or unfinished is None or on_timeout is None:
+        return None
+    return _AsCompleted(id(handle), handle, unfinished, on_timeout)

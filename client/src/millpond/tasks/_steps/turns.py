@@ -42,8 +42,8 @@ class _Waiter(NamedTuple):
 
     is_new: bool
     """Whether it is a wait that has no turn yet."""
-    rank: int
-    """Its turn, or else when its wait has ended."""
+    rank: float
+    """Its turn, the place of an expiry, or else when its wait has ended."""
     number: int
     future: asyncio.Future[int]
 
@@ -65,7 +65,7 @@ class Turns:
     def is_free(self) -> bool:
         return not (self._waiters or self._is_held)
 
-    def enter(self, rank: int, *, is_new: bool = False) -> asyncio.Future[int]:
+    def enter(self, rank: float, *, is_new: bool = False) -> asyncio.Future[int]:
         """Return a future that gets the turn. Its owner then has to `release` that."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         if self._stepper.is_over:  # the helper may be gone
@@ -90,7 +90,7 @@ class Turns:
         while self._waiters:
             self._hand_over(heappop(self._waiters))
 
-    async def take(self, rank: int, *, is_new: bool = False) -> int:
+    async def take(self, rank: float, *, is_new: bool = False) -> int:
         """Wait for a turn, or for the next new one after a wait that has ended at this time."""
         future = self.enter(rank, is_new=is_new)
         try:
@@ -109,7 +109,8 @@ class Turns:
     def _hand_over(self, waiter: _Waiter) -> None:
         if not waiter.future.done():
             self._is_held = True
-            waiter.future.set_result(self._stepper.order.claim_next() if waiter.is_new else waiter.rank)
+            turn = self._stepper.order.claim_next() if waiter.is_new else int(waiter.rank)
+            waiter.future.set_result(turn)
 
     async def _hand_out(self) -> None:
         while self._waiters and not self._stepper.has_ended:

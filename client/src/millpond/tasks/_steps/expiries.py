@@ -1,0 +1,288 @@
+"""Stores that a timeout around a step has expired without cancelling it, and repeats that (rule J11).
+
+A later pass gets outcomes at once, so such a timeout would not expire again by itself. There are two kinds:
+
+- The timeout does not cancel the step, as that of `asyncio.wait`, or one around `asyncio.shield`.
+- The step has used up most of the time, and the timeout cancels an `await` that follows the step.
+
+An expiry is stored with the next new call, since only then can anything follow from it. A later pass gives
+it its place among the outcomes, and stops the job if the timeout is not there to expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from millpond._core.tasks.journal import Entry, Expiry
+from millpond.tasks._raised import Suspended
+from millpond.tasks._steps import timers
+from millpond.tasks._steps.branches import REST
+from millpond.tasks._steps.order import rank_of
+from millpond.tasks._steps.stepper import Stepper
+from millpond.tasks._steps.timers import Timer
+from millpond.tasks._steps.turns import POLL_SECONDS, StartHelper, Turns, let_others_run, loop_time
+
+NEAR_SECONDS: Final = 0.002
+"""A timeout is looked at this long before its deadline. If it has ended by then, it has not expired."""
+SEARCH_SECONDS: Final = 0.01
+"""While branches are in calls, their parents are searched for new timeouts after this time, then after twice
+that time, and so on.
+"""
+SLACK_SECONDS: Final = 10.0
+"""A later pass waits for a timeout twice as long as the first one did, and this much more."""
+
+
+@dataclass(eq=False)
+class _Watched:
+    """A timeout that was found around a call."""
+
+    timer: Timer
+    names: dict[str, str] = field(default_factory=dict)
+    """Its name as seen from each step that it surrounds, with the latest step last."""
+    is_near: bool = False
+    """Whether it was running just before its deadline."""
+    is_explained: bool = False
+    """Whether the journal already tells that it has expired."""
+
+
+class _Seen(NamedTuple):
+    """An expiry that is not stored yet."""
+
+    watched: _Watched
+    entry: Entry
+
+
+class Expiries:
+    """The timeouts around the calls of one pass on one event loop."""
+
+    def __init__(self, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
+        self._stepper = stepper
+        self._turns = turns
+        self._start = start
+        self._loop = asyncio.get_running_loop()
+        self._calls: dict[str, asyncio.Task[Any]] = {}
+        """The calls that are under way, by the names of their steps."""
+        self._unsearched: list[str] = []
+        self._changed_at = loop_time()
+        """When a call has last ended, or a timeout has last begun or expired."""
+        self._changed = asyncio.Event()
+        self._searcher: asyncio.Task[None] | None = None
+        self._watched: dict[Timer, _Watched] = {}
+        self._by_name: dict[tuple[str, str], _Watched] = {}
+        """The latest timeout with each name, for the steps that have stored expiries."""
+        self._looks: list[tuple[float, int, _Watched]] = []
+        """A heap of the times at which to look at each running timeout."""
+        self._numbers = count()
+        self._alarm: asyncio.TimerHandle | None = None
+        self._seen: list[_Seen] = []
+        self.repeats: set[asyncio.Task[None]] = set()
+        """A task for each stored expiry that is still to be repeated."""
+
+    def close(self) -> None:
+        self._looks.clear()
+        self._set_alarm()
+
+    # --- finding timeouts -------------------------------------------------------------------------------
+
+    @contextmanager
+    def watching(self, step: str, task: asyncio.Task[Any]) -> Iterator[None]:
+        """Surround a call, in its own task."""
+        is_branch = task is not self._stepper.surroundings.body_task
+        self._look_at_due()
+        self._calls[step] = task
+        self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
+        if not self._unsearched:
+            self._loop.call_soon(self._search_new_calls)
+        self._unsearched.append(step)
+        if is_branch and self._searcher is None:
+            self._searcher = self._start(self._search_parents())
+        try:
+            yield
+        finally:
+            if is_branch:
+                self._watch(step, timers.above(task))
+            del self._calls[step]
+            self._note_change()
+
+    def _search_new_calls(self) -> None:
+        steps, self._unsearched = self._unsearched, []
+        for step in steps:
+            if (task := self._calls.get(step)) is not None:
+                self._watch(step, timers.blocks_of(task) | timers.above(task))
+
+    async def _search_parents(self) -> None:
+        """A parent can begin a timeout while its branch is in a call."""
+        pause_s = SEARCH_SECONDS
+        try:
+            while self._calls and not self._stepper.has_ended:
+                self._changed.clear()
+                await let_others_run()
+                began = loop_time()
+                for step, task in self._calls.items():
+                    self._watch(step, timers.above(task))
+                await asyncio.sleep(REST * (loop_time() - began))
+
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._changed.wait()
+                pause_s = SEARCH_SECONDS if self._changed.is_set() else 2 * pause_s
+        finally:
+            self._searcher = None
+
+    def _watch(self, step: str, found: timers.Named) -> None:
+        for name, timer in found.items():
+            if (watched := self._watched.get(timer)) is None:
+                if (deadline := timer.deadline()) is None:
+                    continue
+                self._watched[timer] = watched = _Watched(timer)
+                self._changed_at = loop_time()
+                self._plan_look(watched, deadline)
+                self._set_alarm()
+            watched.names.setdefault(step, name)
+            if step in self._stepper.rules.journal.expiries:
+                self._by_name[step, name] = watched
+
+    def _note_change(self) -> None:
+        self._changed_at = loop_time()
+        self._changed.set()
+
+    # --- seeing them expire -----------------------------------------------------------------------------
+
+    def _plan_look(self, watched: _Watched, deadline: float) -> None:
+        watched.is_near = deadline - loop_time() < 2 * NEAR_SECONDS
+        at = deadline if watched.is_near else deadline - NEAR_SECONDS
+        heappush(self._looks, (at, next(self._numbers), watched))
+
+    def _set_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+        self._alarm = self._loop.call_at(self._looks[0][0], self._look_at_due) if self._looks else None
+
+    def _look_at_due(self) -> None:
+        if not self._looks:
+            return
+        due: list[_Watched] = []
+        while self._looks and self._looks[0][0] < loop_time() + NEAR_SECONDS:
+            due.append(heappop(self._looks)[2])
+        now_ms = self._stepper.now_ms()
+        for watched in due:
+            if (deadline := watched.timer.deadline()) is not None:
+                self._plan_look(watched, deadline)
+                continue
+            del self._watched[watched.timer]
+            if watched.is_near and watched.timer.has_expired() and not watched.is_explained:
+                self._note_expiry(watched, now_ms)
+        self._set_alarm()
+
+    def _note_expiry(self, watched: _Watched, now_ms: int) -> None:
+        step, name = next(reversed(watched.names.items()))
+        expiry = Expiry(
+            name,
+            after_ms=round(1000 * (loop_time() - self._changed_at)),
+            is_beside_call=any(it in self._calls for it in watched.names),
+        )
+        entry = Entry(step, "expired", now_ms, after=self._stepper.order.delivered, expiry=expiry)
+        self._seen.append(_Seen(watched, entry))
+        self._note_change()
+
+    def note_explained(self, timer: Timer) -> None:
+        """Note that a timeout has cancelled a call, whose outcome then tells of it."""
+        if (watched := self._watched.get(timer)) is not None:
+            watched.is_explained = True
+        self._seen = [it for it in self._seen if it.watched.timer != timer]
+
+    def bind(self) -> None:
+        """Let the next write store the expiries that the body has seen, since it makes a new call."""
+        self._look_at_due()
+        seen, self._seen = self._seen, []
+        for entry in _with_counts([it.entry for it in seen]):
+            self._stepper.rules.add_expiry(entry)
+
+    # --- repeating stored expiries ----------------------------------------------------------------------
+
+    def begin_repeats(self, step: str) -> bool:
+        """Return whether a step has stored expiries. Its call then has to let the loop turn, so that the
+        timeouts around it are found.
+        """
+        entries = self._stepper.rules.journal.expiries.get(step, ())
+        for entry in entries:
+            self._stepper.order.claim(rank_of(entry))
+            self._stepper.unrepeated[entry.index] = entry
+            self.repeats.add(repeat := self._start(self._repeat(entry)))
+            repeat.add_done_callback(self.repeats.discard)
+        return bool(entries)
+
+    async def _repeat(self, entry: Entry) -> None:
+        stepper, expiry = self._stepper, entry.expiry
+        assert expiry is not None, "the entry is one of an expiry"
+        await self._turns.take(rank_of(entry))
+        try:
+            with suppress(Suspended):
+                for _ in range(expiry.count):
+                    await self._expire_again(entry, expiry)
+                    await let_others_run()
+                del stepper.unrepeated[entry.index]
+        finally:
+            stepper.order.skip(rank_of(entry))
+            self._turns.release()
+
+    async def _expire_again(self, entry: Entry, expiry: Expiry) -> None:
+        """A timeout that has cancelled a plain `await` gets the time that it had left, so that it cancels the
+        same one. Raises Suspended.
+        """
+        timer = (await self._find(entry.name, expiry)).timer
+        if not expiry.is_beside_call:
+            await asyncio.sleep(self._changed_at + expiry.after_ms / 1000 - loop_time())
+        if timer.deadline() is None and not timer.has_expired():
+            self._stepper.end_without_expiry(entry.name)
+        for each in (timer, *self._expired_together_with(entry)):
+            self.note_explained(each)
+            each.expire()
+        self._note_change()
+
+    def _expired_together_with(self, entry: Entry) -> Iterator[Timer]:
+        """Of nested timeouts with one deadline, the body must not see the inner one alone."""
+        for other in self._stepper.unrepeated.values():
+            is_together = other is not entry and (other.at_ms, other.after) == (entry.at_ms, entry.after)
+            if is_together and other.expiry is not None:
+                watched = self._by_name.get((other.name, other.expiry.timer))
+                yield from () if watched is None else (watched.timer,)
+
+    async def _find(self, step: str, expiry: Expiry) -> _Watched:
+        until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
+        while True:
+            self._stepper.check()
+            if (task := self._calls.get(step)) is not None:
+                self._watch(step, timers.above(task))
+            if (watched := self._by_name.pop((step, expiry.timer), None)) is not None:
+                return watched
+            if task is None or loop_time() >= until:
+                self._stepper.end_without_expiry(step)
+            await asyncio.sleep(POLL_SECONDS)
+
+
+def _with_counts(entries: list[Entry]) -> list[Entry]:
+    """Make one entry of the expiries of a loop that looks at a running step again and again."""
+    merged: list[Entry] = []
+    for entry in entries:
+        last = merged[-1] if merged else None
+        if last is not None and last.expiry is not None and _is_same_again(last, entry):
+            merged[-1] = replace(last, expiry=replace(last.expiry, count=last.expiry.count + 1))
+        else:
+            merged.append(entry)
+    return merged
+
+
+def _is_same_again(first: Entry, second: Entry) -> bool:
+    assert first.expiry is not None, "it is an expiry"
+    assert second.expiry is not None, "it is an expiry"
+    is_same_place = (first.name, first.after) == (second.name, second.after)
+    return is_same_place and first.expiry.timer == second.expiry.timer and second.expiry.is_beside_call

@@ -1,0 +1,138 @@
+"""A timeout of the event loop that has expired around a step expires in later passes too (rule J11).
+
+Only the first pass of these bodies has a short timeout, so a later one has to repeat the expiry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from itertools import chain, repeat
+
+import anyio
+import pytest
+
+from millpond.tasks import App, JobFailed, current
+from tests.sim.bodies.outside import VirtualLoop
+
+pytestmark = pytest.mark.interpreter
+
+LONG_SECONDS = 3600
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("shop")
+
+
+@pytest.fixture
+def limits():
+    return chain([0.01], repeat(LONG_SECONDS))
+
+
+def finish(job):
+    """The loop's clock stands still while anything can run, so no timeout depends on the machine's speed."""
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(job.aresult(2 * LONG_SECONDS))
+        assert loop.now < LONG_SECONDS
+
+
+async def by_wait(branch, seconds):
+    done, _ = await asyncio.wait([branch], timeout=seconds)
+    return bool(done)
+
+
+async def by_shield(branch, seconds):
+    try:
+        await asyncio.wait_for(asyncio.shield(branch), seconds)
+    except TimeoutError:
+        return False
+    return True
+
+
+async def by_as_completed(branch, seconds):
+    try:
+        for ending in asyncio.as_completed([branch], timeout=seconds):
+            await ending
+    except TimeoutError:
+        return False
+    return True
+
+
+async def by_anyio(branch, seconds):
+    with anyio.move_on_after(seconds) as scope:
+        await asyncio.shield(branch)
+    return not scope.cancelled_caught
+
+
+@pytest.mark.parametrize("is_in_time", [by_wait, by_shield, by_as_completed, by_anyio])
+def test_a_step_that_was_late_is_late_in_every_pass(app, limits, is_in_time):
+    seen = []
+
+    @app.task
+    async def order() -> None:
+        may_end = asyncio.Event()
+        charging = asyncio.create_task(current().astep("charge", may_end.wait))
+        seen.append(await is_in_time(charging, next(limits)))
+        may_end.set()
+        await charging
+        await current().asleep("second pass", 60)
+        await current().asleep("third pass", 60)
+
+    finish(order.enqueue())
+    assert seen == [False] * 3
+
+
+def test_a_loop_looks_at_a_running_step_as_often_in_every_pass(app):
+    looks = []
+
+    @app.task
+    async def order() -> None:
+        may_end, count = asyncio.Event(), 0
+        charging = asyncio.create_task(current().astep("charge", may_end.wait))
+        while not await by_wait(charging, LONG_SECONDS if looks or may_end.is_set() else 0.01):
+            if (count := count + 1) == 5:
+                may_end.set()
+        looks.append(count)
+        await current().asleep("another pass", 60)
+
+    finish(order.enqueue())
+    assert looks == [5, 5]
+
+
+def order_with_work_after_its_step(app, close):
+    """Its timeout expires in the first pass, just after the step."""
+    effects = []
+
+    @app.task(retries=0)
+    async def order() -> None:
+        try:
+            async with asyncio.timeout(LONG_SECONDS if effects else 5):
+                await current().astep("charge", asyncio.sleep, 0)
+                await close(is_first=not effects)
+        except TimeoutError:
+            await current().astep("release", effects.append, "release")
+        else:
+            await current().astep("ship", effects.append, "ship")
+        await current().asleep("another pass", 60)
+
+    return order.enqueue(), effects
+
+
+def test_a_timeout_that_has_expired_after_its_step_expires_again(app):
+    job, effects = order_with_work_after_its_step(app, lambda is_first: asyncio.sleep(LONG_SECONDS))
+    finish(job)
+    assert effects == ["release"]
+
+
+def test_a_job_stops_if_the_work_after_its_step_is_now_in_time(app):
+    job, effects = order_with_work_after_its_step(
+        app, lambda is_first: asyncio.sleep(LONG_SECONDS * is_first)
+    )
+    with pytest.raises(JobFailed, match="a timeout around its step 'charge' has expired in an earlier pass"):
+        finish(job)
+    assert effects == ["release"]
+
+    job.retry(from_step="charge")
+    finish(job)
+    assert effects == ["release", "ship"]
