@@ -9,6 +9,8 @@ from millpond._core.tasks.passes import Pass
 from millpond.tasks._steps import children as matching
 from millpond.tasks._steps import failures, values
 from millpond.tasks._steps.call import StepCall
+from millpond.tasks._steps.expiries import Expiries
+from millpond.tasks._steps.undoing import Undoing
 from tests.sim.bodies.judge import report_of
 from tests.sim.tasks.mutants import Mutant
 
@@ -32,6 +34,12 @@ BUGS = {
         Pass.add,
         "self.pending.append(entry)",
         "entry.state == 'held' or self.pending.append(entry)",
+    ),
+    "an expiry beside a step is not stored": (Expiries.bind, "self._stepper.rules.add_expiry(entry)", "pass"),
+    "a cancelled job does not wait for its branches": (
+        Undoing.note_call,
+        "self._callers.add(task)",
+        "pass",
     ),
     "a late child counts as in time": (children.outcome_of, "if done.until_ms is not None:", "if False:"),
 }

@@ -2,7 +2,8 @@
 
 In a *calm* body, no crash can change what happens, since it takes no time: rivals end at fixed moments, and a
 timeout is far from the length of its steps. So its result can be compared with that of another run. A *wild*
-body has timeouts at any moment and anything in a race, and only has to agree with itself.
+body has timeouts at any moment and anything in a race, and only has to agree with itself. Some wild
+bodies are cancelled gracefully at any moment, and then have to undo their steps.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class Body(NamedTuple):
     nodes: tuple[Node, ...]
     is_async: bool
     is_calm: bool
+    cancelled_at: float | None = None
 
 
 class _Generator:
@@ -80,6 +82,7 @@ class _Generator:
         self.random = random
         self.is_calm = is_calm
         self.has_new_calls = has_new_calls
+        self.is_cancelled = not is_calm and has_new_calls and random.random() < 0.3
         self._nodes = 0
         self._nodes_max = random.choice([5, 10, 10, 30])
 
@@ -129,6 +132,9 @@ class _Generator:
             return self.wait() if may_wait and self.random.random() < 0.4 else self.step()
         inner = lambda: self.sequence(depth - 1, may_wait=may_wait)  # noqa: E731 - it is used in many places
         rival = (lambda: self.rival(may_wait=may_wait)) if self.is_calm else inner
+        if self.is_cancelled and self.random.random() < 0.4:
+            undoing = self.some(lambda: self.undoing_node(may_wait=may_wait), 1, 2)
+            return self.node("saga", parts=(inner(), undoing))
         if draw < 0.5:
             return self.caught(inner(), inner())
         if draw < 0.62:
@@ -141,6 +147,10 @@ class _Generator:
         )
         return self.caught((node,), inner()) if self.random.random() < 0.7 else node
 
+    def undoing_node(self, *, may_wait):
+        is_sleep = may_wait and self.random.random() < 0.3
+        return self.node("sleep", seconds=self.seconds()) if is_sleep else self.step(may_fail=False)
+
     def rival(self, *, may_wait):
         """A branch of a calm body whose end has to be at the same moment in every run."""
 
@@ -152,12 +162,14 @@ class _Generator:
         return self.some(one)
 
     def timeout(self, depth):
-        how = self.random.choice(["timeout", "timeout", "wait_for"])
+        how = self.random.choice(["timeout", "timeout", "wait_for", "shield", "wait", "poll", "as_completed"])
         if not self.is_calm:  # the manual says not to wait in such a block
             seconds = self.random.choice([1.0, self.seconds(6.0)])
-            return self.node(
-                "timeout", parts=(self.sequence(depth - 1, may_wait=False),), seconds=seconds, how=how
-            )
+            block = self.sequence(depth - 1, may_wait=False)
+            if how in ("timeout", "wait_for") and self.random.random() < 0.5:
+                block += (self.node("pause", seconds=self.seconds() + 0.0025),)  # which ties with no step
+            return self.node("timeout", parts=(block,), seconds=seconds, how=how)
+        how = "wait" if how == "poll" else how  # a crash changes how often a loop has to look
         steps = self.some(lambda: self.step(seconds=self.seconds(0.5)), 0)
         if self.random.random() < 0.7:
             steps += (self.step(may_fail=False, seconds=-2 * TIMEOUT_SECONDS),)
@@ -193,4 +205,4 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
             generator.node("sleep", seconds=1.0),
             last,
         )
-    return Body(nodes, is_async, is_calm)
+    return Body(nodes, is_async, is_calm, generator.seconds(8.0) if generator.is_cancelled else None)

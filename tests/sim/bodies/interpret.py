@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from contextvars import copy_context
 
 from millpond.tasks import JobFailed
-from tests.sim.bodies.generate import ERRORS, RETRY_SECONDS, TIMEOUT_SECONDS, VALUES
+from tests.sim.bodies.generate import ERRORS, RETRY_SECONDS, TIMEOUT_SECONDS, VALUES, Node
 
 WAIT_SECONDS = 10.0
 
@@ -28,6 +27,13 @@ def seen_of(error):
     return type(error).__name__, "" if is_of_millpond else repr(details)
 
 
+def is_cancellation(error):
+    """Whether an exception is or has a JobCancelled, which the last release lacks."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_cancellation, error.exceptions))
+    return type(error).__name__ == "JobCancelled"
+
+
 class Interpreter:
     """One pass. In a plain function, its coroutines never suspend."""
 
@@ -37,6 +43,7 @@ class Interpreter:
         self.outside = outside
         self.is_async = is_async
         self.timeouts = 0
+        outside.open_sagas = set()
 
     async def run(self, nodes, view):
         for node in nodes:
@@ -132,6 +139,8 @@ class Interpreter:
         try:
             await self.run(node.parts[0], view)
         except Exception as error:  # as the manual advises for undoing steps
+            if is_cancellation(error):
+                raise
             self.see(view, node.name, seen_of(error))
             await self.run(node.parts[1], view)
             if node.choice:
@@ -139,12 +148,66 @@ class Interpreter:
         else:
             self.see(view, node.name, "no error")
 
+    async def saga(self, node, view):
+        """The second part undoes the first if the job is cancelled."""
+        open_sagas = self.outside.open_sagas
+        open_sagas.add(node.name)
+        try:
+            try:
+                await self.run(node.parts[0], view)
+            except Exception as error:  # only a cancellation is undone, and all are raised again
+                if is_cancellation(error):
+                    self.see(view, node.name, "cancelled")
+                    await self.run(node.parts[1], view)
+                raise
+        except (Exception, asyncio.CancelledError):
+            if self.outside.is_alive():
+                open_sagas.discard(node.name)
+            raise
+        open_sagas.discard(node.name)
+
     async def timeout(self, node, view):
         """What the block has seen before it was cancelled counts too."""
         self.timeouts += 1
-        block = self.run(node.parts[0], view)
-        async with nullcontext() if node.how == "wait_for" else asyncio.timeout(node.seconds):
-            await (asyncio.wait_for(block, node.seconds) if node.how == "wait_for" else block)
+        if node.how == "timeout":
+            async with asyncio.timeout(node.seconds):
+                await self.run(node.parts[0], view)
+        elif node.how == "wait_for":
+            await asyncio.wait_for(self.run(node.parts[0], view), node.seconds)
+        else:
+            await self._timeout_that_cancels_nothing(node, view)
+
+    async def _timeout_that_cancels_nothing(self, node, view):
+        """The block goes on beside a step that only runs if the block is late."""
+        block = asyncio.create_task(self.run(node.parts[0], dict(view)))
+        block.add_done_callback(lambda it: it.cancelled() or it.exception())
+        expiries = 0
+        while not await self._ends_in_time(node, block):
+            expiries += 1
+            if node.how != "poll":
+                break
+        self.see(view, node.name, expiries)
+        if expiries:
+            late = Node("step", f"{node.name} is late", seconds=1.0, choice=("value", 0), how="coroutine")
+            await self.step(late, view)
+        view.update(await block)
+
+    async def _ends_in_time(self, node, block):
+        if node.how in ("wait", "poll"):
+            return bool((await asyncio.wait([block], timeout=node.seconds))[0])
+        try:
+            if node.how == "shield":
+                await asyncio.wait_for(asyncio.shield(block), node.seconds)
+            else:
+                for ending in asyncio.as_completed([block], timeout=node.seconds):
+                    await ending
+        except Exception as error:  # that of the block is raised later
+            return block.done() and not block.cancelled() and error is block.exception()
+        return True
+
+    async def pause(self, node, _view):
+        """Work outside steps, such as closing a connection."""
+        await asyncio.sleep(node.seconds)
 
     def _join(self, node, view, outcomes):
         for outcome in outcomes:
@@ -153,6 +216,8 @@ class Interpreter:
         if suspension := next((it for it in errors if not isinstance(it, Exception)), None):
             raise suspension
         self.see(view, node.name, [seen_of(it) for it in errors])
+        if cancellation := next(filter(is_cancellation, errors), None):
+            raise cancellation
 
     def _branches(self, node, view):
         return [self.run(part, dict(view)) for part in node.parts]
@@ -197,7 +262,9 @@ class Interpreter:
         async def branch(index, part):
             try:
                 own = await self.run(part, dict(view))
-            except Exception:  # it only counts as an end
+            except Exception as error:  # it only counts as an end
+                if is_cancellation(error):
+                    raise
                 own = {}
             ends.append(index)
             return own

@@ -19,6 +19,9 @@ RESULT = "a job has the result of one uninterrupted run"
 EFFECTS = "a job has the effects of one uninterrupted run"
 ENDS = "a job ends"
 NEVER_STOPS = "a body that follows the manual never stops"
+UNDONE = "a job that ends as cancelled has undone the steps of all its branches"
+CUT_OFF = "was cancelled while it undid its steps"
+"""The manual says that a job fails if its body cancels such a branch, as a TaskGroup does."""
 
 
 class Report(NamedTuple):
@@ -74,9 +77,18 @@ def _judge(body, seed, faults, expected, counts):
         return outside.breaches[0]
     if not info.is_final:
         return ENDS, info.why
-    if info.errors:
+    if body.cancelled_at is not None:
+        counts[f"{info.state} after a cancellation"] += 1
+    if info.state == "cancelled" and outside.open_sagas:
+        return UNDONE, outside.open_sagas
+    errors = info.errors
+    if body.cancelled_at is not None:  # the failure of a step in any branch then fails the attempt
+        errors = [it for it in errors if it.type.startswith("Invalid")]
+    if errors and CUT_OFF in errors[0].message:
+        counts["jobs that stopped, since they cancelled their own undoing"] += 1
+    elif errors:
         counts["jobs that stopped"] += 1
-        return NEVER_STOPS, info.errors[0].message, info.errors[0].traceback[-600:]
+        return NEVER_STOPS, errors[0].message, errors[0].traceback[-600:]
     if expected is None:
         return ()
     if info.result != expected[0]:

@@ -84,6 +84,8 @@ class Outside:
         """Whether the calling pass has not crashed."""
         self.answers = []
         self.child = None
+        self.open_sagas = set()
+        """The blocks that the latest pass has begun, and has neither left nor undone."""
         self._first_starts = {}
         self._relied_on = {}
         self._numbers = count()

@@ -14,7 +14,7 @@ from millpond.errors import InvalidRequest
 from millpond.tasks import App, current
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
-from tests.sim.bodies.interpret import Interpreter, at_once, seen_of
+from tests.sim.bodies.interpret import Interpreter, at_once, is_cancellation, seen_of
 from tests.sim.bodies.outside import Dead
 from tests.sim.bodies.plain import result_of_child
 
@@ -76,6 +76,8 @@ class World:
                     self.body.nodes, {}
                 )
             except Exception as error:  # it is the body's result
+                if is_cancellation(error):
+                    raise
                 return ["raised", repr(seen_of(error))]
             return ["returned", view]
 
@@ -84,6 +86,8 @@ class World:
 
         self.outside.child = child.later
         options = {"name": "body", "retries": [0] * 3, "time_limit": None}
+        if self.body.cancelled_at is not None:
+            options["graceful_cancel"] = True
         return self.app.task(**options)(coroutine if self.body.is_async else plain)
 
     # --- crashes ----------------------------------------------------------------------------------------
@@ -216,11 +220,15 @@ class World:
             for node in nodes_in(self.body.nodes):
                 if node.how == "early":
                     self._answer(job, node)
+            if self.body.cancelled_at is not None:
+                self.loop.call_later(self.body.cancelled_at, job.cancel)
             while self.loop.now < SECONDS_MAX:
                 await self._work(fixture, job)
                 if (info := job.info()).is_final:
                     return info
                 timers = [at for at, *_ in self.outside.answers[:1]]
+                if self.body.cancelled_at is not None and self.loop.now < self.body.cancelled_at:
+                    timers.append(self.body.cancelled_at)
                 if (timer_ms := session.port.next_timer_ms()) is not None:
                     timers.append((timer_ms - EPOCH_MS) / 1000)
                 await asyncio.sleep(max(0.001, min(timers, default=SECONDS_MAX) - self.loop.now))
