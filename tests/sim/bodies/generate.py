@@ -133,8 +133,8 @@ class _Generator:
         inner = lambda: self.sequence(depth - 1, may_wait=may_wait)  # noqa: E731 - it is used in many places
         rival = (lambda: self.rival(may_wait=may_wait)) if self.is_calm else inner
         if self.is_cancelled and self.random.random() < 0.4:
-            undoing = self.some(lambda: self.undoing_node(may_wait=may_wait), 1, 2)
-            return self.node("saga", parts=(inner(), undoing))
+            saga = lambda: (self.saga(inner(), may_wait=may_wait),)  # noqa: E731 - as above
+            return saga()[0] if draw < 0.6 else self.node("first_error", parts=self.some(saga, 2))
         if draw < 0.5:
             return self.caught(inner(), inner())
         if draw < 0.62:
@@ -147,9 +147,12 @@ class _Generator:
         )
         return self.caught((node,), inner()) if self.random.random() < 0.7 else node
 
-    def undoing_node(self, *, may_wait):
-        is_sleep = may_wait and self.random.random() < 0.3
-        return self.node("sleep", seconds=self.seconds()) if is_sleep else self.step(may_fail=False)
+    def saga(self, work, *, may_wait):
+        def undoing():
+            is_sleep = may_wait and self.random.random() < 0.3
+            return self.node("sleep", seconds=self.seconds()) if is_sleep else self.step(may_fail=False)
+
+        return self.node("saga", parts=(work, self.some(undoing, 1, 2)))
 
     def rival(self, *, may_wait):
         """A branch of a calm body whose end has to be at the same moment in every run."""
