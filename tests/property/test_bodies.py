@@ -38,8 +38,8 @@ BUGS = {
     "an expiry beside a step is not stored": (Expiries.bind, "self._stepper.rules.add_expiry(entry)", "pass"),
     "a cancelled job does not wait for its branches": (
         Undoing.note_call,
-        "self._callers.add(task)",
-        "pass",
+        "if task is not None and task is not self._body_task:",
+        "if False:",
     ),
     "a late child counts as in time": (children.outcome_of, "if done.until_ms is not None:", "if False:"),
 }

@@ -71,8 +71,11 @@ class Branch(Protocol):
     def task(self) -> object:
         """The asyncio task, or None."""
 
-    def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
-        """Return the job's other asyncio tasks, and those of them that wait for this one."""
+    def others(self) -> Iterable[object]:
+        """Return the job's other asyncio tasks."""
+
+    def parents(self) -> Iterable[object]:
+        """Return those of them that wait for this one."""
 
     def offset_ms(self) -> int:
         """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
@@ -163,7 +166,7 @@ class StepCall:
         stepper = self.stepper
         with stepper.activity.calling():
             caught = stepper.failures.held_names()
-            stepper.undoing.note_call(self.branch.task)
+            stepper.undoing.note_call(self.branch.task, self.branch.parents())
             if not self._rules.is_loaded:
                 await self.branch.ask(self._rules.load)
             self._after = stepper.order.delivered

@@ -95,9 +95,11 @@ class TaskBranch:
         self._on_loop = stepper.loops[loop]
         self._cancellation: asyncio.CancelledError | None = None
 
-    def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
-        parents = [waiter.task for waiter in branches.waiters_of(self.task)]
-        return branches.tasks_of(self._on_loop.job) - {self.task}, parents
+    def others(self) -> Iterable[object]:
+        return branches.tasks_of(self._on_loop.job) - {self.task}
+
+    def parents(self) -> Iterable[object]:
+        return (waiter.task for waiter in branches.waiters_of(self.task))
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))

@@ -63,8 +63,11 @@ class ThreadBranch:
         if threading.get_ident() != stepper.surroundings.body_thread:
             stepper.has_threads = True
 
-    def relatives(self) -> tuple[Iterable[object], Iterable[object]]:
-        return (), ()
+    def others(self) -> Iterable[object]:
+        return ()
+
+    def parents(self) -> Iterable[object]:
+        return ()
 
     def offset_ms(self) -> int:
         return 0

@@ -22,7 +22,7 @@ class Undoing:
         self._told_turn: int | None = None
         """The turn of the first JobCancelled."""
         self._callers = WeakSet[Any]()
-        """The asyncio tasks beside the body's own that have made a call."""
+        """The asyncio tasks beside the body's own that have made a call, or have waited for one that has."""
         self._untold = WeakSet[Any]()
         self._told: dict[Any, str] = {}
         """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
@@ -45,11 +45,11 @@ class Undoing:
         """A step whose branch has got JobCancelled, and was cancelled while it undid its steps."""
         return next((name for task, name in self._undoers.items() if task.cancelled()), None)
 
-    def note_call(self, task: object) -> None:
-        """Note a call in this asyncio task, or with None in a thread."""
+    def note_call(self, task: object, parents: Iterable[object]) -> None:
+        """Note a call in this asyncio task, or with None in a thread. `parents` wait for that task."""
         self.has_gone_on = self.has_told
         if task is not None and task is not self._body_task:
-            self._callers.add(task)
+            self._callers.update(it for it in (task, *parents) if it is not self._body_task)
         if task in self._told:
             self._undoers[task] = self._told[task]
 
