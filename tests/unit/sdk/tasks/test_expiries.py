@@ -6,7 +6,8 @@ Only the first pass of these bodies has a short timeout, so a later one has to r
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import partial
 from itertools import chain, repeat
 
 import anyio
@@ -27,7 +28,7 @@ def app(millpond_tasks):
 
 @pytest.fixture
 def limits():
-    return chain([0.01], repeat(LONG_SECONDS))
+    return chain([0.5], repeat(LONG_SECONDS))
 
 
 def finish(job):
@@ -65,7 +66,46 @@ async def by_anyio(branch, seconds):
     return not scope.cancelled_caught
 
 
-@pytest.mark.parametrize("is_in_time", [by_wait, by_shield, by_as_completed, by_anyio])
+@asynccontextmanager
+async def limited(seconds):
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(asyncio.timeout(seconds))
+        yield
+
+
+async def by_manager(branch, seconds):
+    with suppress(TimeoutError):
+        async with limited(seconds):
+            return await asyncio.shield(branch)
+    return False
+
+
+async def by_generator(branch, seconds):
+    async def looks():
+        yield await by_wait(branch, seconds)
+
+    (is_in_time,) = [each async for each in looks()]
+    return is_in_time
+
+
+async def by_second_waiter(branch, seconds):
+    first = asyncio.create_task(asyncio.wait([branch]))
+    await asyncio.sleep(0)
+    try:
+        return await by_wait(branch, seconds)
+    finally:
+        first.cancel()
+
+
+async def by_late_wait(branch, seconds):
+    await asyncio.sleep(50)
+    return await by_wait(branch, seconds)
+
+
+WAYS = by_wait, by_shield, by_as_completed, by_anyio, by_manager, by_generator, by_second_waiter, by_late_wait
+
+
+@pytest.mark.parametrize("is_in_time", WAYS)
 def test_a_step_that_was_late_is_late_in_every_pass(app, limits, is_in_time):
     seen = []
 
@@ -136,3 +176,44 @@ def test_a_job_stops_if_the_work_after_its_step_is_now_in_time(app):
     job.retry(from_step="charge")
     finish(job)
     assert effects == ["release", "ship"]
+
+
+def test_a_job_goes_on_if_its_timeout_is_gone_and_it_takes_the_same_path(app):
+    ways = iter([partial(by_wait, seconds=0.5), asyncio.ensure_future])
+
+    @app.task(retries=0)
+    async def order() -> None:
+        charging = asyncio.create_task(current().astep("charge", asyncio.sleep, 1))
+        await next(ways)(charging)
+        await charging
+        await current().asleep("the next release", 60)
+
+    finish(order.enqueue())
+
+
+@pytest.mark.parametrize("seconds", [(2, 0), (0.8, 0.4)], ids=["in its step", "after its step"])
+def test_a_timeout_that_the_body_has_not_caught_does_not_fail_the_next_attempt(app, seconds):
+    ran = []
+
+    def charge() -> None:
+        ran.append(1)
+        loop.thread_seconds = seconds[0]
+
+    async def limited() -> None:
+        async with asyncio.timeout(1):
+            await current().astep("charge", charge)
+            await asyncio.sleep(seconds[1])
+
+    async def other() -> None:
+        await current().astep("first", asyncio.sleep, 1.5)
+        await current().astep("second", asyncio.sleep, 0)
+
+    @app.task(retries=[1])
+    async def order() -> None:
+        for outcome in await asyncio.gather(limited(), other(), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(order.enqueue().aresult())
+    assert ran == [1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
@@ -785,3 +786,60 @@ def test_a_later_pass_does_not_wait_for_a_timeout_of_anyio_again(app):
         return scope.cancelled_caught
 
     assert body.enqueue().result()
+
+
+def test_a_thread_beside_the_body_does_not_take_its_cancellation(app):
+    events = []
+
+    @app.task(graceful_cancel=True)
+    def order() -> None:
+        job, is_charging, was_told = current(), threading.Event(), threading.Event()
+
+        def beat() -> None:
+            is_charging.wait(30)
+            with suppress(JobCancelled):
+                for number in range(10):
+                    job.step(f"beat {number}", int)
+            was_told.set()
+
+        def charge() -> None:
+            app.job(job.id).cancel()
+            is_charging.set()
+            was_told.wait(30)
+
+        threading.Thread(target=beat).start()
+        try:
+            job.step("charge", charge)
+            job.step("ship", events.append, "ship")
+        except JobCancelled:
+            job.step("refund", events.append, "refund")
+            raise
+
+    with pytest.raises(JobFailed, match="cancelled"):
+        order.enqueue().result()
+    assert events == ["refund"]
+
+
+@pytest.mark.parametrize(("is_idle", "state"), [(True, "cancelled"), (False, "failed")])
+async def test_a_cancelled_job_does_not_leave_a_busy_branch_in_silence(
+    app, millpond_tasks, monkeypatch, is_idle, state
+):
+    monkeypatch.setattr("millpond.tasks._steps.coroutines.BRANCH_SECONDS", 0.01)
+    left = []
+
+    @app.task(graceful_cancel=True, retries=0)
+    async def order() -> None:
+        async def branch() -> None:
+            left.append(asyncio.current_task())
+            with suppress(JobCancelled):
+                await current().await_signal("paid")
+            await (asyncio.Queue().get() if is_idle else asyncio.sleep(3600))
+
+        await asyncio.gather(current().await_signal("approved"), branch())
+
+    job = await order.aenqueue()
+    await millpond_tasks.adrain()
+    await job.acancel()
+    await millpond_tasks.adrain()
+    left[-1].cancel()
+    assert (await job.ainfo()).state == state

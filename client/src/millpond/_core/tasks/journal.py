@@ -72,11 +72,13 @@ class Expiry(Struct, frozen=True, omit_defaults=True):
     timer: str
     """Names the timeout, as `Cancellation.timers` does."""
     after_ms: int = 0
-    """How long after the timeout was first seen, or the latest call had ended."""
+    """How long after the latest end of a call. Unless `is_beside_call`, no more than the timeout's age."""
     is_beside_call: bool = False
     """Whether a call within the timeout was still under way."""
     count: int = 1
     """How many timeouts of this name have expired in a row."""
+    next_step: str = ""
+    """The first new call that the body has made afterwards."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):

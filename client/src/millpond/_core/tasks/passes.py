@@ -258,6 +258,13 @@ class Pass:
         self._latest_expiry += 1
         self.pending.append(replace(entry, index=self._latest_expiry))
 
+    def has_left_path(self, expired: Entry) -> bool:
+        """Whether the body has not made a call that an earlier pass has made after this expiry."""
+        later = {name for name, entry in self.journal.steps.items() if entry.turn > expired.after}
+        if expired.expiry is not None:
+            later.add(expired.expiry.next_step)
+        return not later.issubset(self._begun)
+
     def bind(self, names: Iterable[str]) -> None:
         """Make these failures final, since the body has gone on from them."""
         for name in names:

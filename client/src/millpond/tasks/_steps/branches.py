@@ -103,10 +103,20 @@ def _is_of_program(frame: FrameType, package: str) -> bool:
     return module == package or not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
 
 
+def is_at_lock(task: asyncio.Task[Any]) -> bool:
+    """Whether a task waits at a lock or a queue, as an idle member of a pool does."""
+    return any(frame.f_code.co_qualname in _LOCKS for frame in _frames_of(task))
+
+
+def has_unseen_error(future: asyncio.Future[Any]) -> bool:
+    """Whether a task has ended with an exception that no code has got yet."""
+    return future.done() and getattr(future, "_log_traceback", False)
+
+
 def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
     """Return the exceptions of ended branches that nobody has got yet, as in a `gather` that returns them."""
     futures = [*failed, *(it for task in tasks_of(job) for it in awaited_by(task))]
-    unseen = [it for it in futures if it.done() and getattr(it, "_log_traceback", False)]
+    unseen = [it for it in futures if has_unseen_error(it)]
     return [error for it in unseen if (error := getattr(it, "_exception", None)) is not None]
 
 
@@ -155,33 +165,41 @@ def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
 
 
 class Waiter(NamedTuple):
-    """A task that waits for another, or has it in this TaskGroup."""
+    """A task that waits for its child, or only has that in this TaskGroup."""
 
     task: asyncio.Task[Any]
-    group: asyncio.TaskGroup | None = None
+    child: asyncio.Task[Any]
+    group: asyncio.TaskGroup | None
+    level: int
+    """1 if its child is the task that was asked about, 2 if it is the waiter of that one, and so on."""
 
 
-def waiters_of(task: asyncio.Task[Any]) -> Iterator[Waiter]:
-    """Yield the task that waits for this one, the task that waits for that one, and so on."""
-    seen = {task}
-    while (waiter := _waiter_of(task)) is not None and waiter.task not in seen:
-        yield waiter
-        task = waiter.task
-        seen.add(task)
+def waiters_of(task: asyncio.Task[Any], body_task: object) -> list[Waiter]:
+    """Return the tasks up to the body's that wait for this one, also through others, the nearest first."""
+    found = [Waiter(task, task, None, 0)]
+    for below in found:  # which grows meanwhile
+        if below.task is body_task:
+            continue
+        for above, group in _direct_waiters_of(below.task).items():
+            if all(it.task is not above for it in found):
+                found.append(Waiter(above, below.task, group, below.level + 1))
+    return found[1:]
 
 
-def _waiter_of(task: asyncio.Task[Any]) -> Waiter | None:
-    """Follow the callbacks by which the end of a task wakes another."""
+def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], asyncio.TaskGroup | None]:
+    """Follow the callbacks by which the end of a task wakes others."""
+    found: dict[asyncio.Task[Any], asyncio.TaskGroup | None] = {}
     futures: list[asyncio.Future[Any]] = [task]
     for future in futures:  # which grows meanwhile
         for callback, _context in getattr(future, "_callbacks", None) or ():
             owner = getattr(callback, "__self__", None)
             if isinstance(owner, asyncio.Task):
-                return Waiter(owner)
-            if isinstance(owner, asyncio.TaskGroup) and (parent := getattr(owner, "_parent_task", None)):
-                return Waiter(parent, owner)
-            futures += [it for it in _ended_by(callback) if it not in futures]
-    return None
+                found[owner] = None
+            elif isinstance(owner, asyncio.TaskGroup) and (parent := getattr(owner, "_parent_task", None)):
+                found.setdefault(parent, None if getattr(owner, "_exiting", False) else owner)
+            else:
+                futures += [it for it in _ended_by(callback) if it not in futures]
+    return found
 
 
 def _ended_by(callback: Any) -> Iterator[asyncio.Future[Any]]:

@@ -28,6 +28,7 @@ from millpond._runner.variables import free_variables
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
+from millpond.tasks._steps.undoing import Parent
 from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
 from millpond.wire.errors import RecordTooLarge
 
@@ -74,8 +75,8 @@ class Branch(Protocol):
     def others(self) -> Iterable[object]:
         """Return the job's other asyncio tasks."""
 
-    def parents(self) -> Iterable[object]:
-        """Return those of them that wait for this one."""
+    def parents(self) -> Iterable[Parent]:
+        """Return those that wait for this one, the nearest first, if the job has `graceful_cancel`."""
 
     def offset_ms(self) -> int:
         """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
@@ -119,7 +120,7 @@ class Branch(Protocol):
     async def repeat_timeouts(self, name: str) -> None:
         """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
 
-    async def settle_timeouts(self) -> None:
+    async def settle_timeouts(self, name: str) -> None:
         """Before a new call: wait until those have expired, and let the next write store new expiries."""
 
     async def describe_cancellation(self) -> Cancellation:
@@ -164,9 +165,11 @@ class StepCall:
         `check` compares the call with the loaded journal.
         """
         stepper = self.stepper
-        with stepper.activity.calling():
+        with (
+            stepper.activity.calling(),
+            stepper.undoing.calling(self.branch.task, self.branch.parents(), self._handled),
+        ):
             caught = stepper.failures.held_names()
-            stepper.undoing.note_call(self.branch.task, self.branch.parents())
             if not self._rules.is_loaded:
                 await self.branch.ask(self._rules.load)
             self._after = stepper.order.delivered
@@ -242,7 +245,7 @@ class StepCall:
             self._started_ms = waiting.started_ms
         try:
             branch.raise_cancellation()
-            await branch.settle_timeouts()
+            await branch.settle_timeouts(self.name)
             if stepper.failures.has_open:
                 await branch.let_failures_spread()
                 stepper.check()
@@ -296,8 +299,8 @@ class StepCall:
 
     @property
     def _must_raise_job_cancelled(self) -> bool:
-        undoing = self.stepper.undoing
-        return self._rules.is_undoing and undoing.must_tell(self._after, self.branch.task, self._handled)
+        undoing, branch = self.stepper.undoing, self.branch
+        return self._rules.is_undoing and undoing.must_tell(self._after, branch.task, branch.parents())
 
     async def _raise_job_cancelled(self) -> Outcome:
         # Any branch may end the body, which then undoes the work of the other branches' children too.

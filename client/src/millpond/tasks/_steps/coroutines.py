@@ -17,16 +17,19 @@ from millpond._runtime.tasks import Tasks
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps import branches, timers
 from millpond.tasks._steps.call import Function, Ran, step_timeout
-from millpond.tasks._steps.expiries import SLACK_SECONDS, Expiries
+from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.suspension import BRANCH_SECONDS, Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
 from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
+from millpond.tasks._steps.undoing import Parent
 
 T = TypeVar("T")
 
 THREADS_PER_JOB: Final = 32
 """How many plain functions of one job `astep` runs at once."""
+CANCEL_SLACK_SECONDS: Final = 10.0
+"""A later pass waits for a cancellation twice as long as the first one did, and this much more."""
 POLL_SECONDS: Final = 0.05
 
 StepHook = Callable[[], AbstractContextManager[object]]
@@ -52,13 +55,15 @@ class OnLoop:
 
 async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     """When one branch has ended the body with JobCancelled, wait until the others have undone their steps.
-    Returns the exception of one that has failed in that. Branches that call no step for some time are left.
+    Returns the exception of one that has failed in that. Branches that call no step for some time are left,
+    which fails the job unless they are idle.
     """
     activity, changes = stepper.activity, -1
     awaited = set(stepper.undoing.open_branches)
     await let_others_run()  # a branch may not have begun yet
     while (tasks := stepper.undoing.open_branches) and not stepper.has_ended:
         if not activity.open and activity.changes == changes:
+            stepper.undoing.has_left_busy_branch = not all(map(branches.is_at_lock, tasks))
             break
         changes = activity.changes
         awaited.update(tasks)
@@ -96,10 +101,13 @@ class TaskBranch:
         self._cancellation: asyncio.CancelledError | None = None
 
     def others(self) -> Iterable[object]:
-        return branches.tasks_of(self._on_loop.job) - {self.task}
+        return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
 
-    def parents(self) -> Iterable[object]:
-        return (waiter.task for waiter in branches.waiters_of(self.task))
+    def parents(self) -> Iterable[Parent]:
+        if not (self._stepper.surroundings.is_graceful or self._stepper.rules.is_undoing):
+            return ()
+        waiters = branches.waiters_of(self.task, self._stepper.surroundings.body_task)
+        return [Parent(it.task, it.child, is_waiting=it.group is None) for it in waiters]
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))
@@ -224,17 +232,24 @@ class TaskBranch:
         if self._on_loop.expiries.begin_repeats(name):
             await self._timers()
 
-    async def settle_timeouts(self) -> None:
-        expiries = self._on_loop.expiries
+    async def settle_timeouts(self, name: str) -> None:
+        stepper, expiries, turns = self._stepper, self._on_loop.expiries, self._on_loop.turns
         while expiries.repeats:
             await asyncio.wait(expiries.repeats)
-            self._stepper.check()
-        expiries.bind()
+            stepper.check()
+        if stepper.unrepeated:
+            await turns.take(stepper.order.after_stored)  # so that the other branches have made their calls
+            turns.release()
+            stepper.check_path()
+        if expiries.has_unstored:
+            await let_others_run()  # so that a timeout has reached the calls that it cancels
+            expiries.bind(name)
 
     def _timers(self) -> Awaitable[timers.Named]:
         """Find the timeouts around this call. That can be done only while its task waits."""
         found: asyncio.Future[timers.Named] = self._loop.create_future()
-        self._loop.call_soon(lambda: found.set_result(timers.around(self.task)))
+        body_task = self._stepper.surroundings.body_task
+        self._loop.call_soon(lambda: found.set_result(timers.around(self.task, body_task)))
         return self._to_its_end(found)
 
     # --- cancellations ----------------------------------------------------------------------------------
@@ -264,7 +279,7 @@ class TaskBranch:
                 if name in cancellation.timers:
                     self._on_loop.expiries.note_explained(timer)
                     timer.expire()
-            until = loop_time() + 2 * cancellation.after_ms / 1000 + SLACK_SECONDS
+            until = loop_time() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
             while self._cancellation is None and not stepper.has_ended and loop_time() < until:  # noqa: ASYNC110 - any thread may end the pass
                 await asyncio.sleep(POLL_SECONDS)
             self.raise_cancellation()

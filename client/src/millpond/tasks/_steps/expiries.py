@@ -6,7 +6,8 @@ A later pass gets outcomes at once, so such a timeout would not expire again by 
 - The step has used up most of the time, and the timeout cancels an `await` that follows the step.
 
 An expiry is stored with the next new call, since only then can anything follow from it. A later pass gives
-it its place among the outcomes, and stops the job if the timeout is not there to expire.
+it its place among the outcomes, if the timeout is still there to expire. If it is not, the job stops unless
+the body takes the stored path all the same.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from millpond._core.tasks.journal import Entry, Expiry
-from millpond.tasks._raised import Suspended
 from millpond.tasks._steps import timers
-from millpond.tasks._steps.branches import REST
+from millpond.tasks._steps.branches import has_unseen_error
 from millpond.tasks._steps.order import rank_of
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.timers import Timer
@@ -32,12 +33,17 @@ from millpond.tasks._steps.turns import POLL_SECONDS, StartHelper, Turns, let_ot
 
 NEAR_SECONDS: Final = 0.002
 """A timeout is looked at this long before its deadline. If it has ended by then, it has not expired."""
-SEARCH_SECONDS: Final = 0.01
-"""While branches are in calls, their parents are searched for new timeouts after this time, then after twice
-that time, and so on.
+SEARCH_SECONDS: Final = (0.01, 0.1)
+"""While branches are in calls, their parents are searched for new timeouts. The pause between two searches
+grows from the first of these times to the second.
 """
-SLACK_SECONDS: Final = 10.0
-"""A later pass waits for a timeout twice as long as the first one did, and this much more."""
+REST_SECONDS: Final = 0.0003
+"""The least pause for each call that this process searches from: about ten times what a search takes."""
+SLACK_SECONDS: Final = 1.0
+"""A later pass waits for a timeout to begin twice as long as the first one did, and this much more."""
+
+_searchers: Final = WeakSet["Expiries"]()
+"""The passes of this process that search."""
 
 
 @dataclass(eq=False)
@@ -45,12 +51,15 @@ class _Watched:
     """A timeout that was found around a call."""
 
     timer: Timer
+    found_at: float
     names: dict[str, str] = field(default_factory=dict)
     """Its name as seen from each step that it surrounds, with the latest step last."""
     is_near: bool = False
     """Whether it was running just before its deadline."""
     is_explained: bool = False
     """Whether the journal already tells that it has expired."""
+    is_expired_early: bool = False
+    """Whether it was made to expire together with another, before the repeat of its own entry."""
 
 
 class _Seen(NamedTuple):
@@ -65,6 +74,7 @@ class Expiries:
 
     def __init__(self, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
         self._stepper = stepper
+        self._body_task = stepper.surroundings.body_task
         self._turns = turns
         self._start = start
         self._loop = asyncio.get_running_loop()
@@ -72,12 +82,14 @@ class Expiries:
         """The calls that are under way, by the names of their steps."""
         self._unsearched: list[str] = []
         self._changed_at = loop_time()
-        """When a call has last ended, or a timeout has last begun or expired."""
+        """When a call has last ended, or a timeout has last expired."""
         self._changed = asyncio.Event()
         self._searcher: asyncio.Task[None] | None = None
         self._watched: dict[Timer, _Watched] = {}
         self._by_name: dict[tuple[str, str], _Watched] = {}
         """The latest timeout with each name, for the steps that have stored expiries."""
+        self._missed: set[tuple[str, str]] = set()
+        """The names of the timeouts for which a repeat has waited in vain."""
         self._looks: list[tuple[float, int, _Watched]] = []
         """A heap of the times at which to look at each running timeout."""
         self._numbers = count()
@@ -95,7 +107,7 @@ class Expiries:
     @contextmanager
     def watching(self, step: str, task: asyncio.Task[Any]) -> Iterator[None]:
         """Surround a call, in its own task."""
-        is_branch = task is not self._stepper.surroundings.body_task
+        is_branch = task is not self._body_task
         self._look_at_due()
         self._calls[step] = task
         self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
@@ -108,7 +120,7 @@ class Expiries:
             yield
         finally:
             if is_branch:
-                self._watch(step, timers.above(task))
+                self._watch(step, timers.above(task, self._body_task))
             del self._calls[step]
             self._note_change()
 
@@ -116,25 +128,28 @@ class Expiries:
         steps, self._unsearched = self._unsearched, []
         for step in steps:
             if (task := self._calls.get(step)) is not None:
-                self._watch(step, timers.blocks_of(task) | timers.above(task))
+                self._watch(step, timers.blocks_of(task) | timers.above(task, self._body_task))
 
     async def _search_parents(self) -> None:
         """A parent can begin a timeout while its branch is in a call."""
-        pause_s = SEARCH_SECONDS
+        least_s, most_s = SEARCH_SECONDS
+        pause_s = least_s
+        _searchers.add(self)
         try:
             while self._calls and not self._stepper.has_ended:
                 self._changed.clear()
-                await let_others_run()
-                began = loop_time()
+                if pause_s == least_s:
+                    await let_others_run()
                 for step, task in self._calls.items():
-                    self._watch(step, timers.above(task))
-                await asyncio.sleep(REST * (loop_time() - began))
+                    self._watch(step, timers.above(task, self._body_task))
+                await asyncio.sleep(REST_SECONDS * len(self._calls) * len(_searchers))
 
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._changed.wait()
-                pause_s = SEARCH_SECONDS if self._changed.is_set() else 2 * pause_s
+                pause_s = least_s if self._changed.is_set() else min(2 * pause_s, most_s)
         finally:
+            _searchers.discard(self)
             self._searcher = None
 
     def _watch(self, step: str, found: timers.Named) -> None:
@@ -142,8 +157,7 @@ class Expiries:
             if (watched := self._watched.get(timer)) is None:
                 if (deadline := timer.deadline()) is None:
                     continue
-                self._watched[timer] = watched = _Watched(timer)
-                self._changed_at = loop_time()
+                self._watched[timer] = watched = _Watched(timer, loop_time())
                 self._plan_look(watched, deadline)
                 self._set_alarm()
             watched.names.setdefault(step, name)
@@ -184,11 +198,9 @@ class Expiries:
 
     def _note_expiry(self, watched: _Watched, now_ms: int) -> None:
         step, name = next(reversed(watched.names.items()))
-        expiry = Expiry(
-            name,
-            after_ms=round(1000 * (loop_time() - self._changed_at)),
-            is_beside_call=any(it in self._calls for it in watched.names),
-        )
+        is_beside_call = any(it in self._calls for it in watched.names)
+        since = self._changed_at if is_beside_call else max(self._changed_at, watched.found_at)
+        expiry = Expiry(name, round(1000 * (loop_time() - since)), is_beside_call)
         entry = Entry(step, "expired", now_ms, after=self._stepper.order.delivered, expiry=expiry)
         self._seen.append(_Seen(watched, entry))
         self._note_change()
@@ -199,12 +211,24 @@ class Expiries:
             watched.is_explained = True
         self._seen = [it for it in self._seen if it.watched.timer != timer]
 
-    def bind(self) -> None:
+    @property
+    def has_unstored(self) -> bool:
+        return bool(self._seen)
+
+    def bind(self, next_step: str) -> None:
         """Let the next write store the expiries that the body has seen, since it makes a new call."""
-        self._look_at_due()
-        seen, self._seen = self._seen, []
-        for entry in _with_counts([it.entry for it in seen]):
-            self._stepper.rules.add_expiry(entry)
+        final = [it.entry for it in self._seen if self._may_be_seen(it.watched)]
+        self._seen = [it for it in self._seen if not self._may_be_seen(it.watched)]
+        for entry in _with_counts(final):
+            assert entry.expiry is not None, "the entry is one of an expiry"
+            self._stepper.rules.add_expiry(replace(entry, expiry=replace(entry.expiry, next_step=next_step)))
+
+    def _may_be_seen(self, watched: _Watched) -> bool:
+        """The TimeoutError may still wait for a function to end, or lie in a branch that nobody has asked."""
+        if not watched.timer.cancels:
+            return True
+        is_cancelling = any(self._calls[step].cancelling() for step in watched.names.keys() & self._calls)
+        return not (is_cancelling or has_unseen_error(watched.timer.task))
 
     # --- repeating stored expiries ----------------------------------------------------------------------
 
@@ -225,48 +249,70 @@ class Expiries:
         assert expiry is not None, "the entry is one of an expiry"
         await self._turns.take(rank_of(entry))
         try:
-            with suppress(Suspended):
-                for _ in range(expiry.count):
-                    await self._expire_again(entry, expiry)
-                    await let_others_run()
-                del stepper.unrepeated[entry.index]
+            for _ in range(expiry.count):
+                if not await self._expire_again(entry, expiry):
+                    return
+                await let_others_run()
+            del stepper.unrepeated[entry.index]
         finally:
             stepper.order.skip(rank_of(entry))
             self._turns.release()
 
-    async def _expire_again(self, entry: Entry, expiry: Expiry) -> None:
-        """A timeout that has cancelled a plain `await` gets the time that it had left, so that it cancels the
-        same one. Raises Suspended.
+    async def _expire_again(self, entry: Entry, expiry: Expiry) -> bool:
+        """Returns whether the timeout was there to expire. One that has cancelled a plain `await` gets the
+        time that it had left, so that it cancels the same one.
         """
-        timer = (await self._find(entry.name, expiry)).timer
+        if (watched := await self._find(entry.name, expiry)) is None:
+            return False
         if not expiry.is_beside_call:
-            await asyncio.sleep(self._changed_at + expiry.after_ms / 1000 - loop_time())
-        if timer.deadline() is None and not timer.has_expired():
-            self._stepper.end_without_expiry(entry.name)
-        for each in (timer, *self._expired_together_with(entry)):
-            self.note_explained(each)
-            each.expire()
+            await asyncio.sleep(
+                max(self._changed_at, watched.found_at) + expiry.after_ms / 1000 - loop_time()
+            )
+            self._look_at_due()
+            if not self._can_stand_for_expiry(watched):
+                return False
+        for each in self._expired_together_with(entry):
+            each.is_expired_early = True
+            self._expire(each)
+        watched.is_expired_early = False
+        self._expire(watched)
         self._note_change()
+        return True
 
-    def _expired_together_with(self, entry: Entry) -> Iterator[Timer]:
+    def _expire(self, watched: _Watched) -> None:
+        self.note_explained(watched.timer)
+        watched.timer.expire()
+
+    def _expired_together_with(self, entry: Entry) -> Iterator[_Watched]:
         """Of nested timeouts with one deadline, the body must not see the inner one alone."""
         for other in self._stepper.unrepeated.values():
-            is_together = other is not entry and (other.at_ms, other.after) == (entry.at_ms, entry.after)
+            is_together = other.index > entry.index and (other.at_ms, other.after) == (
+                entry.at_ms,
+                entry.after,
+            )
             if is_together and other.expiry is not None:
                 watched = self._by_name.get((other.name, other.expiry.timer))
-                yield from () if watched is None else (watched.timer,)
+                yield from () if watched is None or watched.timer.deadline() is None else (watched,)
 
-    async def _find(self, step: str, expiry: Expiry) -> _Watched:
+    def _can_stand_for_expiry(self, watched: _Watched) -> bool:
+        """A timeout of the same name may be that of an earlier round of a loop, and have ended."""
+        has_just_expired = watched.is_expired_early or any(it.watched is watched for it in self._seen)
+        return has_just_expired or watched.timer.deadline() is not None
+
+    async def _find(self, step: str, expiry: Expiry) -> _Watched | None:
         until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
-        while True:
-            self._stepper.check()
+        while not (self._stepper.has_ended or (step, expiry.timer) in self._missed):
             if (task := self._calls.get(step)) is not None:
-                self._watch(step, timers.above(task))
-            if (watched := self._by_name.pop((step, expiry.timer), None)) is not None:
+                self._watch(step, timers.above(task, self._body_task))
+            self._look_at_due()
+            watched = self._by_name.get((step, expiry.timer))
+            if watched is not None and self._can_stand_for_expiry(watched):
                 return watched
             if task is None or loop_time() >= until:
-                self._stepper.end_without_expiry(step)
-            await asyncio.sleep(POLL_SECONDS)
+                self._missed.add((step, expiry.timer))
+            else:
+                await asyncio.sleep(POLL_SECONDS)
+        return None
 
 
 def _with_counts(entries: list[Entry]) -> list[Entry]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from heapq import heapify, heappop, heappush
 
@@ -30,6 +31,8 @@ class Order:
         self._claimed: set[float] = set()
         """The undelivered turns whose calls are under way."""
         self._latest = int(max(self._undelivered, default=0))
+        self.after_stored = math.nextafter(self._latest + 1, 0)
+        """A place behind all stored outcomes and expiries, and before all new outcomes."""
         self.delivered = 0
         """The latest turn that the body has got."""
         self.confirmed = max((entry.after for entry in (*entries, *journal.waits.values())), default=0)

@@ -93,7 +93,7 @@ class Stepper:
         self.surroundings = surroundings
         self.activity = Activity()
         self.failures = Failures(self.rules, self.call.task)
-        self.undoing = Undoing(surroundings.body_task)
+        self.undoing = Undoing(surroundings.body_task, surroundings.body_thread)
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
         self.stop: Stop | None = None
@@ -108,7 +108,7 @@ class Stepper:
         self.divergence: str | None = None
         """Why the body must not go on, if it has not got an outcome from which an earlier pass went on."""
         self.unrepeated: dict[int, Entry] = {}
-        """The stored expiries of timeouts that this pass has still to repeat, by their numbers."""
+        """The stored expiries of timeouts that this pass has not repeated, by their numbers."""
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
@@ -221,14 +221,18 @@ class Stepper:
         reason = f"what its step {name!r} has stored does not fit this release: {why}"
         self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
 
-    def end_without_expiry(self, name: str) -> NoReturn:
-        """Stop the job, because a timeout around this step has expired before, and now does not."""
-        self.end(self._stop_without_expiry(name))
+    def check_path(self) -> None:
+        """Stop the job if its body has taken another path, since a timeout has not expired again."""
+        if (stop := self._stop_for_other_path()) is not None:
+            self.end(stop)
 
-    def _stop_without_expiry(self, name: str) -> Stop:
+    def _stop_for_other_path(self) -> Stop | None:
+        name = next((it.name for it in self.unrepeated.values() if self.rules.has_left_path(it)), None)
+        if name is None:
+            return None
         reason = (
-            f"a timeout around its step {name!r} has expired in an earlier pass, and the body went on from "
-            "that. Now that timeout is gone, or what it waits for outside steps has ended in time"
+            f"a timeout around its step {name!r} has expired in an earlier pass. Now that timeout is gone, "
+            "or what it waits for outside steps has ended in time, and the body takes another path"
         )
         return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
 
@@ -247,10 +251,10 @@ class Stepper:
             return
         if error is None and self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
-        elif error is None and self.unrepeated:
-            self.stop = self._stop_without_expiry(next(iter(self.unrepeated.values())).name)
         elif self.is_undone_by(error):
             self.stop = self._stop_after_undoing(error)
+        elif error is None:
+            self.stop = self._stop_for_other_path()
 
     def is_undone_by(self, error: BaseException | None) -> bool:
         """Whether this end of the body makes the job cancelled."""
@@ -261,6 +265,12 @@ class Stepper:
             reason = (
                 f"the branch of step {name!r} was cancelled while it undid its steps. A TaskGroup does that "
                 "when another branch raises JobCancelled: use `gather`, or undo the steps after the group"
+            )
+            return Stop("fail", InvalidRequest(reason=reason))
+        if self.undoing.has_left_busy_branch:
+            reason = (
+                "a branch that has called steps was still busy outside steps long after the body had ended, "
+                "so it may not have undone them. Put its slow work into a step, or cancel or await it"
             )
             return Stop("fail", InvalidRequest(reason=reason))
         if isinstance(error, BaseExceptionGroup) and not self.undoing.has_gone_on:

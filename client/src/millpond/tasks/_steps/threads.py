@@ -18,6 +18,7 @@ from millpond._core.tasks.journal import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps.call import Function, Ran
 from millpond.tasks._steps.stepper import Stepper
+from millpond.tasks._steps.undoing import Parent
 
 T = TypeVar("T")
 
@@ -66,7 +67,7 @@ class ThreadBranch:
     def others(self) -> Iterable[object]:
         return ()
 
-    def parents(self) -> Iterable[object]:
+    def parents(self) -> Iterable[Parent]:
         return ()
 
     def offset_ms(self) -> int:
@@ -147,7 +148,7 @@ class ThreadBranch:
     async def repeat_timeouts(self, _name: str) -> None:
         pass  # a thread has no timeouts of an event loop
 
-    async def settle_timeouts(self) -> None:
+    async def settle_timeouts(self, _name: str) -> None:
         pass
 
     async def describe_cancellation(self) -> Cancellation:

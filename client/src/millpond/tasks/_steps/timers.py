@@ -11,19 +11,22 @@ import gc
 import math
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from types import GeneratorType, MethodType
-from typing import Any, Final, Protocol
+from types import AsyncGeneratorType, FrameType, GeneratorType, MethodType
+from typing import Any, Final, NamedTuple, Protocol
 
-from millpond.tasks._steps.branches import Waiter, waiters_of
+from millpond.tasks._steps.branches import waiters_of
 
 Task = asyncio.Task[Any]
 
 _CALL_OF_STEP: Final = "StepCall.outcome"
 """The timeouts within this coroutine are those of the step's function."""
 _AS_COMPLETED: Final = getattr(asyncio.tasks, "_AsCompletedIterator", None)
-_HOLDERS: Final = frozenset({MethodType, GeneratorType, asyncio.Timeout, _AS_COMPLETED})
+_WANTED: Final = frozenset({asyncio.Timeout, asyncio.TaskGroup, GeneratorType, _AS_COMPLETED})
+_EXITS: Final = frozenset({"__exit__", "__aexit__"})
+MANAGERS_DEEP: Final = 4
+"""How many context managers deep a timeout is found, if each enters the next."""
 
 
 class Timer(Protocol):
@@ -32,6 +35,10 @@ class Timer(Protocol):
     @property
     def cancels(self) -> bool:
         """Whether it cancels what it surrounds. That of `asyncio.wait` does not."""
+
+    @property
+    def task(self) -> Task:
+        """The task that has its block."""
 
     def deadline(self) -> float | None:
         """Return when it expires by the loop's clock, or None if its time is not running."""
@@ -48,6 +55,7 @@ class _Block:
     """`asyncio.timeout`, which `asyncio.wait_for` also uses since Python 3.12."""
 
     timeout: asyncio.Timeout
+    task: Task
     cancels = True
 
     def deadline(self) -> float | None:
@@ -66,6 +74,7 @@ class _Wait:
     """`asyncio.wait`, and `asyncio.wait_for` of Python 3.11. Their timers end a future."""
 
     future: asyncio.Future[None]
+    task: Task
     when: float = field(compare=False)
     cancels: bool
 
@@ -85,6 +94,7 @@ class _AsCompleted:
     """`asyncio.as_completed`. Its timer empties the set of the futures that it still waits for."""
 
     handle_id: int
+    task: Task
     handle: asyncio.TimerHandle = field(compare=False)
     unfinished: set[object] = field(compare=False)
     on_timeout: Callable[[], None] = field(compare=False)
@@ -105,6 +115,7 @@ class _AnyioScope:
     """A cancel scope of anyio that has a deadline."""
 
     scope: Any
+    task: Task
     cancels = True
 
     def deadline(self) -> float | None:
@@ -124,9 +135,9 @@ in which function, and at which place among those of that function.
 """
 
 
-def around(task: Task) -> Named:
+def around(task: Task, body_task: object) -> Named:
     """Return the timeouts around the call that a task waits in, while no function of a step runs in it."""
-    return scopes_of(task) | blocks_of(task) | above(task)
+    return scopes_of(task) | blocks_of(task) | above(task, body_task)
 
 
 def scopes_of(task: Task, level: int = 0) -> Named:
@@ -136,86 +147,116 @@ def scopes_of(task: Task, level: int = 0) -> Named:
     found: Named = {}
     while scope is not None:
         if scope.deadline != math.inf:
-            found[f"{level}/anyio/{len(found)}"] = _AnyioScope(scope)
+            found[f"{level}/anyio/{len(found)}"] = _AnyioScope(
+                scope, getattr(scope, "_host_task", None) or task
+            )
         scope = getattr(scope, "_parent_scope", None)
     return found
 
 
 def blocks_of(task: Task) -> Named:
     """Return the timeouts of asyncio that a task is in. They can be read only while the task waits."""
-    return _named(list(_coroutines_of(task)), 0)
+    return _named(task, _coroutines_of(task), 0)
 
 
-def above(task: Task) -> Named:
+def above(task: Task, body_task: object) -> Named:
     """Return the timeouts of the tasks that wait for this one."""
     found: Named = {}
-    for level, waiter in enumerate(waiters_of(task), 1):
-        coroutines = list(_coroutines_of(waiter.task))
-        if _is_busy_beside_group(waiter, coroutines):
-            found |= _named(_down_to(waiter.group, coroutines), level)
-        else:
-            found |= scopes_of(waiter.task, level) | _named(coroutines, level)
+    for waiter, _, group, level in waiters_of(task, body_task):
+        coroutines = _coroutines_of(waiter)
+        if group is None:
+            found |= scopes_of(waiter, level) | _named(waiter, coroutines, level)
+        else:  # it does other work in the group's block, and the timeouts of that are not around the call
+            found |= _named(waiter, _down_to(group, coroutines), level)
     return found
 
 
-def _is_busy_beside_group(waiter: Waiter, coroutines: list[Any]) -> bool:
-    """The task of a TaskGroup can do other work in its block, and the timeouts of that are not around."""
-    places = {coroutine.cr_code.co_qualname for coroutine in coroutines}
-    return waiter.group is not None and "TaskGroup.__aexit__" not in places
+class _Coroutine(NamedTuple):
+    """A coroutine or an asynchronous generator that waits."""
+
+    itself: object
+    frame: FrameType
 
 
-def _down_to(group: object, coroutines: list[Any]) -> list[Any]:
+def _coroutines_of(task: Task) -> list[_Coroutine]:
+    """Return those in which a task waits, from the outermost. Those of this package are left out."""
+    found: list[_Coroutine] = []
+    inner: Any = task.get_coro()
+    while inner is not None:
+        itself = inner
+        if (frame := getattr(itself, "cr_frame", None)) is not None:
+            inner = itself.cr_await
+        else:  # what `async for` awaits refers to its generator
+            itself = next((it for it in gc.get_referents(inner) if type(it) is AsyncGeneratorType), None)
+            if itself is None or (frame := itself.ag_frame) is None:
+                break
+            inner = itself.ag_await
+        if not frame.f_globals.get("__name__", "").startswith("millpond."):
+            found.append(_Coroutine(itself, frame))
+        elif frame.f_code.co_qualname == _CALL_OF_STEP:
+            break
+    return found
+
+
+def _down_to(group: asyncio.TaskGroup, coroutines: list[_Coroutine]) -> list[_Coroutine]:
     """Return the coroutines from the outermost one to the one that has the block of this TaskGroup."""
     for count, coroutine in enumerate(coroutines, 1):
-        if any(held is group for held in _held_by(coroutine)):
+        if group in _held_by(coroutine.itself):
             return coroutines[:count]
     return []
 
 
-def _coroutines_of(task: Task) -> Iterator[Any]:
-    coroutine: Any = task.get_coro()
-    while getattr(coroutine, "cr_frame", None) is not None:
-        if coroutine.cr_code.co_qualname == _CALL_OF_STEP:
-            return
-        yield coroutine
-        coroutine = coroutine.cr_await
+def _held_by(coroutine: object, depth: int = MANAGERS_DEEP) -> Iterator[object]:
+    """Yield the wanted ones among a coroutine's variables, and among the context managers that it is in."""
+    for it in gc.get_referents(coroutine):
+        if type(it) in _WANTED:
+            yield it
+        elif type(it) is MethodType and getattr(it, "__name__", "") in _EXITS:  # how a block has its manager
+            yield from _within(it.__self__, depth)
 
 
-def _held_by(coroutine: Any) -> list[object]:
-    """Return a coroutine's variables and context managers, of which a block may hold only a method. Only
-    those that may be or have a timeout are returned, since each step pays for this search.
-    """
-    held = [it for it in gc.get_referents(coroutine) if type(it) in _HOLDERS]
-    return [it.__self__ if type(it) is MethodType else it for it in held] if held else held
+def _within(manager: object, depth: int) -> Iterator[object]:
+    """Yield a context manager if it is wanted, or else the wanted ones that it has entered."""
+    if type(manager) in _WANTED:
+        yield manager
+    elif depth and isinstance(manager, AsyncExitStack):
+        for _is_plain, on_exit in getattr(manager, "_exit_callbacks", ()):
+            yield from _within(getattr(on_exit, "__self__", None), depth - 1)
+    elif depth:
+        for it in list(getattr(manager, "__dict__", {}).values()):
+            if type(it) is asyncio.Timeout:
+                yield it
+            elif type(it) is AsyncGeneratorType:
+                yield from _held_by(it, depth - 1)
 
 
-def _named(coroutines: list[Any], level: int) -> Named:
+def _named(task: Task, coroutines: list[_Coroutine], level: int) -> Named:
     found: Named = {}
     counts: dict[str, int] = {}
     for coroutine in coroutines:
-        for timer in _timers_in(coroutine):
+        for timer in _timers_in(task, coroutine):
             if timer not in found.values():
-                function = coroutine.cr_code.co_qualname
+                function = coroutine.frame.f_code.co_qualname
                 counts[function] = counts.get(function, 0) + 1
                 found[f"{level}/{function}/{counts[function]}"] = timer
     return found
 
 
-def _timers_in(coroutine: Any) -> Iterator[Timer]:
-    for held in _held_by(coroutine):
-        if type(held) is asyncio.Timeout:
-            yield _Block(held)
-        elif (timer := _timer_of_as_completed(held)) is not None:
+def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:
+    for held in _held_by(coroutine.itself):
+        if type(held) is asyncio.Timeout and getattr(held, "_task", task) is task:
+            yield _Block(held, task)
+        elif (timer := _timer_of_as_completed(task, held)) is not None:
             yield timer
 
-    if coroutine.cr_frame.f_globals is vars(asyncio.tasks):
-        variables = coroutine.cr_frame.f_locals
-        future, handle = variables.get("waiter"), variables.get("timeout_handle")
+    frame = coroutine.frame
+    if frame.f_globals is vars(asyncio.tasks):
+        future, handle = frame.f_locals.get("waiter"), frame.f_locals.get("timeout_handle")
         if future is not None and handle is not None:
-            yield _Wait(future, handle.when(), cancels=coroutine.cr_code.co_name == "wait_for")
+            yield _Wait(future, task, handle.when(), cancels=frame.f_code.co_name == "wait_for")
 
 
-def _timer_of_as_completed(held: Any) -> Timer | None:
+def _timer_of_as_completed(task: Task, held: Any) -> Timer | None:
     """`as_completed` returns an iterator since Python 3.13, and a generator before."""
     if type(held) is GeneratorType and held.gi_code is asyncio.as_completed.__code__ and held.gi_frame:
         variables = held.gi_frame.f_locals
@@ -227,4 +268,4 @@ def _timer_of_as_completed(held: Any) -> Timer | None:
         return None
     if handle is None or unfinished is None or on_timeout is None:
         return None
-    return _AsCompleted(id(handle), handle, unfinished, on_timeout)
+    return _AsCompleted(id(handle), task, handle, unfinished, on_timeout)

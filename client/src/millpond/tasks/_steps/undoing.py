@@ -1,35 +1,54 @@
 """Decides which calls of a job that is cancelled gracefully raise JobCancelled (rule J13).
 
 The first call does, and so does every call that was under way then. Each other asyncio task that existed then
-gets it at its next call, unless it waits for a task that has got it. All further calls undo steps, and run as
-usual.
+gets it at its next call, unless it has learned of it from another. A new task stands for the one that waits
+for it. All further calls undo steps, and run as usual.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from millpond.tasks._raised import JobCancelled, leaves_of
 
 
+class Parent(NamedTuple):
+    """An asyncio task above a branch. Unless it `is_waiting`, it only has its child in a TaskGroup."""
+
+    task: Any
+    child: Any
+    is_waiting: bool
+
+
 class Undoing:
     """Which branches of one pass have been told of the job's cancellation."""
 
-    def __init__(self, body_task: object) -> None:
+    def __init__(self, body_task: object, body_thread: int) -> None:
         self._body_task = body_task
+        self._body_thread = body_thread
+        self._is_body_thread_in_call = False
+        self._is_body_thread_untold = False
+        """Nobody can tell what a thread waits for. But while it is in a call, it waits for no other."""
         self._told_turn: int | None = None
         """The turn of the first JobCancelled."""
         self._callers = WeakSet[Any]()
         """The asyncio tasks beside the body's own that have made a call, or have waited for one that has."""
         self._untold = WeakSet[Any]()
+        self._informed = WeakSet[Any]()
+        """The asyncio tasks that have got JobCancelled from a call, or have made one while handling it."""
+        self._heirs: dict[Any, set[Parent]] = {}
+        """The tasks above those that were told. Each learns of it when its child has ended."""
         self._told: dict[Any, str] = {}
         """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
         self._undoers: dict[Any, str] = {}
         """Those of them that have made another call since."""
         self.has_gone_on = False
         """Whether a call has begun after the first JobCancelled."""
+        self.has_left_busy_branch = False
 
     @property
     def has_told(self) -> bool:
@@ -45,30 +64,78 @@ class Undoing:
         """A step whose branch has got JobCancelled, and was cancelled while it undid its steps."""
         return next((name for task, name in self._undoers.items() if task.cancelled()), None)
 
-    def note_call(self, task: object, parents: Iterable[object]) -> None:
-        """Note a call in this asyncio task, or with None in a thread. `parents` wait for that task."""
+    @contextmanager
+    def calling(
+        self, task: object, parents: Iterable[Parent], handled: BaseException | None
+    ) -> Iterator[None]:
+        """Surround a call in this asyncio task, or with None in a thread. `handled`: the exception in whose
+        `except` block it is made.
+        """
         self.has_gone_on = self.has_told
         if task is not None and task is not self._body_task:
-            self._callers.update(it for it in (task, *parents) if it is not self._body_task)
+            branches = (task, *(it.task for it in parents))
+            self._callers.update(it for it in branches if it is not self._body_task)
         if task in self._told:
             self._undoers[task] = self._told[task]
+        if handled is not None and _has_cancellation(handled):
+            self._note_informed(task)
+
+        if is_body_thread := self._is_body_thread(task):
+            self._is_body_thread_in_call = True
+        try:
+            yield
+        finally:
+            if is_body_thread:
+                self._is_body_thread_in_call = False
+
+    def _is_body_thread(self, task: object) -> bool:
+        return task is None and threading.get_ident() == self._body_thread
+
+    def _note_informed(self, task: object) -> None:
+        if task is not None:
+            self._informed.add(task)
+        elif self._is_body_thread(task):
+            self._is_body_thread_untold = False
 
     def note_told(
-        self, turn: int, task: object, name: str, *, others: Iterable[object], parents: Iterable[object]
+        self, turn: int, task: object, name: str, *, others: Iterable[object], parents: Iterable[Parent]
     ) -> None:
-        """`others`: the job's other asyncio tasks. `parents`: those of them that wait for this one."""
+        """`others`: the job's other asyncio tasks. `parents`: those above this one, the nearest first."""
         if not self.has_told:
-            self._untold.update(it for it in others if it is not self._body_task)
+            self._untold.update(others)
+            self._is_body_thread_untold = self._is_body_thread_in_call
         self._told_turn = min(turn, self._told_turn or turn)
+        self._note_informed(task)
         if task is not None and task is not self._body_task:
-            self._untold.difference_update((task, *parents))
             self._told[task] = name
+        for parent in parents:
+            self._heirs.setdefault(parent.task, set()).add(parent)
 
-    def must_tell(self, after: int, task: object, handled: BaseException | None) -> bool:
-        """`after`: the latest turn that the body had got when the call began, maybe in an earlier pass.
-        `handled`: the exception in whose `except` block the call is made.
-        """
+    def must_tell(self, after: int, task: object, parents: Iterable[Parent]) -> bool:
+        """`after`: the latest turn that the body had got when the call began, maybe in an earlier pass."""
         if self._told_turn is None or after < self._told_turn:
             return True
-        has_caught = handled is not None and any(isinstance(it, JobCancelled) for it in leaves_of(handled))
-        return task is not None and task in self._untold and not has_caught
+        if task is None:
+            return self._is_body_thread(task) and self._is_body_thread_untold
+        for each in (task, *(it.task for it in parents)):
+            if self._is_informed(each):
+                return False
+            if each in self._untold:
+                return True
+        return False
+
+    def _is_informed(self, task: object) -> bool:
+        return task in self._informed or any(map(self._has_learned, self._heirs.get(task, ())))
+
+    def _has_learned(self, parent: Parent) -> bool:
+        """A parent that goes on because another child has failed still has to be told."""
+        child = parent.child
+        if not child.done() or child.cancelled():
+            return False
+        if (error := child.exception()) is not None:
+            return _has_cancellation(error)
+        return parent.is_waiting and self._is_informed(child)
+
+
+def _has_cancellation(error: BaseException) -> bool:
+    return any(isinstance(it, JobCancelled) for it in leaves_of(error))
