@@ -7,10 +7,9 @@ import pytest
 from millpond._core.tasks import children
 from millpond._core.tasks.passes import Pass
 from millpond.tasks._steps import children as matching
-from millpond.tasks._steps import failures, values
+from millpond.tasks._steps import coroutines, failures, values
 from millpond.tasks._steps.call import StepCall
 from millpond.tasks._steps.expiries import Expiries
-from millpond.tasks._steps.undoing import Undoing
 from tests.sim.bodies.judge import report_of
 from tests.sim.tasks.mutants import Mutant
 
@@ -35,11 +34,15 @@ BUGS = {
         "self.pending.append(entry)",
         "entry.state == 'held' or self.pending.append(entry)",
     ),
-    "an expiry beside a step is not stored": (Expiries.bind, "self._stepper.rules.add_expiry(entry)", "pass"),
+    "an expiry beside a step is not stored": (
+        Expiries.bind,
+        "for entry in _with_counts(final):",
+        "for entry in ():",
+    ),
     "a cancelled job does not wait for its branches": (
-        Undoing.note_call,
-        "if task is not None and task is not self._body_task:",
-        "if False:",
+        coroutines.let_branches_undo,
+        "while (tasks := stepper.undoing.open_branches) and not stepper.has_ended:",
+        "while tasks := ():",
     ),
     "a late child counts as in time": (children.outcome_of, "if done.until_ms is not None:", "if False:"),
 }

@@ -132,6 +132,9 @@ class _Generator:
             return self.wait() if may_wait and self.random.random() < 0.4 else self.step()
         inner = lambda: self.sequence(depth - 1, may_wait=may_wait)  # noqa: E731 - it is used in many places
         rival = (lambda: self.rival(may_wait=may_wait)) if self.is_calm else inner
+        if self.is_cancelled and self.random.random() < 0.1:
+            listening = (self.node("message", how="never"),)
+            return self.node("beside", parts=(inner(), listening)) if may_wait else self.step()
         if self.is_cancelled and self.random.random() < 0.4:
             saga = lambda: (self.saga(inner(), may_wait=may_wait),)  # noqa: E731 - as above
             return saga()[0] if draw < 0.6 else self.node("first_error", parts=self.some(saga, 2))
@@ -209,3 +212,19 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
             last,
         )
     return Body(nodes, is_async, is_calm, generator.seconds(8.0) if generator.is_cancelled else None)
+
+
+def nodes_in(nodes):
+    for node in nodes:
+        yield node
+        for part in node.parts:
+            yield from nodes_in(part)
+
+
+def forward_steps(body):
+    """Return the steps that must not begin after a JobCancelled. A race or a timeout may swallow that."""
+    nodes = list(nodes_in(body.nodes))
+    if any(node.kind in ("race", "timeout") for node in nodes):
+        return set()
+    undoing = {it.name for node in nodes if node.kind == "saga" for it in node.parts[1]}
+    return {node.name for node in nodes} - undoing

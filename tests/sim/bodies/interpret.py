@@ -43,6 +43,7 @@ class Interpreter:
         self.outside = outside
         self.is_async = is_async
         self.timeouts = 0
+        self.is_cancelled = False
         outside.open_sagas = set()
 
     async def run(self, nodes, view):
@@ -61,6 +62,7 @@ class Interpreter:
             result = getattr(job, names[self.is_async])(node.name, *args, **kwargs)
             result = await result if self.is_async else result
         except Exception as error:  # the body sees it, and it is raised again
+            self.is_cancelled |= is_cancellation(error)
             self.see(view, node.name, seen_of(error))
             raise
         return result
@@ -75,7 +77,9 @@ class Interpreter:
                 raise error
             return VALUES[index]
 
-        function = self.outside.function_of(node, dict(view), outcome or returned)
+        function = self.outside.function_of(
+            node, dict(view), outcome or returned, is_after_cancellation=self.is_cancelled
+        )
         self.see(view, node.name, await self.call(node, view, ("step", "astep"), function, options=options))
 
     async def retried(self, node, view):
@@ -147,6 +151,15 @@ class Interpreter:
                 raise
         else:
             self.see(view, node.name, "no error")
+
+    async def beside(self, node, view):
+        """The second part listens in the background, and nobody looks at its end."""
+        listener = asyncio.create_task(self.run(node.parts[1], dict(view)))
+        listener.add_done_callback(lambda it: it.cancelled() or it.exception())
+        try:
+            await self.run(node.parts[0], view)
+        finally:
+            listener.cancel()
 
     async def saga(self, node, view):
         """The second part undoes the first if the job is cancelled."""

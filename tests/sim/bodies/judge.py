@@ -9,11 +9,11 @@ from contextlib import closing, contextmanager
 from random import Random
 from typing import NamedTuple
 
-from tests.sim.bodies.generate import body_of
+from tests.sim.bodies.generate import body_of, nodes_in
 from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import Outside, VirtualLoop
 from tests.sim.bodies.plain import PlainJob
-from tests.sim.bodies.world import World, nodes_in
+from tests.sim.bodies.world import World
 
 RESULT = "a job has the result of one uninterrupted run"
 EFFECTS = "a job has the effects of one uninterrupted run"

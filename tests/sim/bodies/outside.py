@@ -62,6 +62,7 @@ class Differs(Exception):
 
 SAME = "a body sees the same in every pass, once a function has run because of it"
 ONCE = "a function does not run again once the body has gone on from its outcome"
+NO_FURTHER = "once a call has raised JobCancelled, further calls only undo steps"
 
 
 class Dead(BaseException):
@@ -84,6 +85,7 @@ class Outside:
         """Whether the calling pass has not crashed."""
         self.answers = []
         self.child = None
+        self.forward_steps = set()
         self.open_sagas = set()
         """The blocks that the latest pass has begun, and has neither left nor undone."""
         self._first_starts = {}
@@ -127,8 +129,10 @@ class Outside:
             -node.seconds if node.seconds < 0 else max(0, node.seconds - self.seconds_since_first(node.name))
         )
 
-    def function_of(self, node, view, outcome):
+    def function_of(self, node, view, outcome, *, is_after_cancellation):
         def end():
+            if is_after_cancellation and node.name in self.forward_steps and self.is_alive():
+                self.breaches.append((NO_FURTHER, node.name))
             self.has_fresh_outcome = True
             return outcome()
 

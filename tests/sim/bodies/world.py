@@ -14,6 +14,7 @@ from millpond.errors import InvalidRequest
 from millpond.tasks import App, current
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
+from tests.sim.bodies.generate import forward_steps, nodes_in
 from tests.sim.bodies.interpret import Interpreter, at_once, is_cancellation, seen_of
 from tests.sim.bodies.outside import Dead
 from tests.sim.bodies.plain import result_of_child
@@ -41,13 +42,6 @@ class _Pass:
         self.is_stopping = False
 
 
-def nodes_in(nodes):
-    for node in nodes:
-        yield node
-        for part in node.parts:
-            yield from nodes_in(part)
-
-
 class World:
     """`faults` is "none", "stores" for a crash after each stored outcome, or "any" for crashes and deploys at
     random moments too.
@@ -61,6 +55,7 @@ class World:
         self.app = App("generated")
         apps.discard(self.app)
         self._task = self._declare()
+        outside.forward_steps = forward_steps(body)
         outside.is_alive = lambda: (it := _pass.get()) is None or not it.is_dead
 
     def _declare(self):
