@@ -12,8 +12,8 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
+from millpond.wire.uptime import Uptime
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
-from millpond_broker.core.cluster.uptime import Uptime
 from millpond_broker.platforms import COUNTS_SUSPEND, Bell
 
 T = TypeVar("T")

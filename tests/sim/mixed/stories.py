@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from millpond.wire.uptime import Span
 from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
-from millpond_broker.core.cluster.uptime import Span
 from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.process import BrokerHost

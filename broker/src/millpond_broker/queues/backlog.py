@@ -18,8 +18,8 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError, QueueFull
 from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
+from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.cluster.troubles import NAMED_MAX, TroubleKind
-from millpond_broker.core.cluster.uptime import DAY_MS
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from millpond._core.queue_topics import DeadLetter, dead_letter
+from millpond.embedded._open_days import OpenDays
 from millpond.embedded._places import LETTERS, TOPIC
 from millpond.embedded._read_ahead import RECORD_BYTES, ReadAhead, size_of
 from millpond.embedded.commits import Commits
@@ -69,11 +70,14 @@ class DeadLetters:
         *,
         open_log: Callable[[str, LogOptions], Partition],
         exists: Callable[[str], bool],
+        counts_open_days: bool,
     ) -> None:
+        """`counts_open_days`: days on which the queue was closed do not bring a letter nearer to its end."""
         self._files = files
         self._settings = settings
         self._commits = commits
         self._retention_ms = settings.letters_ms or math.inf
+        self._open_days = OpenDays(files, path) if counts_open_days else None
         self._open_log = partial(open_log, _TOPIC, LogOptions(segment_bytes=_SEGMENT_BYTES))
         self._note_expiry = partial(note_letters_expire, files, path, settings)
         self._creating = threading.Lock()
@@ -244,6 +248,8 @@ class DeadLetters:
             log.check_takes_appends()
             state_of, start, stays = self.states(progress), log.readable_end, None
             for count, record in enumerate(self._from(0)):
+                if not count and self._open_days is not None:
+                    self._open_days.count_today(_now_ms())
                 if not self._may_go(record, state_of(record)):
                     start, stays = record.offset, record
                     break
@@ -290,7 +296,10 @@ class DeadLetters:
         return self._is_old(record) or record.timestamp > _now_ms()
 
     def _is_old(self, record: RawRecord) -> bool:
-        return record.timestamp < _now_ms() - self._retention_ms
+        if record.timestamp >= _now_ms() - self._retention_ms:
+            return False
+        days = self._open_days
+        return days is None or record.timestamp < days.uptime.time_before(int(self._retention_ms))
 
     def _may_go(self, record: RawRecord, state: State) -> bool:
         if state is not State.DEAD or not self._is_old(record):

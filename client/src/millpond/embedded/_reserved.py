@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from millpond.embedded import opening
 from millpond.embedded.queue import Queue
-from millpond_broker.storage.files import disk_bytes_of
+from millpond.embedded.settings import check_open_files, parse_config
+from millpond_broker.storage.files import OsFiles, disk_bytes_of
 from millpond_broker.storage.reserve import Reserve, default_reserve_bytes, segment_bytes_max
 
 
@@ -16,7 +16,8 @@ def open_with_reserve(path: Path, config: Mapping[str, str | int]) -> Queue:
     size_bytes, config = default_reserve_bytes(disk_bytes_of(path)), dict(config)
     if (segment_bytes := segment_bytes_max(size_bytes)) is not None:
         config["segment_bytes"] = segment_bytes
-    queue = opening.open(path, partitions=1, config=config)
+    check_open_files(1)
+    queue = Queue(OsFiles(), path.absolute(), 1, parse_config(config, "commit"), _is_of_app=True)
     reserve_of(queue).size_bytes = size_bytes
     reserve_of(queue).look()
     return queue

@@ -57,9 +57,18 @@ class Store:
     """The parts of an open queue. Use them in `shield`, and inside `tracked_call`."""
 
     def __init__(
-        self, files: Files, path: Path, partitions: int | None, config: TopicConfig, letters_ms: float | None
+        self,
+        files: Files,
+        path: Path,
+        partitions: int | None,
+        config: TopicConfig,
+        letters_ms: float | None,
+        *,
+        is_of_app: bool,
     ) -> None:
+        """`is_of_app`: the messages are jobs, whose dead letters go with them, by the calendar."""
         self.path = path
+        self._is_of_app = is_of_app
         self.config = config
         self.reserve = Reserve(files, path, 0, f"in {path.parent}")
         """Only the queues of an app's directory give it a size (rule 73)."""
@@ -152,6 +161,7 @@ class Store:
                 self.commits,
                 open_log=open_single,
                 exists=exists,
+                counts_open_days=settings.keeps_letters_by_default and not self._is_of_app,
             ),
             settings=settings,
             places=self.places,

@@ -38,7 +38,8 @@ def open(  # noqa: A001 - the public name; users write embedded.open
         closed. By default, records are never deleted; with `{"cleanup_policy": "compact"}`, only the latest
         record of each key is kept.
     keep_dead_letters: seconds after which a dead letter is deleted. None keeps it until it is purged. The
-        queue remembers the latest choice, and begins with 30 days.
+        queue remembers the latest choice. Without one, a letter stays for 30 days on which the queue is
+        used, however briefly.
     files: for tests of failing disks.
 
     Raises DirectoryInUse if another process, or another Queue in this one, has the directory open;

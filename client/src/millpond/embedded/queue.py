@@ -69,9 +69,11 @@ class Queue:
         partitions: int | None,
         config: TopicConfig,
         letters_ms: float | None = None,
+        *,
+        _is_of_app: bool = False,
     ) -> None:
         self.path = path
-        self._store = Store(files, path, partitions, config, letters_ms)
+        self._store = Store(files, path, partitions, config, letters_ms, is_of_app=_is_of_app)
         self._writer = Writer(self._store)
         self._reader = Reader(self._store)
         self._messages = SingleMessages(self._store.work)

@@ -79,6 +79,7 @@ class Settings:
         has_workers: bool = False,
         letters_expire_from: int | None = 0,
         letters_ms: float | None = RETENTION_MS,
+        is_letters_ms_chosen: bool = False,
     ) -> None:
         self.topic_id = topic_id
         self.partitions = partitions
@@ -89,6 +90,13 @@ class Settings:
         """Dead letters before this offset are from a version that kept them for ever. None: all are."""
         self.letters_ms = letters_ms
         """How long dead letters are kept. None: until they are purged."""
+        self.is_letters_ms_chosen = is_letters_ms_chosen
+        """Whether a user has set `letters_ms`. Earlier versions do not store this."""
+
+    @property
+    def keeps_letters_by_default(self) -> bool:
+        """Whether nobody has said how long dead letters are kept."""
+        return self.letters_ms == RETENTION_MS and not self.is_letters_ms_chosen
 
 
 def stored_settings(files: Files, path: Path) -> Settings | None:
@@ -107,6 +115,7 @@ def stored_settings(files: Files, path: Path) -> Settings | None:
         has_workers=has_workers,
         letters_expire_from=stored.get("letters_expire_from"),
         letters_ms=stored.get("letters_ms", RETENTION_MS),
+        is_letters_ms_chosen=stored.get("is_letters_ms_chosen", False),
     )
 
 
@@ -129,8 +138,9 @@ def note_letters_expire(files: Files, path: Path, settings: Settings, offset: in
 
 def keep_letters(files: Files, path: Path, settings: Settings, letters_ms: float) -> None:
     """Store how long dead letters are kept, which may be infinite. Raises StorageFull and StorageFailed."""
-    if (stored := letters_ms if math.isfinite(letters_ms) else None) != settings.letters_ms:
-        _change(files, path, settings, letters_ms=stored)
+    stored = letters_ms if math.isfinite(letters_ms) else None
+    if stored != settings.letters_ms or settings.keeps_letters_by_default:
+        _change(files, path, settings, letters_ms=stored, is_letters_ms_chosen=True)
 
 
 def _change(files: Files, path: Path, settings: Settings, **changes: object) -> None:

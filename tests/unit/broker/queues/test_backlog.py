@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from millpond_broker.core.cluster.uptime import DAY_MS, Span, Uptime
+from millpond.wire.uptime import DAY_MS, Span, Uptime
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.queues import backlog as queue_backlogs

@@ -8,6 +8,7 @@ import math
 import shutil
 import time
 from datetime import timedelta
+from itertools import count
 
 import pytest
 
@@ -33,8 +34,13 @@ def days(monkeypatch):
     return passed
 
 
-def opened(directory, **options):
+def opened_as_before(directory, **options):
     return embedded.open(directory, partitions=1, **{"files": WatchedFiles(syncs_really=False)} | options)
+
+
+def opened(directory, **options):
+    """With 30 days on the calendar, so that a test can let many pass at once."""
+    return opened_as_before(directory, **{"keep_dead_letters": timedelta(days=30)} | options)
 
 
 def fail(queue, *keys, value=b"v"):
@@ -117,6 +123,43 @@ def test_letters_go_after_thirty_days_while_the_queue_is_open_or_when_it_opens(d
         assert (queue.describe("g").dead, queue.redrive("g")) == (1, 1)
 
 
+@pytest.mark.parametrize("every_days", [1, 40])
+def test_by_default_a_letter_goes_on_the_thirtieth_later_day_of_use(directory, days, monkeypatch, every_days):
+    noon_ms = (int(time.time()) // 86_400 * 24 + 12) * 3_600_000
+    ticks = count()
+    monkeypatch.setattr(_letters, "_now_ms", lambda: noon_ms + days[0] * 86_400_000 + next(ticks))
+    with opened_as_before(directory) as queue:
+        fail(queue, b"k")
+    for visit in range(1, 31):
+        days[0] += every_days
+        for _ in range(2 if visit == 1 else 1):  # a day counts once
+            with opened_as_before(directory) as queue:
+                assert letters(queue) == ([b"k"] if visit < 30 else [])
+
+
+def test_days_count_while_a_queue_with_a_worker_stays_open(directory, days):
+    with opened_as_before(directory) as queue:
+        fail(queue, b"k")
+        days[0] = 100
+        for _ in range(28):
+            days[0] += 1
+            queue._store.work.trim_letters()
+        assert letters(queue) == [b"k"]
+        for _ in range(2):
+            days[0] += 1
+            queue._store.work.trim_letters()
+        assert letters(queue) == []
+
+
+def test_thirty_days_that_a_user_has_chosen_stay_on_the_calendar(directory, days):
+    with opened_as_before(directory) as queue:
+        fail(queue, b"k")
+    opened(directory, keep_dead_letters=timedelta(days=30)).close()
+    days[0] = 31
+    with opened_as_before(directory) as queue:
+        assert letters(queue) == []
+
+
 def test_the_time_can_be_chosen(directory, days):
     with opened(directory) as queue:
         fail(queue, b"k")
@@ -139,7 +182,7 @@ def test_a_look_at_a_queue_or_its_backup_keeps_to_the_chosen_time(directory, day
         queue.backup(copy)
     days[0] = 100
     for path in (directory, copy):
-        with opened(path) as queue:
+        with opened_as_before(path) as queue:
             assert letters(queue) == [b"k"]
 
 

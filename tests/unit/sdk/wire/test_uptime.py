@@ -1,6 +1,6 @@
 """What counts as a broker's uptime (rule 45)."""
 
-from millpond_broker.core.cluster.uptime import DAY_MS, SPANS_MAX, STEP_MS_MAX, Span, Uptime
+from millpond.wire.uptime import DAY_MS, SPANS_MAX, STEP_MS_MAX, Span, Uptime
 
 NOW, HOUR = 20_000 * DAY_MS, 3_600_000
 

@@ -3,6 +3,8 @@
 Such a rule stores the time of day at which it last saw a user. Nobody could have come while the cluster was
 off, asleep or without a controller, so the rule counts only the uptime since then. A broker's uptime is at
 most the cluster's, so whatever it does not know or has forgotten makes it keep things longer.
+
+MQTT gateways and embedded queues count their own time in the same way.
 """
 
 from __future__ import annotations
@@ -51,13 +53,16 @@ class Uptime:
         self._noted_ms = monotonic_ms if is_serving else None
         if before_ms is None:
             return
-        start_ms = now_ms - min(monotonic_ms - before_ms, STEP_MS_MAX)
+        self.add(now_ms - min(monotonic_ms - before_ms, STEP_MS_MAX), now_ms)
+
+    def add(self, start_ms: int, end_ms: int) -> None:
+        """Count the time between two times of day, as the latest span."""
         # After the clock was set back, what lies ahead would count for users that come from now on.
         while self.spans and self.spans[-1].start_ms >= start_ms:
             self.spans.pop()
         if self.spans and start_ms - self.spans[-1].end_ms < GAP_MS_MIN:
             start_ms = self.spans.pop().start_ms
-        self.spans.append(Span(start_ms, now_ms))
+        self.spans.append(Span(start_ms, end_ms))
         if len(self.spans) > SPANS_MAX:
             first, second = self.spans[:2]
             self.spans[:2] = [Span(first.start_ms, first.end_ms + second.length_ms)]
