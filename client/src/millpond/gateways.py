@@ -63,6 +63,7 @@ from millpond.wire.lz4_frames import measure_lz4
 from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.positions import CUT, positions_in
 from millpond.wire.record import Headers, TopicPartition
+from millpond.wire.uptime import Span, Uptime
 
 if TYPE_CHECKING:
     from millpond.tasks import TaskAdmin
@@ -96,10 +97,12 @@ __all__ = [
     "Question",
     "Read",
     "ScramExchange",
+    "Span",
     "TopicView",
     "TransactionDelegate",
     "TransactionName",
     "TransactionStatus",
+    "Uptime",
     "Written",
     "ask_offsets",
     "batch_reader",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 
@@ -32,6 +33,7 @@ from millpond_gateway.mqtt.packets.codec import encode
 from tests.support.awake import awake
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient, is_quiet
+from tests.support.waiting import block_until
 
 WAIT_SECONDS = 30.0
 
@@ -102,6 +104,23 @@ def test_a_client_that_was_away_gets_what_came_at_another_gateway(gateways: tupl
         assert client.read() == Pingresp()  # and nothing before it
     with MqttClient(gateways[1], name, clean=False) as client:
         assert not client.connack.session_present
+
+
+def test_only_a_session_of_version_3_outlasts_months_without_a_gateway(moved_clocks):
+    kinds = {"old": {"version": V3}, "new": {"session_expiry_s": 45 * 86_400}}
+    with LocalCluster(brokers=1) as own:
+        for expected in ([False, False], [True, False]):
+            present = []
+            with running(own.bootstrap, "--mqtt", "127.0.0.1:0") as gateway:
+                for name, options in kinds.items():
+                    with MqttClient(gateway.ready["mqtt"], name, clean=False, **options) as client:
+                        present.append(client.connack.session_present)
+                with own.sync_client() as reader, reader.table("mqtt.sessions") as sessions:
+                    block_until(
+                        lambda: all(b'"away"' in sessions.get(key, b"") for key in (b"c/old", b"c/new"))
+                    )
+            assert present == expected
+            moved_clocks.sleep(timedelta(days=100))
 
 
 def test_what_was_not_acknowledged_comes_again_with_its_packet_id(gateways: tuple[str, str], name: str):

@@ -53,6 +53,11 @@ class Peers:
             self.schedule_adoption(DEAD_SECONDS)  # its clients may reconnect to other hubs meanwhile
         return False
 
+    @property
+    def contact_s(self) -> float:
+        """For how long this hub has been in touch with the cluster, as its own heartbeats tell."""
+        return self._members.clock
+
     def is_discovering(self, now: float) -> bool:
         """Whether this hub has only just started, so that a live hub may not have sent it a heartbeat yet."""
         return self._members.joined_at is None or now < self._members.joined_at + HELLO_SECONDS

@@ -18,6 +18,9 @@ class Sessions:
         self.attempts = 0
         self.are_stored = asyncio.Event()
 
+    async def count_uptime(self):
+        pass
+
     async def adopt_from_dead_hubs(self):
         self.attempts += 1
         if self.attempts < 3:

@@ -52,7 +52,8 @@ class SessionKeeper:
         if value is not None and not value.startswith(WITH_HUB):  # the session is offline
             with suppress(ValueError, KeyError, TypeError, AttributeError):  # `stored_session` logs it
                 left = StoredSession.from_bytes(value)
-                times = [at_ms for at_ms in (left.will_due_ms, left.expires_at_ms) if at_ms is not None]
+                end_ms = self._sessions.earliest_end_ms(left, now_ms())
+                times = [at_ms for at_ms in (left.will_due_ms, end_ms) if at_ms is not None]
         return min(times, default=None)
 
     async def run(self) -> None:
@@ -67,6 +68,7 @@ class SessionKeeper:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _maintain(self, now: float) -> None:
+        await self._sessions.count_uptime()
         rank = self._peers.rank(now)
         if rank is None:
             return
@@ -100,7 +102,8 @@ class SessionKeeper:
                     tasks.create_task(self._sessions.expire(client_id), name="mqtt-expire")
             is_done = True
         finally:
-            if not is_done:
-                for client_id in names:
-                    due_ms = self._next_deadline_ms(self._sessions.table.get(CLIENT + client_id.encode()))
-                    self._agenda.set(client_id, due_ms and max(due_ms, now_ms() + RETRY_MS))
+            # Without an error, a session is left if it has not had all of its uptime yet.
+            pause_ms = int(1000 * POLL_SECONDS) if is_done else RETRY_MS
+            for client_id in names:
+                due_ms = self._next_deadline_ms(self._sessions.table.get(CLIENT + client_id.encode()))
+                self._agenda.set(client_id, due_ms and max(due_ms, now_ms() + pause_ms))

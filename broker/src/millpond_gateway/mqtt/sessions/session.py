@@ -40,7 +40,7 @@ from millpond_gateway.mqtt.sessions.stored import (
 from millpond_gateway.mqtt.sessions.writer import Writer
 
 V3_EXPIRY_SECONDS: Final = 45 * 24 * 3600
-"""The session expiry for clients of version 3.1.1, which cannot choose one. A monthly client keeps it."""
+"""The uptime for which a client of version 3.1.1, which cannot choose an expiry, may stay away."""
 KEEP_ALIVE_FACTOR: Final = 1.5
 STUCK_TICKS: Final = 5
 """A session's own offsets are stored once the same message has stayed unacknowledged for this many ticks."""
@@ -375,6 +375,7 @@ class Session:
             owner=self.owner,
             epoch=self.epoch,
             expiry_s=self.expiry_s,
+            counts_uptime=self.is_persistent and not self.is_v5,
             subscriptions=self.subscriptions if self.is_persistent else {},
             at=self.resume_offsets(ends) if self.is_persistent else (),
             at_epochs=epochs,

@@ -64,6 +64,8 @@ class StoredSession:
     """
     expiry_s: int = 0
     """For how long the session is kept after the connection has ended."""
+    counts_uptime: bool = False
+    """Whether `expiry_s` is the gateway's choice, and counts only time in which the client could connect."""
     away_since_ms: int = 0
     subscriptions: dict[str, HeldSubscription] = field(default_factory=dict)
     at: tuple[int, ...] = ()
@@ -92,7 +94,7 @@ class StoredSession:
 
     @property
     def expires_at_ms(self) -> int | None:
-        """When an offline client's session expires, or None if it never does."""
+        """When an offline client's session expires by the calendar, or None if it never does."""
         return None if self.expiry_s == FOREVER_SECONDS else self.away_since_ms + 1000 * self.expiry_s
 
     def advance(self, settled: Sequence[int], epochs: Sequence[int]) -> None:
@@ -138,6 +140,7 @@ class StoredSession:
             "owner": self.owner,
             "epoch": self.epoch,
             "expiry": self.expiry_s,
+            "uptime": self.counts_uptime,
             "away": self.away_since_ms,
             "subscriptions": held,
             "at": self.at,
@@ -165,6 +168,7 @@ class StoredSession:
             owner=found.get("owner", ""),
             epoch=found.get("epoch", 0),
             expiry_s=found.get("expiry", 0),
+            counts_uptime=found.get("uptime", False),
             away_since_ms=found.get("away", 0),
             subscriptions={each.subscription.filter: each for each in held},
             at=tuple(found.get("at", ())),

@@ -2,7 +2,7 @@
 
 Keys start with their kind: `c/` and a client id for a session, `g/` and a hub, `t/` and a client id for a
 request to take over a session from another hub, which then closes its connection and stores what it knows.
-`l/` and a hub is only a marker: a hub that reads it has read everything before it.
+`l/` and a hub is only a marker: a hub that reads it has read everything before it. `u/` has the uptime.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from millpond_gateway.mqtt.queue_port import Answer
 from millpond_gateway.mqtt.routing.log import MESSAGES, Log
 from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.stored import StoredSession
+from millpond_gateway.mqtt.sessions.uptime import HubUptime
 from millpond_gateway.shared.tasks import Background, result_of
 
 SESSIONS: Final = "mqtt.sessions"
@@ -32,6 +33,7 @@ CLIENT: Final = b"c/"
 HUB: Final = b"g/"
 TAKE: Final = b"t/"
 LOOK: Final = b"l/"
+UPTIME: Final = b"u/"
 TAKE_SECONDS: Final = 2.0
 """How long another hub may take to hand over a session. Then it is taken as the cluster knows it."""
 RETRY_SECONDS: Final = 1.0
@@ -99,6 +101,7 @@ class Sessions:
         self.is_over = False
         """Whether the hub is stopping. Sessions not yet stored are then left as if the gateway had died."""
         self._peers = peers
+        self._uptime = HubUptime(table.get(UPTIME))
         self._log = log
         self._publish_will = publish_will
         self._background = background
@@ -169,6 +172,26 @@ class Sessions:
             if not turn.waiting:
                 del self._turns[name]
 
+    # --- expiry -------------------------------------------------------------------------------------------
+
+    async def count_uptime(self) -> None:
+        """Count the time since the last call, and store it now and then. Raises MillpondError."""
+        self._uptime.note(now_ms(), self._peers.contact_s)
+        value = self._uptime.take_value_to_store(self._peers.contact_s)
+        if value is not None:
+            await self.table.set(UPTIME, value)
+
+    def earliest_end_ms(self, left: StoredSession, at_ms: int) -> int | None:
+        """Return when an offline session expires at the earliest, as seen at `at_ms`, or None for never."""
+        end_ms = left.expires_at_ms
+        if end_ms is None or at_ms < end_ms or not left.counts_uptime:
+            return end_ms
+        return at_ms + 1000 * left.expiry_s - self._uptime.since_ms(left.away_since_ms)
+
+    def _has_expired(self, left: StoredSession, at_ms: int) -> bool:
+        end_ms = self.earliest_end_ms(left, at_ms)
+        return end_ms is not None and end_ms <= at_ms
+
     # --- connections --------------------------------------------------------------------------------------
 
     async def open(self, holder: ClientConnection, client_id: str, connect: Connect, owner: str) -> bool:
@@ -195,7 +218,7 @@ class Sessions:
             before = await self._take_over_session(client_id, before)
         at_ms = now_ms()
         if before is not None:
-            has_ended = before.expires_at_ms is not None and before.expires_at_ms <= at_ms
+            has_ended = self._has_expired(before, at_ms)
             goes_on = before.expiry_s > 0 and not has_ended and not connect.clean_start
             if before.will is not None and not goes_on:
                 await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
@@ -343,7 +366,7 @@ class Sessions:
             if left.will is not None and left.will_due_ms is not None and left.will_due_ms <= at_ms:
                 await self._publish_will(left.will)
                 left.will = None
-            if left.expires_at_ms is not None and left.expires_at_ms <= at_ms:
+            if self._has_expired(left, at_ms):
                 await self.put(client_id, None)  # [MQTT-4.1.0-2]
             elif has_will and left.will is None:
                 await self.put(client_id, left)
