@@ -299,6 +299,22 @@ groups:
           summary: Group {{ $labels.group }} has had no workers on {{ $labels.topic }} for {{ $value }} days
           description: After 45 days of uptime, retention deletes messages that it has not handled.
 
+      - alert: MillpondDeadLettersExpire
+        expr: max by (job) (millpond_trouble{kind="dead_letters_expire"}) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#what-runs-out-or-expires
+          summary: Retention is going to delete dead letters that nobody has redriven or purged
+          description: They are over 20 days old, and are kept for 30. `millpond cluster status` names their topics.
+
+      - alert: MillpondGroupUnattended
+        expr: max by (job) (millpond_trouble{kind="group_unattended"}) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#what-runs-out-or-expires
+          summary: Groups without members are going to lose their offsets
+          description: They have records left to read. `millpond cluster status` names them.
+
       - alert: MillpondScheduledLate
         expr: max by (job, topic) (millpond_scheduled_late_seconds) > 60
         for: 1m

@@ -24,6 +24,7 @@ BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 TROUBLES: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
     " certificate disk_slow disk_reserve disk_low token_expires limit_near"
+    " dead_letters_expire group_unattended"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 BY_BROKER: Final = {
@@ -102,6 +103,8 @@ FAULTS: Final = {
         f"millpond_queue_oldest_seconds{{{QUEUE}}}": "0+60",
     },
     "MillpondQueueUnattended": {f"millpond_queue_unattended_days{{{QUEUE}}}": "36"},
+    "MillpondDeadLettersExpire": {'millpond_trouble{kind="dead_letters_expire"}': "1"},
+    "MillpondGroupUnattended": {'millpond_trouble{kind="group_unattended"}': "1"},
     "MillpondScheduledLate": {'millpond_scheduled_late_seconds{topic="emails"}': "0+60"},
     "MillpondTransactionHangs": {'millpond_transaction_open_seconds{topic="invoices"}': "0+60"},
     "MillpondScheduledSetAside": {'millpond_scheduled_set_aside{topic="emails"}': "1"},

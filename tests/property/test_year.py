@@ -17,6 +17,7 @@ from millpond._core.tasks.ticks import enqueue_run
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.handling import attempt
 from millpond_broker.groups import coordinator as groups
+from millpond_broker.groups import lag
 from millpond_broker.queues import backlog
 from millpond_broker.replication import cleaner
 from millpond_broker.transactions import coordinator as transactions
@@ -154,6 +155,85 @@ def test_groups_and_dead_letters_outlast_an_outage_and_go_after_their_uptime():
         assert "audit" in await group_names(client)
         await run_for(world, 4)
         assert "audit" not in await group_names(client)
+
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("topic", ["jobs", "tasks.shop.queue-default"])
+def test_brokers_warn_of_old_dead_letters_until_they_are_purged_or_deleted(topic):
+    async def story(world, client):
+        async def fail():
+            await send(client, topic, b"bad")
+            async with client.worker(topic, group=topic) as worker:
+                (await anext(worker)).reject("it is bad")
+            await asyncio.sleep(LOOK_SECONDS)
+
+        await make_queue(client, topic)
+        await fail()
+        await run_for(world, 19)
+        await fail()
+        assert not troubles(world, "dead_letters_expire")
+        await run_for(world, 2)
+        (trouble,) = (await client.admin.status()).troubles[1]
+        assert (trouble.kind, f"in {topic}.dlq;" in trouble.text) == ("dead_letters_expire", True)
+        assert await client.admin.purge(topic, topic, state="dead", limit=1) == 1
+        await run_for(world, 1)
+        assert not troubles(world, "dead_letters_expire")
+        await run_for(world, 18)
+        assert troubles(world, "dead_letters_expire")
+        await run_for(world, 12)
+        assert await values_of(client, f"{topic}.dlq") == []
+        assert not troubles(world, "dead_letters_expire")
+
+    play(story, brokers=1, voters=1)
+
+
+def test_groups_with_unread_records_are_warned_of_in_one_line_before_they_expire(monkeypatch):
+    monkeypatch.setattr(lag, "POLL_SECONDS_MIN", 1.0)
+
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1, config={"retention_ms": -1})
+        await send(client, "events", b"read")
+        for number in range(5):
+            await read_as_group(client, "events", f"once-{number}")
+        await send(client, "events", b"unread")
+        await read_as_group(client, "events", "finished")
+        await switch_off(world, 100)
+        await run_for(world, 79)
+        assert not troubles(world, "group_unattended")
+        await run_for(world, 2)
+        (trouble,) = (await client.admin.status()).troubles[1]
+        assert "'once-0', 'once-1', 'once-2' and 2 more; after 90 days" in trouble.text
+        await read_as_group(client, "events", "once-0")
+        await run_for(world, 8)
+        assert "'once-1', 'once-2', 'once-3' and 1 more" in troubles(world, "group_unattended")[1]
+        await run_for(world, 3)
+        assert await group_names(client) == {"once-0"}
+        assert not troubles(world, "group_unattended")
+
+    play(story, brokers=1, voters=1)
+
+
+def test_many_groups_without_members_are_measured_once_a_minute(monkeypatch):
+    monkeypatch.setattr(lag, "FRESH_POSITIONS_MIN", 1)
+
+    async def story(world, client):
+        def lags():
+            return [its[0][1].records for _, _, its in world.hosts[1].broker.groups().lag.lags()]
+
+        for topic, names in (("events", "abc"), ("other", "d")):
+            await client.admin.create_topic(topic, partitions=1)
+            await send(client, topic, b"read")
+            for name in names:
+                await read_as_group(client, topic, name)
+        await asyncio.sleep(6)
+        for topic in ("events", "other"):
+            await send(client, topic, b"unread")
+        await client.admin.reset_offsets("c", "events", shift=-1)
+        await asyncio.sleep(6)
+        assert lags() == [1, 0, 2, 1], "b rests; c has moved, and only d reads its partition"
+        await asyncio.sleep(lag.RESTING_SECONDS)
+        assert lags() == [1, 1, 2, 1]
 
     play(story, brokers=1, voters=1)
 

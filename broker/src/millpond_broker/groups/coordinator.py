@@ -381,6 +381,7 @@ class Groups:
             broker_id=broker_id,
             clock=clock,
             streams=streams,
+            retention_ms=retention_ms,
         )
 
     async def run(self) -> None:

@@ -14,6 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from millpond.wire.names import NAME_CHARACTERS_MAX
+from millpond.wire.uptime import DAY_MS
+from millpond_broker.core.cluster.troubles import TroubleKind, first_names
 from millpond_broker.core.groups.assignors import Partition
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.groups.requests import Topics
@@ -28,7 +30,7 @@ from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import ControlClient, Target, Unanswered
 from millpond_broker.replication.lag import LagReader
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock
 
 if TYPE_CHECKING:
     from millpond_broker.groups.coordinator import GroupCoordinator
@@ -43,8 +45,15 @@ timestamp.
 """
 POSITIONS_MAX: Final = 10_000
 """How many positions one broker measures and exports, since each is two metric series. Groups with members
-come first, then small ones.
+come first, then those that will soon expire, then small ones.
 """
+FRESH_POSITIONS_MIN: Final = 100
+RESTING_SECONDS: Final = 60.0
+"""Once a measurement has that many positions, groups without members keep their last result for this long."""
+TURN_GROUPS: Final = 50
+"""Other tasks run after so many groups that keep their result."""
+WARNING_MS_MAX: Final = 10 * DAY_MS
+"""For how much uptime brokers warn before a group expires; at most for half of its retention."""
 QUERY_POSITIONS_MAX: Final = 1000
 """The maximum number of positions in one request."""
 ASK_SECONDS_MAX: Final = 3.0
@@ -62,11 +71,18 @@ class _GroupMeasurement(NamedTuple):
     """Where it reads next in each of the group's partitions."""
     lags: dict[Partition, Lag]
     """The lag of each partition whose leader has responded."""
+    measured_at: float
 
     def is_current(self) -> bool:
         """Whether the group still exists, and is coordinated here."""
         coordinator = self.coordinator
         return coordinator.host.is_leading and coordinator.groups.get(self.name) is self.group
+
+    def may_be_kept(self, group: Group, positions: Mapping[Partition, Position], now: float) -> bool:
+        """Whether this is a recent and complete result for a group that nobody uses."""
+        if group is not self.group or group.members or positions != self.positions:
+            return False
+        return len(self.lags) == len(positions) and now - self.measured_at < RESTING_SECONDS
 
 
 _Question = tuple[_GroupMeasurement, Partition]
@@ -83,10 +99,16 @@ class LagMonitor:
         metadata: Proposing,
         *,
         broker_id: int,
-        clock: Clock,
+        clock: ClusterClock,
         streams: PeerStreams | None,
+        retention_ms: int,
     ) -> None:
-        """`coordinators` returns the coordinators that are serving on this broker."""
+        """`coordinators` returns the coordinators that are serving on this broker. `retention_ms`: the uptime
+        for which a group without members is kept.
+        """
+        self._troubles = partitions.troubles
+        self._warned_after_ms = retention_ms - min(WARNING_MS_MAX, retention_ms // 2)
+        self._retention_ms = retention_ms
         self._coordinators = coordinators
         self._topics = topics
         self._reader = LagReader(partitions)
@@ -98,6 +120,7 @@ class LagMonitor:
         self._silent_until: dict[int, float] = {}
         self._measured: list[_GroupMeasurement] = []
         self._unmeasured = 0
+        self._asked_positions = 0
         self._stuck = StuckMembers()
 
     async def run(self) -> None:
@@ -108,18 +131,17 @@ class LagMonitor:
                     await self.measure_once()
                 except Exception as error:  # a fault in a measurement must not end the broker
                     event(_log, logging.ERROR, "lag_not_measured", error=repr(error), trace=error)
-                positions = sum(len(each.positions) for each in self._measured)
-                await asyncio.sleep(max(POLL_SECONDS_MIN, positions / POSITIONS_PER_SECOND_MAX))
+                await asyncio.sleep(max(POLL_SECONDS_MIN, self._asked_positions / POSITIONS_PER_SECOND_MAX))
         finally:
             for client in self._clients.values():
                 await client.close()
 
     async def measure_once(self) -> None:
-        """Measure the lag of the groups once, and log members that have become stuck."""
-        measured = await self._choose_groups()
+        """Measure the lag of the groups once, log members that have become stuck, and warn of expiry."""
+        measured, asked = await self._choose_groups()
         by_leader: dict[int, list[_Question]] = {}
         topics = self._metadata.image.topics
-        for each in measured:
+        for each in asked:
             for partition in each.positions:
                 topic = topics.get(bytes.fromhex(partition[0]))
                 leader = None if topic is None else topic.partitions[partition[1]].leader
@@ -131,29 +153,66 @@ class LagMonitor:
                 tasks.create_task(self._query_lags(leader, questions), name=f"lag at broker {leader}")
         self._measured = measured
         self._report_stuck_members()
+        self._warn_of_expiry()
 
-    async def _choose_groups(self) -> list[_GroupMeasurement]:
-        """Return the groups to measure, with their current positions."""
+    async def _choose_groups(self) -> tuple[list[_GroupMeasurement], list[_GroupMeasurement]]:
+        """Return the groups to export with their current positions, and those of them to measure anew."""
+        warned_ms = self._clock.uptime.time_before(self._warned_after_ms)
         found = [
-            (not group.members, sum(map(len, group.positions.values())), name, coordinator)
+            (
+                not group.members,
+                not _is_empty_since(group, warned_ms),
+                sum(map(len, group.positions.values())),
+                name,
+                coordinator,
+            )
             for coordinator in self._coordinators()
             for name, group in coordinator.groups.items()
             if group.kind == CONSUMERS
         ]
-        found.sort(key=lambda each: each[:3])
+        found.sort(key=lambda each: each[:4])
+        before = {each.name: each for each in self._measured}
         measured: list[_GroupMeasurement] = []
+        asked: list[_GroupMeasurement] = []
+        asked_partitions: set[Partition] = set()
+        self._asked_positions = 0
         left = POSITIONS_MAX
+        now = self._clock.monotonic()
         for *_, name, coordinator in found:
             group = coordinator.groups.get(name)
-            if group is not None:  # the group may have been deleted meanwhile
-                positions = _read_positions(group, self._topics())
-                left -= max(1, len(positions))
-                if left < 0:
-                    break
-                measured.append(_GroupMeasurement(coordinator, name, group, positions, {}))
+            if group is None:  # it was deleted meanwhile
+                continue
+            positions = _read_positions(group, self._topics())
+            left -= max(1, len(positions))
+            if left < 0:
+                break
+            # Each partition is asked about every time, so its leader knows that a group reads it (rule 73).
+            may_rest = self._asked_positions >= FRESH_POSITIONS_MIN and positions.keys() <= asked_partitions
+            last = before.get(name) if may_rest else None
+            if last is not None and last.may_be_kept(group, positions, now):
+                measured.append(last)
+                if len(measured) % TURN_GROUPS:
+                    continue
+            else:
+                measured.append(_GroupMeasurement(coordinator, name, group, positions, {}, now))
+                asked.append(measured[-1])
+                asked_partitions.update(positions)
+                self._asked_positions += len(positions)
             await asyncio.sleep(0)
         self._unmeasured = len(found) - len(measured)
-        return measured
+        return measured, asked
+
+    def _warn_of_expiry(self) -> None:
+        """Report the groups that will soon lose their offsets, and have records left to read (rule G9)."""
+        warned_ms = self._clock.uptime.time_before(self._warned_after_ms)
+        names = [
+            repr(label_of(each.name))  # the groups of Kafka's clients can have any characters
+            for each in self._measured
+            if _is_empty_since(each.group, warned_ms) and any(lag.records for lag in each.lags.values())
+        ]
+        days = self._retention_ms / DAY_MS
+        reason = f"{first_names(names)}; after {days:g} days without members, a group loses its offsets"
+        self._troubles.announce(TroubleKind.GROUP_UNATTENDED, reason if names else "")
 
     # --- asking the leaders ---------------------------------------------------------------------------
 
@@ -199,6 +258,8 @@ class LagMonitor:
         progress: dict[MemberName, Progress] = {}
         known: dict[MemberName, Member] = {}
         for each in self._measured:
+            if not each.group.members:
+                continue
             held: dict[str, list[Partition]] = {member: [] for member in each.group.members}
             for partition, holding in each.group.held.items():
                 if partition in each.positions and holding.member in held:
@@ -271,6 +332,10 @@ def label_of(group: str) -> str:
     if len(group) <= NAME_CHARACTERS_MAX:
         return group
     return f"{group[:NAME_CHARACTERS_MAX]}~{hashlib.sha256(group.encode()).hexdigest()[:32]}"
+
+
+def _is_empty_since(group: Group, time_ms: int) -> bool:
+    return group.empty_since_ms is not None and group.empty_since_ms < time_ms
 
 
 def _question(partition: Partition, position: Position) -> ReadPosition:

@@ -15,11 +15,13 @@ from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.batch import Batch
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
 from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
+from millpond.wire.ranges import OffsetSet
 from millpond.wire.uptime import DAY_MS
-from millpond_broker.core.cluster.troubles import NAMED_MAX, TroubleKind
+from millpond_broker.core.cluster.troubles import TroubleKind, first_names
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -36,7 +38,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.filter_reader import count_accepted
-from millpond_broker.replication.lag import hidden_offset_counter
+from millpond_broker.replication.lag import hidden_offset_counter, lag_at, warm_for_lag
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
@@ -120,6 +122,7 @@ class Backlogs:
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._record_worker_activity()
                 self._warn_of_unattended()
+                await self._warn_of_old_letters()
 
     def _forget_deleted_topics(self) -> None:
         """Drop the cached states and the counters of deleted topics."""
@@ -181,10 +184,44 @@ class Backlogs:
         if not names:
             self._partitions.troubles.clear(TroubleKind.QUEUE_UNATTENDED)
             return
-        named = ", ".join(sorted(names)[:NAMED_MAX])
-        more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
-        reason = f"{named}{more}; after {UNATTENDED_DAYS} days, retention deletes what it has not handled"
+        named = first_names(names)
+        reason = f"{named}; after {UNATTENDED_DAYS} days, retention deletes what it has not handled"
         self._partitions.troubles.report(TroubleKind.QUEUE_UNATTENDED, reason=reason)
+
+    async def _warn_of_old_letters(self) -> None:
+        """Report the dead letters that the default retention is going to delete."""
+        names: set[str] = set()
+        for partition in list(self._partitions):
+            with suppress(MillpondError, TimeoutError):  # the next check tries again
+                if await self._has_old_letters(partition):
+                    names.add(partition.name.topic)
+        reason = f"in {first_names(names)}; they are kept for {RETENTION_MS // DAY_MS} days"
+        self._partitions.troubles.announce(TroubleKind.DEAD_LETTERS_EXPIRE, reason if names else "")
+
+    async def _has_old_letters(self, partition: Partition) -> bool:
+        """Whether a partition that is led here has an unfinished letter in the last days of its time."""
+        image = self._metadata.image
+        if partition.leader is None or not is_dead_letter_topic(image, partition.topic_id):
+            return False
+        if partition.leading()[0].options.retention_ms != RETENTION_MS:
+            return False
+        age_ms = RETENTION_MS - WARNING_DAYS * DAY_MS
+        old_ms = self._clock.uptime.time_before(age_ms)
+        if partition.name.topic.startswith(APP_TOPICS):  # these may go by the calendar
+            old_ms = self._clock.now_ms() - age_ms
+        bounds = partition.stable_bounds()
+        if not old_ms or not await _is_older(partition, bounds.log_start, old_ms):
+            return False
+        # All queues of a topic share its dead letters, and each knows which of its own it has finished.
+        finished = OffsetSet()
+        source_id = image.topic_ids[partition.name.topic.removesuffix(DEAD_LETTERS)]
+        for group, _ in self.groups_of(source_id):
+            async with asyncio.timeout(READ_SECONDS):
+                table = await self._dispatchers.view(group, *partition.key)
+            for part in table.changes.progress.finished:
+                finished.add(*part)
+        first = next(iter(finished.missing(bounds.log_start, bounds.high_watermark)), None)
+        return first is not None and await _is_older(partition, first.start, old_ms)
 
     def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> LeaseTable | None:
         """Return a group's state in a partition, or None if it is not known yet. A state older than `age_s`
@@ -347,6 +384,13 @@ class Backlogs:
         for gap in state.gaps().within(start, end):
             settled += sum(part.end - part.start for part in progress.passed.missing(*gap))
         return max(0, end - start - settled)
+
+
+async def _is_older(partition: Partition, offset: int, time_ms: int) -> bool:
+    """Whether the first record from an offset on is from before a time. Raises as `lag_at`."""
+    await warm_for_lag(partition, offset)
+    timestamp = lag_at(partition, offset).timestamp
+    return timestamp is not None and timestamp < time_ms
 
 
 def _at_next_round() -> None:

@@ -42,6 +42,8 @@ _WARNINGS: Final = (
     TroubleKind.ELECTION_IN_DOUBT,
     TroubleKind.DISK_LOW,
     TroubleKind.QUEUE_UNATTENDED,
+    TroubleKind.DEAD_LETTERS_EXPIRE,
+    TroubleKind.GROUP_UNATTENDED,
     TroubleKind.TOKEN_EXPIRES,
     TroubleKind.LIMIT_NEAR,
 )

@@ -433,6 +433,14 @@ _TROUBLE_TEXTS: Final = {
         "with a queue whose messages retention is going to delete",
         "start a worker, or delete the queue: millpond queue delete TOPIC{b}",
     ),
+    "dead_letters_expire": (
+        "with dead letters that retention is going to delete",
+        "redrive or purge them: millpond queue redrive TOPIC{b}. Failed jobs of an app are retried instead",
+    ),
+    "group_unattended": (
+        "with a group that is going to lose its offsets",
+        "start a consumer, or delete the group: millpond group delete GROUP{b}",
+    ),
     "records_set_aside": (
         "that had records which the leader lacks",
         'see "Records were set aside" in the runbook',
@@ -470,6 +478,8 @@ _POSSIBLY_HARMLESS_TROUBLES: Final = (
     "election_in_doubt",
     "disk_low",
     "queue_unattended",
+    "dead_letters_expire",
+    "group_unattended",
     "token_expires",
     "limit_near",
 )

@@ -23,6 +23,8 @@ LASTING: Final = frozenset(
         TroubleKind.CERTIFICATE,
         TroubleKind.DISK_LOW,
         TroubleKind.QUEUE_UNATTENDED,
+        TroubleKind.DEAD_LETTERS_EXPIRE,
+        TroubleKind.GROUP_UNATTENDED,
         TroubleKind.TOKEN_EXPIRES,
         TroubleKind.LIMIT_NEAR,
     }

@@ -7,7 +7,7 @@ that they agree.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -37,6 +37,8 @@ class TroubleKind(enum.StrEnum):
     CERTIFICATE = "certificate"
     DISK_LOW = "disk_low"
     QUEUE_UNATTENDED = "queue_unattended"
+    DEAD_LETTERS_EXPIRE = "dead_letters_expire"
+    GROUP_UNATTENDED = "group_unattended"
     TOKEN_EXPIRES = "token_expires"  # noqa: S105 - a label
     LIMIT_NEAR = "limit_near"
 
@@ -78,6 +80,8 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",
         TroubleKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
+        TroubleKind.DEAD_LETTERS_EXPIRE: "dead letters will soon be deleted",
+        TroubleKind.GROUP_UNATTENDED: "a group with unread records has long had no members",
         TroubleKind.TOKEN_EXPIRES: "programs will soon be locked out",
         TroubleKind.LIMIT_NEAR: "a limit is nearly or fully used",
     }
@@ -93,13 +97,18 @@ def summary(found: Iterable[Problem]) -> tuple[Trouble, ...]:
     return tuple(_summarize_kind(kind, by_kind[kind]) for kind in TroubleKind if kind in by_kind)
 
 
+def first_names(names: Collection[str]) -> str:
+    """List the first few names in order, and count the others."""
+    more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(sorted(names)[:NAMED_MAX]) + more
+
+
 def _summarize_kind(kind: TroubleKind, found: list[Problem]) -> Trouble:
-    names = sorted({each.partition for each in found if each.partition})
+    names = {each.partition for each in found if each.partition}
     first = min(found, key=lambda each: each.partition)
     text = _DESCRIPTIONS[kind]
     if names:
-        more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
-        text += f" ({', '.join(names[:NAMED_MAX])}{more})"
+        text += f" ({first_names(names)})"
     if first.reason:
         text += f": {first.reason}"
     return Trouble(kind, len(names), " ".join(text.split()))
