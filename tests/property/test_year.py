@@ -260,10 +260,10 @@ class Shop:
         port = self.jobs.port
         return call_of(the_app().find_task(task).info, b'{"key":1}', Options(), port.new_id(), port.now_ms())
 
-    async def work(self):
+    async def work(self, ending=Ending("done", b"1")):  # noqa: B008 - it is a tuple
         async def run(*_):
             self.ran += 1
-            return Ending("done", b"1")
+            return ending
 
         attempts, queue = Attempts(self.jobs, "worker"), "tasks.shop.queue-default"
         handle = partial(attempt, the_app(), attempts, run=run, report=print, now_ms=self.jobs.port.now_ms)
@@ -272,6 +272,24 @@ class Shop:
                 for message in messages:
                     ended = await handle(decode_call(message.value), message)
                     await attempts.finish([] if ended is None else [ended])
+
+
+def test_a_failed_job_outlasts_an_outage_and_goes_after_its_uptime():
+    async def story(world, client):
+        shop = Shop(client)
+        done, failed = shop.call("plain"), shop.call("plain")
+        for call, ending in (done, Ending("done")), (failed, Ending("fail", error=("Fail", "no", ""))):
+            await shop.jobs.enqueue(call, is_named=False)
+            await shop.work(ending)
+        await switch_off(world, 100)
+        await run_for(world, 28)
+        assert await shop.jobs.read(done.id) is None
+        assert (await shop.jobs.read(failed.id)).phase == "failed"
+        assert len(await values_of(client, "tasks.shop.queue-default.dlq")) == 1
+        await run_for(world, 4)
+        assert await shop.jobs.read(failed.id) is None
+
+    play(story, brokers=1, voters=1)
 
 
 def test_a_run_that_has_ended_by_a_wrong_clock_overlaps_no_later_run():

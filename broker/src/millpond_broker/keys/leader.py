@@ -13,7 +13,7 @@ from copy import copy
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, Forbidden, MillpondError, Outcome, ProducerFenced
-from millpond.wire.jobs import has_results
+from millpond.wire.jobs import has_results, is_state_of_app
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
@@ -23,7 +23,14 @@ from millpond_broker.core.keys.writes import Round, batch_of, current, decide, t
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition, WaitingCaller
 from millpond_broker.replication.warmth import Wake
-from millpond_broker.storage.keys import OVERFLOW, catch_up, expiring_keys, is_current, lifetimes
+from millpond_broker.storage.keys import (
+    OVERFLOW,
+    catch_up,
+    expiring_keys,
+    is_current,
+    lifetimes,
+    with_their_uptime,
+)
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
@@ -97,6 +104,8 @@ class PartitionKeys:
         self.overwriter: Overwriter | None = None
         """Set while the partition has an owner of jobs (rule J9)."""
         self._has_work = has_work
+        self._is_state_of_app = is_state_of_app(partition.name.topic)
+        self._has_results = has_results(partition.name.topic)
         self._is_cold = False
         self.partition: Final = partition
         self.index: Final = index
@@ -189,7 +198,10 @@ class PartitionKeys:
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
         bytes_max = self.partition.options.limits.record_bytes_max
         if due := self.index.expired_among(keys, now_ms):
-            for batch in tombstones(self._old_enough(due, now_ms), now_ms, bytes_max):
+            due = self._old_enough(due, now_ms)
+            if self._is_state_of_app:
+                due = with_their_uptime(self.index, due, self.read_log, self._clock.uptime, now_ms)
+            for batch in tombstones(due, now_ms, bytes_max):
                 self.partition.append_keys(batch)
 
     def _old_enough(self, due: Iterable[bytes], now_ms: int) -> list[bytes]:
@@ -224,7 +236,9 @@ class PartitionKeys:
         now_ms = self._now_ms()
         if not (due := self.index.expired_among(keys, now_ms)):
             return []
-        versions = self._in_doubt(map(digest_of, due), self._trusted_ms(now_ms))
+        versions = list(self._in_doubt(map(digest_of, due), self._trusted_ms(now_ms)))
+        if self._is_state_of_app:
+            versions = [self.index.slots.get(digest_of(key))[0] for key in due]
         return [version - 1 for version in versions if not self.partition.is_warm(version - 1)]
 
     # --- reading ----------------------------------------------------------------------------------------
@@ -309,9 +323,7 @@ class PartitionKeys:
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
         if values := [write.value for write in writes if write.value is not None]:
-            partition.check_space(
-                sum(map(len, values)), "results" if has_results(partition.name.topic) else "new work"
-            )
+            partition.check_space(sum(map(len, values)), "results" if self._has_results else "new work")
         self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
         bytes_max = partition.options.limits.record_bytes_max
         runs, results = decide(

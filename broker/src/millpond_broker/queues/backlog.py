@@ -55,8 +55,6 @@ UNATTENDED_DAYS: Final = 45
 """After this many days of uptime without a worker, a group no longer blocks retention."""
 WARNING_DAYS: Final = 10
 """For how many days of uptime brokers warn of that. A monthly worker comes before they begin."""
-APP_TOPICS: Final = "tasks."
-"""How the names of the topics of apps begin."""
 
 Place = tuple[str, bytes, int]
 """Group, topic id and partition."""
@@ -207,8 +205,6 @@ class Backlogs:
             return False
         age_ms = RETENTION_MS - WARNING_DAYS * DAY_MS
         old_ms = self._clock.uptime.time_before(age_ms)
-        if partition.name.topic.startswith(APP_TOPICS):  # these may go by the calendar
-            old_ms = self._clock.now_ms() - age_ms
         bounds = partition.stable_bounds()
         if not old_ms or not await _is_older(partition, bounds.log_start, old_ms):
             return False
@@ -279,12 +275,11 @@ class Backlogs:
     def _has_unseen_letters(self, partition: Partition, end: int) -> bool:
         """Whether dead letters before `end` have reached the default retention only by days without uptime.
 
-        Another retention is a user's deadline. So is that of an app, whose letters go with their jobs.
+        Another retention is a user's deadline.
         """
         if not is_dead_letter_topic(self._metadata.image, partition.topic_id):
             return False
-        is_default = partition.leading()[0].options.retention_ms == RETENTION_MS
-        if not is_default or partition.name.topic.startswith(APP_TOPICS):
+        if partition.leading()[0].options.retention_ms != RETENTION_MS:
             return False
         return not self._has_waited(partition, end, RETENTION_MS)
 

@@ -11,8 +11,10 @@ from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import EXPIRES
+from millpond.wire.jobs import FAILED_MS
 from millpond.wire.slices import Slices
-from millpond_broker.core.keys.index import KeyIndex
+from millpond.wire.uptime import Uptime
+from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 
@@ -106,6 +108,19 @@ def lifetimes(versions: Iterable[int], read: Read) -> Iterator[tuple[int, int, i
             ):
                 if offset + 1 in wanted:
                     yield offset + 1, at_ms, int(headers[EXPIRES])
+
+
+def with_their_uptime(
+    index: KeyIndex, due: Iterable[bytes], read: Read, uptime: Uptime, now_ms: int
+) -> list[bytes]:
+    """Return the due keys of an app's state that may go, and put off the expiry of the others (rule K5).
+    Those are failed jobs, which somebody may want to retry, and what the continuation of a batch needs.
+    """
+    keys = {index.slots.get(digest_of(key))[0]: key for key in due}
+    for version, written_ms, expires_ms in lifetimes(keys, read):
+        if expires_ms - written_ms >= FAILED_MS and (left_ms := FAILED_MS - uptime.since_ms(written_ms)) > 0:
+            index.slots.put(digest_of(keys.pop(version)), version, now_ms + left_ms)
+    return list(keys.values())
 
 
 def expiring_keys(

@@ -1,4 +1,4 @@
-"""The days on which an embedded queue was in use. Only they age dead letters by default (rule 45).
+"""The days on which an embedded queue was in use. Only they age dead letters and failed jobs (rule 45).
 
 A whole day counts, however briefly the queue was open. Otherwise a program that a timer starts for a few
 seconds would keep its letters for ever.

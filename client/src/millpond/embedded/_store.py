@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from millpond.embedded._letters import DeadLetters
+from millpond.embedded._open_days import OpenDays
 from millpond.embedded._places import TOPIC, Places
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.commits import Commits
@@ -66,7 +67,7 @@ class Store:
         *,
         is_of_app: bool,
     ) -> None:
-        """`is_of_app`: the messages are jobs, whose dead letters go with them, by the calendar."""
+        """`is_of_app`: it belongs to an app, so its keys are the records of jobs."""
         self.path = path
         self._is_of_app = is_of_app
         self.config = config
@@ -161,7 +162,7 @@ class Store:
                 self.commits,
                 open_log=open_single,
                 exists=exists,
-                counts_open_days=settings.keeps_letters_by_default and not self._is_of_app,
+                counts_open_days=settings.keeps_letters_by_default,
             ),
             settings=settings,
             places=self.places,
@@ -181,6 +182,7 @@ class Store:
                 self.config.keys_max,
                 note_owned_jobs=partial(self._note_owned_jobs, has_some=True),
                 reserve=self.reserve,
+                open_days=OpenDays(files, self.path) if self._is_of_app else None,
             )
         return Upkeep(
             files,

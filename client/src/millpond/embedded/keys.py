@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 from millpond._core.retry import Deadline
 from millpond._core.tasks.owner.change import Write
+from millpond.embedded._open_days import OpenDays
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend
 from millpond.embedded.shield import Arrivals
@@ -26,7 +27,14 @@ from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.keys.writes import batch_of, current, decide, tombstones
 from millpond_broker.storage.job_records import JobRecords
 from millpond_broker.storage.job_records import batch_of as job_batch_of
-from millpond_broker.storage.keys import OVERFLOW, RecordReader, catch_up, expiring_keys, is_current
+from millpond_broker.storage.keys import (
+    OVERFLOW,
+    RecordReader,
+    catch_up,
+    expiring_keys,
+    is_current,
+    with_their_uptime,
+)
 from millpond_broker.storage.reserve import Reserve
 from millpond_broker.storage.scan import StoredBatch
 
@@ -55,8 +63,12 @@ class Keys:
         *,
         note_owned_jobs: Callable[[], None],
         reserve: Reserve,
+        open_days: OpenDays | None,
     ) -> None:
-        """`note_owned_jobs` durably shuts out the versions that know no owner of jobs."""
+        """`note_owned_jobs` durably shuts out the versions that know no owner of jobs. `open_days` is given
+        for the state of an app, whose only partition guards it.
+        """
+        self._open_days = open_days
         self._note_owned_jobs = note_owned_jobs
         self._reserve = reserve
         self._partitions = partitions
@@ -152,7 +164,10 @@ class Keys:
     def _delete_expired(self, partition: Partition, index: KeyIndex, keys: Iterable[bytes]) -> bool:
         """Append the tombstones that are due. Return whether there were any. The caller holds the lock."""
         now_ms = _now_ms()
-        if not (batches := list(tombstones(index.expired_among(keys, now_ms), now_ms))):
+        due = index.expired_among(keys, now_ms)
+        if due and self._open_days is not None:
+            due = with_their_uptime(index, due, partial(_read, partition), self._open_days.uptime, now_ms)
+        if not (batches := list(tombstones(due, now_ms))):
             return False
         partition.append_locked(batches)
         while self._step(partition) is None:
@@ -263,6 +278,8 @@ class Keys:
         tickets: list[PendingAppend] = []
         while True:
             with partition.lock:
+                if self._open_days is not None:
+                    self._open_days.count_today(_now_ms())
                 if (index := self._step(partition)) is not None:
                     if expiring is None and index.slots.next_expiry_ms <= _now_ms():
                         expiring = expiring_keys(index, partial(_read, partition), _now_ms())

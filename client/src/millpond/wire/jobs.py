@@ -35,10 +35,15 @@ NO_MESSAGE: Final = "millpond-no-message"
 client would take "not found" for an expired job (rule J9).
 """
 
+FAILED_MS: Final = 30 * 86_400_000
+"""How long a job that was not done is remembered: as long as its dead letter, or a late message, may live.
+A key of an app's state that lives this long or longer gets this much uptime (rule K5).
+"""
+
 NEVER_MS: Final = (1 << 63) - 1
 
 _QUEUE: Final = re.compile(r"(?:.+\.)?tasks\..+\.queue-.+(?<!\.dlq)")
-_RESULTS: Final = re.compile(r"(?:.+\.)?tasks\..+\.state|.+\.results")
+_STATE: Final = re.compile(r"(?:.+\.)?tasks\..+\.state")
 _FOLLOW_UP: Final = b',"is_follow_up":true'
 _FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?( tentative)?")
 
@@ -86,9 +91,14 @@ def is_queue_of_app(topic: str) -> bool:
     return _QUEUE.fullmatch(topic) is not None
 
 
+def is_state_of_app(topic: str) -> bool:
+    """Whether a topic has the records of an app's jobs."""
+    return _STATE.fullmatch(topic) is not None
+
+
 def has_results(topic: str) -> bool:
     """Whether the keys of a topic are the state of an app, or the results of Celery."""
-    return _RESULTS.fullmatch(topic) is not None
+    return is_state_of_app(topic) or topic.endswith(".results")
 
 
 def is_follow_up(message: bytes | None) -> bool:

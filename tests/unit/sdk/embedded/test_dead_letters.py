@@ -7,6 +7,7 @@ import errno
 import math
 import shutil
 import time
+from contextlib import closing
 from datetime import timedelta
 from itertools import count
 
@@ -14,8 +15,10 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded import _letters
+from millpond.embedded._reserved import open_with_reserve
 from millpond.errors import InvalidConfig
 from millpond.tasks import App
+from millpond.wire.jobs import FAILED_MS
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.storage.document import read_document, write_document
 from millpond_broker.storage.files import OsFiles
@@ -135,6 +138,32 @@ def test_by_default_a_letter_goes_on_the_thirtieth_later_day_of_use(directory, d
         for _ in range(2 if visit == 1 else 1):  # a day counts once
             with opened_as_before(directory) as queue:
                 assert letters(queue) == ([b"k"] if visit < 30 else [])
+
+
+def test_an_app_keeps_a_failed_job_for_thirty_days_of_use(tmp_path, days, monkeypatch):
+    monkeypatch.setattr("millpond.embedded.keys._now_ms", _letters._now_ms)
+
+    def visit():
+        with closing(
+            open_with_reserve(tmp_path, {"cleanup_policy": "compact", "key_index": "true"})
+        ) as state:
+            keys = state._store.keys
+            list(keys.work(state._store.data[0]))
+            table = state.table(lazy=True)
+            if not days[0]:
+                table.set(b"failed", b"1", ttl=FAILED_MS / 1000)
+                table.set(b"done", b"1", ttl=86_400)
+            return [key for key in (b"failed", b"done") if table.get(key) is not None]
+
+    assert visit() == [b"failed", b"done"]
+    days[0] = 100
+    for _ in range(28):
+        days[0] += 1
+        assert visit() == [b"failed"]
+    days[0] += 1
+    visit()
+    days[0] += 2
+    assert visit() == []
 
 
 def test_days_count_while_a_queue_with_a_worker_stays_open(directory, days):

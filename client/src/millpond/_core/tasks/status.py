@@ -17,6 +17,7 @@ from millpond._core.tasks.call import NULL, Call, encode
 from millpond._core.tasks.ownership import Owned
 from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.errors import JobFailed
+from millpond.wire.jobs import FAILED_MS as FAILED_MS  # noqa: PLC0414 - it is about statuses
 from millpond.wire.jobs import JOB as JOB  # noqa: PLC0414 - whoever reads a status needs its key
 from millpond.wire.jobs import NEVER_MS, NO_MESSAGE
 
@@ -49,8 +50,6 @@ ERRORS_MAX: Final = 10
 """A status has the errors of this many attempts, the latest ones."""
 DONE_MS_MIN: Final = 3_600_000
 """The least time for which a done job is remembered, so that its message finds it if it comes again."""
-FAILED_MS: Final = 30 * 86_400_000
-"""How long a job that was not done is remembered: as long as its dead letter, or a late message, may live."""
 UNFIT_MS: Final = 3_600_000
 """How long a job waits for a release that knows its task and takes its arguments."""
 CANCEL_MS: Final = 5000
