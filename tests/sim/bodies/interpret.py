@@ -173,7 +173,7 @@ class Interpreter:
                     self.see(view, node.name, "cancelled")
                     await self.run(node.parts[1], view)
                 raise
-        except (Exception, asyncio.CancelledError):
+        except (Exception, asyncio.CancelledError):  # the block is left, unless the pass has ended
             if self.outside.is_alive():
                 open_sagas.discard(node.name)
             raise

@@ -77,7 +77,7 @@ class Crossing:
             function(call)
 
     def _begin(self, call: _Call) -> None:
-        call.task = self._loop.create_task(call.work, context=call.context)  # owned by its caller
+        call.task = asyncio.Task(call.work, loop=self._loop, context=call.context)  # owned by its caller
         call.task.add_done_callback(partial(self._note_end, call))
 
     def _note_end(self, call: _Call, task: asyncio.Task[Any]) -> None:
