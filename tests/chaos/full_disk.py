@@ -30,8 +30,7 @@ QUIET_SECONDS = 30
 EXPIRY = timedelta(hours=2)
 """A done job is remembered for an hour at least."""
 EXPIRIES_MAX = 6
-FREEING_SECONDS = 200
-"""Compaction has the lowest priority, so it is slow on a busy machine."""
+FREEING_SECONDS = 60
 DIRECTORY = "FULL_DISK_DIRECTORY"
 
 

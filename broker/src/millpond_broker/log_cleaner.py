@@ -9,8 +9,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from typing import Final
 
 from millpond_broker.platforms import lower_priority
+
+URGENT: Final = "--urgent"
+"""Keeps the broker's priority. At the lowest, a busy machine would take minutes to free a full disk."""
 
 
 def _exit_with_broker() -> None:
@@ -20,8 +24,9 @@ def _exit_with_broker() -> None:
 
 
 def main() -> None:
-    """Read one compaction job from standard input, run it at low priority, and write its results."""
-    lower_priority()
+    """Read one compaction job from standard input, run it, and write its results."""
+    if URGENT not in sys.argv:
+        lower_priority()
     # Importing takes a tenth of a second of CPU time, so it too runs at the low priority.
     from millpond_broker.storage.gentle_cleaning import clean_gently  # noqa: PLC0415 - see above
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.log_cleaner import URGENT
 from millpond_broker.storage.cleaning import (
     CleanedSegment,
     CleanerMessage,
@@ -29,7 +30,8 @@ class ProcessCleaning:
     """Runs each compaction job in a child process."""
 
     async def run(self, job: CleaningJob, take: Callable[[CleanedSegment], None]) -> CleaningReport:
-        process = await asyncio.create_subprocess_exec(*COMMAND, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
+        command = (*COMMAND, URGENT) if job.is_urgent else COMMAND
+        process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
         try:
             return await self._run_job_in(process, job, take)
         finally:

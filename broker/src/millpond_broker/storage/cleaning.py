@@ -67,6 +67,8 @@ class CleaningJob:
     """The size of the table of keys, which takes 12 bytes for each slot."""
     generation: int = 0
     """How often the log had been truncated when the job was planned."""
+    is_urgent: bool = False
+    """Whether the disk is short of space, so that the pass must not wait for an idle processor."""
     spare_bytes: int = SPARE_BYTES
 
 

@@ -105,3 +105,14 @@ async def test_results_and_errors_of_the_process_reach_the_broker(tmp_path: Path
     segment.unlink()
     with pytest.raises(FileNotFoundError):
         await run()
+
+
+async def test_only_a_pass_that_frees_a_short_disk_keeps_its_priority(tmp_path: Path, monkeypatch) -> None:
+    *python, program = prompt_cleaner.COMMAND
+    command = (*python, program.replace("lambda: None", "lambda: exit(19)"))
+    monkeypatch.setattr("millpond_broker.replication.cleaning_process.COMMAND", command)
+    log, job = log_and_job(tmp_path)
+    log.abandon()
+    assert await ProcessCleaning().run(replace(job, is_dry=True, is_urgent=True), print)
+    with pytest.raises(OSError, match="code 19"):
+        await ProcessCleaning().run(replace(job, is_dry=True), print)
