@@ -2,11 +2,15 @@
 
 ca.crt          the authority's certificate, which clients and brokers trust
 ca.key          its private key: anyone who has it can pose as any broker or client
+ca-browser.crt  the same authority with constraints on addresses too, if it has any on names
 NAME.crt        the certificate of a broker or a client
 NAME.key        its private key
 
 Making a certificate again renews it, and keeps its key. So only one file changes, in one step, and a running
 broker never finds a certificate beside the key of another.
+
+Browsers get a certificate of their own because gRPC's TLS library refuses every certificate with an address
+under an authority that constrains addresses.
 """
 
 from __future__ import annotations
@@ -14,9 +18,10 @@ from __future__ import annotations
 import datetime as dt
 import re
 from collections.abc import Sequence
-from ipaddress import ip_address
+from contextlib import suppress
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -28,6 +33,7 @@ from millpond.wire.errors import InvalidConfig
 
 CA: Final = "ca"
 """The name of the authority's files."""
+FOR_BROWSERS: Final = "ca-browser"
 CA_DAYS: Final = 3650
 DAYS: Final = 365
 """How long certificates of brokers and clients are valid. They are renewed without a restart."""
@@ -36,6 +42,18 @@ THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
 """Names in every broker's certificate, so that commands on the broker's own machine can connect."""
 PRIVATE_DOMAINS: Final = ("localhost", "internal", "local", "home.arpa", "test", "example")
 """Reserved domains, in which no public site can be."""
+PRIVATE_NETWORKS: Final = (
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "::1/128",
+    "fc00::/7",
+)
+"""Reserved networks, in which no public site can be."""
+NEIGHBOUR_BITS: Final = {4: 24, 6: 64}
+"""By IP version: the prefix of the network around a public address, in which machines can be added."""
 NUMBER_MAX: Final = 99
 """Beside a machine `b1`, an authority signs for `b0` to `b99`: a constraint cannot be a pattern."""
 
@@ -45,6 +63,10 @@ _CLOCK_SKEW: Final = dt.timedelta(hours=1)
 """How much the clocks of other machines may be behind."""
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_@][A-Za-z0-9_.@-]{0,199}")
 _HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*")
+
+Network: TypeAlias = IPv4Network | IPv6Network
+Scope: TypeAlias = str | Network
+"""A domain with the names below it, or a network."""
 
 
 class Issued(NamedTuple):
@@ -60,55 +82,64 @@ class Issued(NamedTuple):
 class Authority:
     """A certificate authority whose files are in a directory. Both are created if they are missing.
 
-    A new one with `domains` signs only for these host names and the names below them.
+    A new one with `scopes` signs only for the names and addresses in them.
 
     Raises InvalidConfig if its files are not valid or not complete, and OSError.
     """
 
-    def __init__(self, directory: Path, domains: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, scopes: Sequence[Scope] = ()) -> None:
         self._directory = directory
         self.certificate: Final = directory / f"{CA}.crt"
+        self.for_browsers: Final = directory / f"{FOR_BROWSERS}.crt"
         if not self.certificate.exists():
             directory.mkdir(parents=True, exist_ok=True)
-            self._write_authority(domains, dt.timedelta(days=CA_DAYS))
+            for path in (self.for_browsers, self.certificate) if scopes else (self.certificate,):
+                self._write_authority(path, scopes, dt.timedelta(days=CA_DAYS))
         self._own = _read_certificate(self.certificate)
         self._key = _read_key(directory / f"{CA}.key")
         if self._own.public_key() != self._key.public_key():
             raise InvalidConfig(key=str(self.certificate), reason=f"does not belong to {CA}.key beside it")
 
     @property
-    def domains(self) -> tuple[str, ...]:
-        """The name constraints: the host names for which it signs, with all names below them. Empty: all."""
-        try:
-            found = self._own.extensions.get_extension_for_class(x509.NameConstraints).value
-        except x509.ExtensionNotFound:
-            return ()
-        return tuple(each.value for each in found.permitted_subtrees or () if isinstance(each, x509.DNSName))
+    def scopes(self) -> tuple[Scope, ...]:
+        """The domains and networks for which it signs. Without any of one kind, it signs for all of those."""
+        domains = _scopes_of(self._own)
+        if not domains or not self.for_browsers.exists():
+            return domains
+        for_browsers = _scopes_of(_read_certificate(self.for_browsers))
+        return (*domains, *(scope for scope in for_browsers if not isinstance(scope, str)))
 
-    def allow(self, domains: Sequence[str]) -> bool:
-        """Sign for these domains too. Return whether that has changed the authority's certificate. It keeps
-        its key and its end, so all that it has signed stays valid.
+    def allow(self, scopes: Sequence[Scope]) -> list[Path]:
+        """Sign for these too. Return the authority's certificates that this has changed. They keep their key
+        and their end, so all that it has signed stays valid.
         """
-        added = [domain for domain in domains if not self._signs_for(domain)]
-        if added:
-            left = self._own.not_valid_after_utc - dt.datetime.now(dt.UTC)
-            self._write_authority((*self.domains, *added), left)
-            self._own = _read_certificate(self.certificate)
-        return bool(added)
+        known = self.scopes
+        added = [scope for scope in scopes if not _is_within(scope, known)]
+        changed = [self.for_browsers] if added and self.for_browsers.exists() else []
+        if any(isinstance(scope, str) for scope in added):
+            changed.append(self.certificate)
+        left = self._own.not_valid_after_utc - dt.datetime.now(dt.UTC)
+        for path in changed:
+            self._write_authority(path, (*known, *added), left)
+        self._own = _read_certificate(self.certificate)
+        return changed
 
     def check_names(self, names: Sequence[str]) -> None:
         """Raise InvalidConfig if clients would refuse a certificate of this authority with these names."""
+        known = self.scopes
         for name in names:
-            if isinstance(_alternative_name(name), x509.DNSName) and not self._signs_for(name):
+            if _is_address(name) and not _is_within(ip_network(name), known):
                 reason = (
-                    "is outside of the names that the authority signs for; use an IP address or a name that"
-                    " ends in .internal, or first run: millpond init --renew --allow DOMAIN"
+                    "is outside of the networks that the authority signs for; use a private address, or"
+                    f" first run: millpond init --renew --allow {_network_around(name)}"
                 )
                 raise InvalidConfig(key=name, reason=reason)
-
-    def _signs_for(self, host: str) -> bool:
-        domains = self.domains
-        return not domains or any(f".{host.lower()}".endswith(f".{domain}") for domain in domains)
+            if not _is_address(name) and not _is_within(name.lower(), known):
+                reason = (
+                    "is outside of the names that the authority signs for; use a private address or a name"
+                    " that ends in .internal, or first run: millpond init --renew --allow DOMAIN"
+                )
+                raise InvalidConfig(key=name, reason=reason)
 
     def broker(self, names: Sequence[str], days: int = DAYS) -> Issued:
         """Make or renew the certificate of a broker with these host names and IP addresses. The first one is
@@ -130,21 +161,24 @@ class Authority:
             self.check_names([name])
         return self._issue((name,), [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
-    def _write_authority(self, domains: Sequence[str], life: dt.timedelta) -> None:
-        """Write the CA's files. The certificate is written last, so it never exists without its key."""
-        path = self._directory / f"{CA}.key"
-        key = _read_key(path) if path.exists() else _create_key_file(path)
+    def _write_authority(self, path: Path, scopes: Sequence[Scope], life: dt.timedelta) -> None:
+        """Write one of the CA's certificates. The key is written first, so none exists without it."""
+        key_path = self._directory / f"{CA}.key"
+        key = _read_key(key_path) if key_path.exists() else _create_key_file(key_path)
         name = _x509_name("millpond private authority")
         builder = (
             _certificate_builder(name, name, key, life)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs=True), critical=True)
         )
-        if domains:
-            # Addresses stay free: gRPC's TLS library refuses every certificate under a constraint on them.
-            permitted = [x509.DNSName(domain) for domain in dict.fromkeys(domains)]
+        permitted = [
+            x509.DNSName(scope) if isinstance(scope, str) else x509.IPAddress(scope)
+            for scope in dict.fromkeys(scopes)
+            if isinstance(scope, str) or path == self.for_browsers
+        ]
+        if permitted:
             builder = builder.add_extension(x509.NameConstraints(permitted, None), critical=True)
-        _write_certificate(self.certificate, builder.sign(key, hashes.SHA256()))
+        _write_certificate(path, builder.sign(key, hashes.SHA256()))
 
     def _issue(
         self,
@@ -154,7 +188,7 @@ class Authority:
         alternatives: x509.SubjectAlternativeName | None = None,
     ) -> Issued:
         stem = names[0].replace("*", "any").replace(":", "_")
-        if _FILE_NAME.fullmatch(stem) is None or stem == CA:
+        if _FILE_NAME.fullmatch(stem) is None or stem in (CA, FOR_BROWSERS):
             raise InvalidConfig(
                 key=names[0], reason="cannot be the name of a file; choose another first name"
             )
@@ -179,33 +213,62 @@ class Authority:
         return Issued(path, key_path, names, made.not_valid_after_utc)
 
 
-def domains_for(names: Sequence[str]) -> list[str]:
+def scopes_for(names: Sequence[str]) -> list[Scope]:
     """Return name constraints that admit these machines, and those that are likely to be added to them.
     Raises InvalidConfig.
     """
-    domains = list(PRIVATE_DOMAINS)
+    scopes: list[Scope] = [*PRIVATE_DOMAINS, *map(ip_network, PRIVATE_NETWORKS)]
     for name in names:
-        if not isinstance(_alternative_name(name), x509.DNSName):
+        if _is_address(name):
+            if not _is_within(ip_network(name), scopes):
+                scopes.append(_network_around(name))
             continue
         first, dot, parent = name.partition(".")
         if first == "*" or ("." in parent and not _PUBLIC_SUFFIX.fullmatch(parent)):
-            domains.append(parent)
+            scopes.append(parent)
             continue
-        domains.append(name)
+        scopes.append(name)
         stem = first.rstrip("0123456789")
         if stem != first:
             width = len(first) - len(stem)
-            domains += [f"{stem}{number:0{width}}{dot}{parent}" for number in range(NUMBER_MAX + 1)]
-    return domains
+            scopes += [f"{stem}{number:0{width}}{dot}{parent}" for number in range(NUMBER_MAX + 1)]
+    return scopes
 
 
-def checked_domains(names: Sequence[str]) -> list[str]:
-    """Return domains that a user has typed, in lower case. Raises InvalidConfig."""
-    domains = [name.lower().removeprefix("*.") for name in names]
-    for domain in domains:
-        if not isinstance(_alternative_name(domain), x509.DNSName):
-            raise InvalidConfig(key=domain, reason="is an address, and those are always allowed")
-    return domains
+def checked_scope(text: str) -> Scope:
+    """Return a domain, address or network that a user has typed. Raises InvalidConfig."""
+    with suppress(ValueError):
+        return ip_network(text, strict=False)
+    domain = text.lower().removeprefix("*.")
+    if _HOST.fullmatch(domain) is None:
+        raise InvalidConfig(key=text, reason="is neither a domain nor a network such as 203.0.113.0/24")
+    return domain
+
+
+def _scopes_of(certificate: x509.Certificate) -> tuple[Scope, ...]:
+    try:
+        found = certificate.extensions.get_extension_for_class(x509.NameConstraints).value
+    except x509.ExtensionNotFound:
+        return ()
+    return tuple(each.value for each in found.permitted_subtrees or () if isinstance(each.value, Scope))
+
+
+def _is_within(scope: Scope, known: Sequence[Scope]) -> bool:
+    """Whether constraints admit all of a scope. As in X.509, a kind that they do not mention is free."""
+    if isinstance(scope, str):
+        domains = [each for each in known if isinstance(each, str)]
+        return not domains or any(f".{scope}".endswith(f".{domain}") for domain in domains)
+    networks = [each for each in known if not isinstance(each, str)]
+    return not networks or any(scope[0] in network and scope[-1] in network for network in networks)
+
+
+def _is_address(name: str) -> bool:
+    """Raises InvalidConfig if it is no host name either."""
+    return isinstance(_alternative_name(name), x509.IPAddress)
+
+
+def _network_around(address: str) -> Network:
+    return ip_network((address, NEIGHBOUR_BITS[ip_address(address).version]), strict=False)
 
 
 def _certificate_builder(

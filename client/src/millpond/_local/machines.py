@@ -4,6 +4,7 @@ admin/machines.json         the machines, their ids and the voters
 admin/certs/                the authority, and the certificates that it has signed
 admin/secret, first-token   what every machine gets a copy of
 admin/ca.crt, token, env    what the administrator's commands need
+admin/ca-browser.crt        what the administrator's browser trusts
 HOST/                       see `machine_files`
 
 A machine's folder can be written again from `admin/`. No file is ever replaced but a certificate, and the
@@ -26,7 +27,7 @@ from typing import Final, NamedTuple
 
 from millpond import _system
 from millpond._local.atomic_file import sync_directory, write_whole
-from millpond._local.certificates import Authority, Issued, checked_domains, domains_for
+from millpond._local.certificates import Authority, Issued, checked_scope, scopes_for
 from millpond._local.machine_files import CERTIFICATE, Layout, Machine, files_of, replacing_certificate
 from millpond.wire.credentials import SECRET_BYTES, make_token
 from millpond.wire.errors import InvalidConfig
@@ -53,7 +54,7 @@ def create(
     directory: Path, hosts: Sequence[str], *, port: int, program: str, days: int, allowed: Sequence[str] = ()
 ) -> tuple[Layout, list[Written]]:
     """Write the directory of a new cluster, whole or not at all. Each host is NAME[,NAME…]. `allowed` has
-    further domains for the authority. Raises InvalidConfig and OSError.
+    further domains and networks for the authority. Raises InvalidConfig and OSError.
     """
     if directory.exists() or directory.is_symlink():
         reason = "exists already; use --add or --renew for that cluster, or choose another --directory"
@@ -68,13 +69,14 @@ def create(
         for folder in (admin, admin / "certs"):
             folder.mkdir(PRIVATE_FOLDER)
         names = [name for machine in layout.machines for name in machine.names]
-        authority = Authority(admin / "certs", [*domains_for(names), *checked_domains(allowed)])
+        authority = Authority(admin / "certs", [*scopes_for(names), *map(checked_scope, allowed)])
         token = f"{make_token('first', secrets.token_bytes(SECRET_BYTES))}\n"
         for name, text in (
             ("secret", f"{secrets.token_hex()}\n"),
             ("first-token", token),
             ("token", token),
             ("ca.crt", read_text(authority.certificate)),
+            (authority.for_browsers.name, read_text(authority.for_browsers)),
             ("env", _environment(layout, directory.absolute() / ADMIN)),
         ):
             write_whole(admin / name, text, PRIVATE_FILE)
@@ -118,18 +120,19 @@ def renew(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, 
         return layout, _write_machines(directory, layout, chosen, days)
 
 
-def allow(directory: Path, domains: Sequence[str]) -> Path | None:
-    """Let the authority sign for further domains. Return its certificate if that has changed, since brokers
-    and clients then need it. Raises InvalidConfig and OSError.
+def allow(directory: Path, allowed: Sequence[str]) -> list[str]:
+    """Let the authority sign for further domains and networks. Return the names of its certificates that have
+    changed, since those who trust them need them anew. Raises InvalidConfig and OSError.
     """
     with _opened(directory) as layout:
         authority = Authority(directory / ADMIN / "certs")
-        if not authority.allow(checked_domains(domains)):
-            return None
-        for folder in (ADMIN, *(machine.folder for machine in layout.machines)):
-            if (directory / folder).is_dir():
-                write_whole(directory / folder / "ca.crt", read_text(authority.certificate), PRIVATE_FILE)
-        return directory / ADMIN / "ca.crt"
+        changed = authority.allow([checked_scope(each) for each in allowed])
+        for path in changed:
+            machines = layout.machines if path == authority.certificate else ()
+            for folder in (ADMIN, *(machine.folder for machine in machines)):
+                if (directory / folder).is_dir():
+                    write_whole(directory / folder / path.name, read_text(path), PRIVATE_FILE)
+        return [path.name for path in changed]
 
 
 def install_certificate(written: Written) -> str | None:

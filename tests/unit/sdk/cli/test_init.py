@@ -101,7 +101,8 @@ def test_an_added_machine_gets_the_next_id_and_the_same_voters() -> None:
         ("--add b4 --port 8000", "only for a new cluster"),
         ("--add b4 --install", "only for --renew"),
         ("--renew b1,bank.com", "outside of the names"),
-        ("--renew --allow 10.0.0.1", "always allowed"),
+        ("--renew --allow 10.0.0.0/33", "neither a domain nor a network"),
+        ("--add 203.0.113.7", "--renew --allow 203.0.113.0/24"),
         ("--renew b9", "is none of the machines"),
         ("--renew --directory other", "is missing"),
         ("--directory other b1 b1", "is in the cluster already"),
@@ -181,6 +182,9 @@ def domains(path: str = "admin/ca.crt") -> set[str]:
         ("b1.acme.com", "other.acme.com", "notacme.com"),
         ("q1.co.uk", "q2.co.uk", "bank.co.uk"),
         ("acme.com", "b2.acme.com", "bank.com"),
+        ("203.0.113.7", "203.0.113.200 192.168.1.1", "203.0.112.7"),
+        ("2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"),
+        ("b1 --allow 198.51.100.7", "198.51.100.7", "198.51.100.8"),
         ("10.0.0.1 --allow Acme.com", "b2.acme.com", "b2"),
     ],
 )
@@ -193,11 +197,11 @@ def test_only_machines_with_names_like_the_first_can_be_added(capsys, first, all
 
 
 def test_clients_refuse_what_a_stolen_key_signs_for_other_sites(monkeypatch: pytest.MonkeyPatch) -> None:
-    def handshake(name: str) -> None:
+    def handshake(name: str, trusted: str = "ca-browser.crt") -> None:
         issued = Authority(CLUSTER / "admin/certs").broker([name])
         serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         serving.load_cert_chain(issued.certificate, issued.key)
-        trusting = ssl.create_default_context(cafile=CLUSTER / "admin/ca.crt")
+        trusting = ssl.create_default_context(cafile=CLUSTER / "admin" / trusted)
         there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
         client = trusting.wrap_bio(back, there, server_hostname=name)
         for side in (client, serving.wrap_bio(there, back, server_side=True)):
@@ -207,9 +211,25 @@ def test_clients_refuse_what_a_stolen_key_signs_for_other_sites(monkeypatch: pyt
 
     assert init("b1") == 0
     monkeypatch.setattr(Authority, "check_names", lambda *_: None)
-    handshake("b2")
-    with pytest.raises(ssl.SSLCertVerificationError, match="permitted subtree"):
-        handshake("bank.com")
+    handshake("b2", "ca.crt")
+    for name in ("b2", "10.1.2.3", "fd00::7"):
+        handshake(name)
+    for refused in (("bank.com", "ca.crt"), ("bank.com",), ("203.0.113.7",), ("2001:db8::1",)):
+        with pytest.raises(ssl.SSLCertVerificationError, match="permitted subtree"):
+            handshake(*refused)
+    assert init("--renew --allow 203.0.113.0/24") == 0
+    handshake("203.0.113.7")
+
+
+def test_a_further_network_changes_only_what_browsers_trust(capsys) -> None:
+    assert init("b1") == 0
+    before = files()
+    assert init("--renew --allow 203.0.113.0/24") == 0
+    assert "ca-browser.crt has changed" in capsys.readouterr().err
+    assert files()["admin/ca.crt"] == before["admin/ca.crt"]
+    assert (init("--renew --allow acme.com"), init("--add 203.0.113.7")) == (0, 0)
+    assert domains("admin/ca-browser.crt") > domains() > {"acme.com"}
+    assert all(isinstance(each, str) for each in domains()), "gRPC refuses constraints on addresses"
 
 
 def test_an_authority_is_widened_in_a_step_of_its_own_and_keeps_its_key(capsys) -> None:
@@ -228,7 +248,7 @@ def test_an_authority_without_constraints_stays_so() -> None:
     assert init("b1") == 0
     (CLUSTER / "admin/certs/ca.crt").unlink()
     before = Authority(CLUSTER / "admin/certs").certificate.read_bytes()
-    assert (init("--renew --allow acme.com"), init("--add bank.com")) == (0, 0)
+    assert (init("--renew --allow acme.com"), init("--add bank.com,203.0.113.7")) == (0, 0)
     assert files()["admin/certs/ca.crt"] == before
 
 

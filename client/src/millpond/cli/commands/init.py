@@ -22,6 +22,11 @@ if TYPE_CHECKING:
 _PLAIN_PATH: Final = re.compile(r"/[A-Za-z0-9_./+-]+")
 """What systemd and the shell both take as it stands."""
 
+_HANDING_OUT = {
+    "ca.crt": "Give it to all clients, and to /etc/millpond on each machine, before you use a new name.",
+    "ca-browser.crt": "Have browsers trust it in place of the old one.",
+}
+
 
 def _checked_program(_context: click.Context, _parameter: click.Parameter, path: str) -> str:
     if not _PLAIN_PATH.fullmatch(path):
@@ -39,9 +44,9 @@ def _checked_program(_context: click.Context, _parameter: click.Parameter, path:
 @click.option(
     "--allow",
     "allowed",
-    metavar="DOMAIN",
+    metavar="DOMAIN|NETWORK",
     multiple=True,
-    help="Let the authority sign for this name and those below it, too. Can be repeated.",
+    help="Let the authority sign for the names in this domain, or these addresses, too. Can be repeated.",
 )
 @click.option(
     "--directory",
@@ -96,9 +101,9 @@ def command(
     the key that signs certificates. Nothing is overwritten, except certificates by --renew.
 
     HOST is the name or address by which clients and brokers reach a machine. Further names for its
-    certificate may follow after commas. The authority signs only for addresses, private domains such as
-    .internal, and names like those of the first machines: b4 beside b1, or any in the domain of
-    b1.example.com.
+    certificate may follow after commas. The authority signs only for private addresses, private domains such
+    as .internal, and names like those of the first machines: b4 beside b1, any in the domain of
+    b1.example.com, or the neighbours of a public address.
 
     Examples:
       millpond init b1 b2 b3
@@ -111,12 +116,11 @@ def command(
         raise click.UsageError("--install is only for --renew")
     if allowed and (add or (renew and hosts)):
         # A certificate with the new name would be refused by all who still have the old ca.crt.
-        raise click.UsageError("first run: millpond init --renew --allow DOMAIN, and hand out the new ca.crt")
+        raise click.UsageError(f"first run by itself: millpond init --renew --allow {' --allow '.join(allowed)}")
     from millpond._local import machines  # noqa: PLC0415 - help needs none of it
 
-    if renew and allowed and (changed := machines.allow(directory, allowed)):
-        say(f"{changed} has changed. Give it to all clients, and copy it to /etc/millpond on each machine,")
-        say("before you use one of the new names.")
+    for name in machines.allow(directory, allowed) if renew and allowed else ():
+        say(f"{directory / 'admin' / name} has changed. {_HANDING_OUT[name]}")
     if add or renew:
         layout, written = (machines.add if add else machines.renew)(directory, hosts, days=days)
     else:
@@ -179,6 +183,7 @@ def _print_next_steps(
     if add:
         return
     print(f"\nThe console will be at https://{layout.machines[0].address(layout.port + GATEWAY)}")
+    print(f"Have your browser trust {directory / 'admin' / 'ca-browser.crt'}, and not ca.crt.")
     print(f"Keep {directory / 'admin'} safe, and off the brokers: it has the authority's key.")
     if layout.voters == 1:
         print("With fewer than three machines, the cluster stops whenever the first one does.")
