@@ -9,7 +9,7 @@ import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 END_SECONDS = 30
 
@@ -75,11 +75,11 @@ class Gateway:
 
 
 @contextmanager
-def running(bootstrap: str, *options: str) -> Iterator[Gateway]:
+def running(bootstrap: str, *options: str, log: IO[bytes] | None = None) -> Iterator[Gateway]:
     """One more gateway. It has to end cleanly, unless it was ended before."""
     command = (sys.executable, "-m", "millpond", "gateway", "--http", "127.0.0.1:0", "-o", "json")
     with subprocess.Popen(
-        [*command, "-b", bootstrap, *options], stdout=subprocess.PIPE, text=True
+        [*command, "-b", bootstrap, *options], stdout=subprocess.PIPE, stderr=log, text=True
     ) as process:
         try:
             yield Gateway(process)

@@ -9,6 +9,7 @@ import re
 import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
@@ -17,6 +18,8 @@ from millpond.errors import Forbidden, UnknownTopic
 from millpond.tasks import App
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import ReasonCode
+from tests.integration.kafka import raw_records
+from tests.integration.kafka.raw import RawClient, part
 from tests.support.cli import run_command
 from tests.support.gateway import Gateway, running
 from tests.support.mqtt_client import MqttClient
@@ -24,6 +27,8 @@ from tests.support.waiting import block_until
 
 QUEUE: Final = "tasks.payroll.queue-default"
 ACCEPTED: Final = 0
+DESCRIBE_GROUPS, LIST_GROUPS, HANDSHAKE, CONFIGS, AUTHENTICATE = 15, 16, 17, 32, 36
+TOPIC, GROUP = 2, 32
 
 
 def secret(word: bytes) -> str:
@@ -67,6 +72,7 @@ class Planted(NamedTuple):
     tokens: dict[str, str]
     topics: list[str]
     job: str
+    gateway_log: Path
 
 
 def address(mark: str) -> str:
@@ -94,7 +100,7 @@ def fail_a_job(cluster: LocalCluster) -> str:
 
 
 @pytest.fixture(scope="module")
-def planted() -> Iterator[Planted]:
+def planted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Planted]:
     with LocalCluster(config={"security.required": True}) as cluster, cluster.sync_client() as client:
         admin = client.admin
         tokens = {role: admin.create_token(role.replace(" ", "-")) for role in (*RULES, "viewer")}
@@ -117,7 +123,9 @@ def planted() -> Iterator[Planted]:
         with client.producer() as producer:
             producer.send("mqtt.queues", json.dumps(old).encode(), key=b"old")
 
-        with running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as gateway:
+        log = tmp_path_factory.mktemp("gateway") / "log"
+        protocols = ("--mqtt", "127.0.0.1:0", "--kafka", "127.0.0.1:0")
+        with log.open("wb") as file, running(cluster.bootstrap, *protocols, log=file) as gateway:
             with device(gateway, cluster.admin_token) as owner:
                 new = {"name": "mail", "partitions": 1, "webhook": address("mqtt address")}
                 new["webhook_secret"] = MARKS["mqtt secret"]
@@ -127,7 +135,7 @@ def planted() -> Iterator[Planted]:
                 block_until(lambda: MARKS["old secret"] not in json.dumps(gateway.ok("GET", path)))
                 for queue in ("mail", "old"):
                     assert owner.subscribe(f"$share/g/$queue/{queue}", qos=1) == (1,)
-            yield Planted(cluster, gateway, tokens, [each.name for each in admin.list_topics()], job)
+            yield Planted(cluster, gateway, tokens, [each.name for each in admin.list_topics()], job, log)
 
 
 def over_http(planted: Planted, token: str) -> Iterator[tuple[str, str]]:
@@ -161,6 +169,23 @@ def over_commands(planted: Planted, token: str) -> Iterator[tuple[str, str]]:
         yield words[0], (done.stdout + done.stderr).decode()
 
 
+def over_kafka(planted: Planted, token: str) -> Iterator[tuple[str, str]]:
+    """The records and settings of every topic, and the groups."""
+    with RawClient(planted.gateway.ready["kafka"]) as client:
+        client.ask(HANDSHAKE, 1, "SaslHandshake", mechanism="PLAIN")
+        signed_in = client.ask(AUTHENTICATE, 1, "SaslAuthenticate", auth_bytes=f"\0any\0{token}".encode())
+        assert signed_in.error_code == raw_records.OK
+        yield "kafka groups", repr(client.ask(LIST_GROUPS, 0, "ListGroups"))
+        yield "kafka group", repr(client.ask(DESCRIBE_GROUPS, 0, "DescribeGroups", groups=(QUEUE, "g")))
+        for kind, name in ((GROUP, QUEUE), *((TOPIC, topic) for topic in planted.topics)):
+            fields = {"resource_type": kind, "resource_name": name, "configuration_keys": None}
+            resources = (part(CONFIGS, 1, "DescribeConfigsResource", **fields),)
+            yield f"kafka {kind} {name}", repr(client.ask(CONFIGS, 1, "DescribeConfigs", resources=resources))
+        for topic in planted.topics:
+            answer = raw_records.read(client, topic, 0)
+            yield f"kafka records of {topic}", (answer.records or b"").decode("latin-1")
+
+
 def found_in(planted: Planted, texts: dict[str, str]) -> dict[str, list[str]]:
     """The places of each mark that was found."""
     marks = MARKS | {f"token of {role}": token for role, token in planted.tokens.items()}
@@ -177,8 +202,32 @@ def test_each_role_is_shown_what_it_may_see_and_no_more(planted, role):
     assert found.keys() == SHOWN[role], found
 
 
+@pytest.mark.parametrize("role", SHOWN)
+def test_clients_of_kafka_are_shown_no_more(planted, role):
+    found = found_in(planted, dict(over_kafka(planted, planted.tokens[role])))
+    print(f"{role} over Kafka's protocol: {sorted(found)}")
+    assert found.keys() <= SHOWN[role], found
+    assert ("argument" in found) is (role in ("reader", "administrator", "viewer"))
+
+
+@pytest.mark.parametrize("role", SHOWN)
+def test_only_an_administrator_gets_a_backup_and_it_has_no_token_or_password(planted, role, tmp_path):
+    environment = os.environ | {"MILLPOND_TOKEN": planted.tokens[role]}
+    done = run_command(["backup", str(tmp_path), "-b", planted.cluster.bootstrap], environment)
+    assert found_in(planted, {"output": (done.stdout + done.stderr).decode()}) == {}
+    files = {str(path): path.read_bytes().decode("latin-1") for path in tmp_path.rglob("*") if path.is_file()}
+    found = found_in(planted, files)
+    print(f"{role} in a backup: {sorted(found)}")
+    if role == "administrator":
+        assert done.returncode == 0
+        assert {"argument", "secret"} <= found.keys() <= MARKS.keys() - {"password"}
+    else:
+        assert (done.returncode, found) == (1, {})
+
+
 def test_logs_and_metrics_have_none_of_it(planted):
-    texts = {"log": planted.cluster.logs(0)}
+    block_until(planted.gateway_log.read_text)  # it has no token, and says what that keeps it from
+    texts = {"log": planted.cluster.logs(0), "gateway's log": planted.gateway_log.read_text()}
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for path in ("/metrics", "/readyz"):
         with opener.open(f"http://{planted.cluster.http_address()}{path}", timeout=30) as answer:
