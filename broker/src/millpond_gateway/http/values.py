@@ -20,6 +20,8 @@ from millpond_gateway.shared.headers import NOT_PASSED_ON
 
 CONTENT_TYPE: Final = "content-type"
 JSON: Final = b"application/json"
+BUILT_BYTES_MAX: Final = 2_000_000
+"""Larger JSON is checked without building its values, which take up to thirty times its size."""
 _JSON_HEADERS: Final = ((CONTENT_TYPE, JSON),)
 
 Text = Annotated[
@@ -88,7 +90,10 @@ def json_of(data: bytes | None) -> Any:
 
 def _json_or_text(data: bytes) -> Any:
     try:  # the header is the producer's word, and its value would break the whole answer
-        msgspec.json.decode(data)
+        if len(data) > BUILT_BYTES_MAX:
+            msgspec.json.decode(data.decode(), type=msgspec.Raw)
+        else:
+            msgspec.json.decode(data)
     except (ValueError, RecursionError):
         return json_of(data)
     return msgspec.Raw(data)

@@ -9,6 +9,8 @@ from contextlib import suppress
 from typing import Any, Final
 from unicodedata import category, normalize
 
+from millpond._core.json_size import check_size
+
 ESCAPINGS_MAX: Final = 3
 """How often a text is unescaped. JSON in a string of JSON, as in Celery's messages, is escaped twice."""
 
@@ -16,6 +18,8 @@ PIECE_CHARACTERS: Final = 256
 """A text is normalised in pieces of this length, since sorting a letter's accents takes quadratic time."""
 MARKS_MAX: Final = 30
 """How far a piece grows so that a letter keeps its accents. No language puts more on one letter."""
+JOINED_MAX: Final = 4
+"""The most characters that normalising joins into one."""
 
 _ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])++')
 
@@ -60,15 +64,20 @@ def has_text(text: str, *parts: bytes | str | None) -> bool:
 
 def has_field(field: str, value: bytes | None) -> bool:
     """Whether a value is JSON with the field `PATH`, or `PATH=VALUE`. A path such as `order.items.sku` looks
-    into each item of a list. The whole value has to match, in any case.
+    into each item of a list. The whole value has to match, in any case. JSON with more than
+    1,000,000 keys and values is not parsed, and has no fields.
     """
     if not field:
         return True
     path, has_value, wanted = (part.strip() for part in field.partition("="))
-    with suppress(ValueError, RecursionError):  # it is no JSON
-        found = _at(json.loads(value or b"", parse_int=str, parse_float=str), path)
+    wanted, value = _folded(wanted), value or b""
+    with suppress(ValueError, RecursionError):  # it is no JSON, or too much
+        whole = value.decode(json.detect_encoding(value), "surrogatepass")
+        check_size(whole)
+        found = _at(json.loads(whole, parse_int=str, parse_float=str), path)
         texts = (each if isinstance(each, str) else json.dumps(each) for each in found)
-        return _folded(wanted) in map(_folded, texts) if has_value else bool(found)
+        short_enough = (text for text in texts if len(text) <= JOINED_MAX * len(wanted))
+        return wanted in map(_folded, short_enough) if has_value else bool(found)
     return False
 
 

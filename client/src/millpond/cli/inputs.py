@@ -45,12 +45,12 @@ _JSON_DOCUMENT: Final = re.compile(r'\s*(\[\s*\{\s*"|\[\s*\n|\{\s*\n\s*")')
 """The beginning of an array of objects, or of JSON that is spread over lines."""
 
 
-def read_text(file: BinaryIO, bytes_max: int | None = None) -> str:
+def read_text(file: BinaryIO, bytes_max: int | None = None, *, advice: str = "") -> str:
     """Return a whole file of text in any Unicode encoding, with each line end as a line feed."""
     name = getattr(file, "name", "the input")
     data = file.read() if bytes_max is None else file.read(bytes_max + 1)
     if bytes_max is not None and len(data) > bytes_max:
-        raise click.UsageError(f"{name} has more than {bytes_max:,} bytes")
+        raise click.UsageError(f"{name} has more than {bytes_max:,} bytes{advice}")
     try:
         return text_of(data)
     except NotText as error:

@@ -56,3 +56,20 @@ def test_no_run_of_accents_is_normalised_whole(monkeypatch):
     monkeypatch.setattr(matching, "normalize", normalize)
     assert has_text("order", "a" + "\u0301\u0316" * 2000 + " ORDER")
     assert max(lengths) == matching.PIECE_CHARACTERS + matching.MARKS_MAX
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_json_with_too_many_values_is_not_built(monkeypatch, encoding):
+    def value(numbers):
+        return json.dumps({"note": '",[{' * 100, "a": [7] * numbers}).encode(encoding)
+
+    monkeypatch.setattr("millpond._core.json_size.VALUES_MAX", 100)
+    assert has_field("a=7", value(95))
+    monkeypatch.delattr(json, "loads")
+    assert not has_field("a=7", value(96))
+
+
+def test_a_field_that_is_far_longer_than_the_wanted_text_is_not_normalised(monkeypatch):
+    assert has_field("a=\u1f82", json.dumps({"a": unicodedata.normalize("NFD", "\u1f82")}).encode())
+    monkeypatch.delattr(matching, "normalize")
+    assert not has_field("a=x", json.dumps({"a": "\ufdfa" * 100}).encode())

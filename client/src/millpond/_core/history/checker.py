@@ -6,8 +6,10 @@ content from the reads and acknowledgements; the second checks the history again
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -58,9 +60,15 @@ class _Partition:
     """Values in the order in which they were sent."""
     polls: list[Poll | Assign | Gap] = field(default_factory=list)
 
-    @property
+    @cached_property
     def read_up_to(self) -> int:
+        """For the second pass only."""
         return max(self.read.values(), default=-1)
+
+    @cached_property
+    def known_offsets(self) -> list[int]:
+        """In order. For the second pass only."""
+        return sorted(self.at)
 
 
 def check(history: Sequence[Operation]) -> list[Anomaly]:
@@ -95,8 +103,10 @@ def check(history: Sequence[Operation]) -> list[Anomaly]:
         found += _find_lost_records(partition)
         found += _find_aborted_reads(partition)
         found += _find_unordered_sends(partition)
-        for process in dict.fromkeys(operation.process for operation in partition.polls):
-            polls = [operation for operation in partition.polls if operation.process == process]
+        by_process: dict[str, list[Poll | Assign | Gap]] = {}
+        for poll in partition.polls:
+            by_process.setdefault(poll.process, []).append(poll)
+        for polls in by_process.values():
             found += _check_poll_order(partition, polls)
         found += _check_high_watermarks(partition)
         found += _find_unexplained_gaps(partition)
@@ -190,7 +200,9 @@ def _find_unordered_sends(partition: _Partition) -> Iterator[Anomaly]:
     if not partition.is_kept:
         return
     latest: dict[str, tuple[int, str]] = {}
-    acknowledged = [send for send in partition.sends if send.kind == OK and send.acks == "all"]
+    acknowledged = [
+        send for send in partition.sends if send.kind == OK and send.acks == "all" and send.values
+    ]
     for send in sorted(acknowledged, key=lambda send: partition.invoked.get(send.values[0], -1)):
         if send.offset is None:
             continue
@@ -230,9 +242,10 @@ def _check_next_offset(
         told = f"{poll.process} read {offset} where {expected} is next"
         yield Anomaly(f"{within}nonmonotonic-poll", partition.name, told)
     from_offset = max(expected, partition.trimmed_to)
-    skipped = [known for known in range(from_offset, offset) if known in partition.at]
-    if skipped:
-        told = f"{poll.process} read {offset} where {expected} is next, over {skipped[0]}"
+    known = partition.known_offsets
+    first = bisect_left(known, from_offset)
+    if first < len(known) and known[first] < offset:
+        told = f"{poll.process} read {offset} where {expected} is next, over {known[first]}"
         yield Anomaly(f"{within}poll-skip", partition.name, told)
 
 

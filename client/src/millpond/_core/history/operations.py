@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import MISSING, asdict, dataclass, fields
 from typing import Any, Final
 
+from millpond._core.json_size import check_size
 from millpond.wire.errors import InvalidRequest
 
 INVOKE: Final = "invoke"
@@ -181,6 +182,7 @@ def from_lines(lines: Iterable[str]) -> list[Operation]:
     for number, line in enumerate(lines, 1):
         try:
             if line.strip():
+                check_size(line)
                 found.append(_parse_operation(json.loads(line)))
         except json.JSONDecodeError as error:
             raise InvalidRequest(reason=f"line {number} is not JSON: {error.msg}") from error

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import BinaryIO
+import re
+from typing import BinaryIO, Final
 
 import click
 
@@ -13,11 +14,21 @@ from millpond.cli.inputs import read_text
 from millpond.cli.output import print_table
 
 FAILED = 1
+FILE_MIB_MAX: Final = 64
+"""About half a million operations."""
+_LINE: Final = re.compile(r"^.*$", re.MULTILINE)
 
 
 @click.command("check", cls=Command)
 @click.argument("history", type=click.File("rb"))
-def command(history: BinaryIO) -> int:
+@click.option(
+    "--mib-max",
+    type=click.IntRange(1, 1 << 14),
+    default=FILE_MIB_MAX,
+    show_default=True,
+    help="Refuse a larger history. All of it is held in memory.",
+)
+def command(history: BinaryIO, mib_max: int) -> int:
     """Find what must not be in a HISTORY: lost, repeated, torn or aborted records, and reads that go back.
 
     The file has one JSON object a line, for each thing that a client did or was told.
@@ -27,7 +38,8 @@ def command(history: BinaryIO) -> int:
       millpond check history.jsonl
       ssh tester cat history.jsonl | millpond check -
     """
-    operations = from_lines(read_text(history).split("\n"))
+    text = read_text(history, mib_max << 20, advice="; --mib-max allows more")
+    operations = from_lines(line[0] for line in _LINE.finditer(text))
     if not operations:
         raise click.UsageError("the history is empty, so nothing was checked")
     found = check(operations)
