@@ -116,7 +116,9 @@ def command(
         raise click.UsageError("--install is only for --renew")
     if allowed and (add or (renew and hosts)):
         # A certificate with the new name would be refused by all who still have the old ca.crt.
-        raise click.UsageError(f"first run by itself: millpond init --renew --allow {' --allow '.join(allowed)}")
+        raise click.UsageError(
+            f"first run by itself: millpond init --renew --allow {' --allow '.join(allowed)}"
+        )
     from millpond._local import machines  # noqa: PLC0415 - help needs none of it
 
     for name in machines.allow(directory, allowed) if renew and allowed else ():
