@@ -156,6 +156,14 @@ groups:
           summary: Tokens expire within two weeks
           description: Programs that still use them are then locked out. `millpond token list` has the dates.
 
+      - alert: MillpondClientCertificate
+        expr: max by (job) (millpond_trouble{kind="client_certificate"}) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#what-runs-out-or-expires
+          summary: Certificates of clients expire within 30 days
+          description: Those clients then cannot connect. The brokers' logs name them in `client_certificate_expires`.
+
       - alert: MillpondLimitNear
         expr: max by (job) (millpond_trouble{kind="limit_near"}) > 0
         for: 5m

@@ -23,7 +23,7 @@ BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 
 TROUBLES: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
-    " certificate disk_slow disk_reserve disk_low token_expires limit_near"
+    " certificate disk_slow disk_reserve disk_low token_expires client_certificate limit_near"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 BY_BROKER: Final = {
@@ -84,6 +84,7 @@ FAULTS: Final = {
     "MillpondAddressUnreachable": {'millpond_trouble{kind="address_unreachable"}': "1"},
     "MillpondCertificate": {'millpond_trouble{kind="certificate"}': "1"},
     "MillpondTokenExpires": {'millpond_trouble{kind="token_expires"}': "1"},
+    "MillpondClientCertificate": {'millpond_trouble{kind="client_certificate"}': "1"},
     "MillpondLimitNear": {'millpond_trouble{kind="limit_near"}': "1"},
     "MillpondSyncFailures": {"millpond_sync_failures_total": "0+1"},
     "MillpondSlowSync": {f'millpond_sync_seconds_bucket{{le="{at}"}}': rate for at, rate in SLOW.items()},

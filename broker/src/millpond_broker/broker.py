@@ -19,6 +19,7 @@ from typing import Final, Protocol, TypeVar
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.access.admin_token import AdminToken
 from millpond_broker.access.authorizer import AccessControl
+from millpond_broker.access.client_certificates import ClientCertificates
 from millpond_broker.access.credentials import Credentials
 from millpond_broker.access.expiring_tokens import log_expiring_tokens
 from millpond_broker.access.identity import Identity
@@ -165,6 +166,7 @@ class Broker:
         self.troubles = Troubles()
         self.tunnel_ends: Final = TunnelEnds()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
+        self.client_certificates: Final = ClientCertificates(clock)
         self._admin_token = _admin_token(options, clock)
         self._clients = Clients()
         self.quotas: Final = Quotas(
@@ -472,6 +474,7 @@ class Broker:
             ending = ending_tokens(image.access.tokens.values(), now_ms)
         self.troubles.announce(TroubleKind.LIMIT_NEAR, near_limits(uses))
         self.troubles.announce(TroubleKind.TOKEN_EXPIRES, ending)
+        self.troubles.announce(TroubleKind.CLIENT_CERTIFICATE, self.client_certificates.ending())
 
     async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
         assert self._features is not None, "it runs beside them"

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import datetime as dt
 import os
 from collections.abc import Iterator
 
 import pytest
 
+from millpond._local.certificates import Authority
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.outlook import DAY_MS
 from millpond_broker.core.metadata.commands import SetToken
@@ -98,3 +100,33 @@ def test_one_broker_announces_a_token_until_it_is_revoked():
         await within(60, lambda: not troubles(world, "token_expires"))
 
     play(story)
+
+
+def test_the_certificate_of_a_client_is_announced_once_it_is_shown(tmp_path, monkeypatch):
+    monkeypatch.setattr("millpond._local.certificates._CLOCK_SKEW", dt.timedelta(days=355))  # issued long ago
+    authority = Authority(tmp_path)
+    own, fresh = authority.broker(["localhost"]), authority.client("admin")
+    old = authority.client("billing", days=10)
+    tls = {"certificate": own.certificate, "key": own.key, "client_ca": authority.certificate}
+    config = {f"tls.{name}": str(path) for name, path in tls.items()} | {"limits.upkeep_ms": 100}
+
+    def use(issued):
+        for name, path in (
+            ("CA", authority.certificate),
+            ("CERTIFICATE", issued.certificate),
+            ("KEY", issued.key),
+        ):
+            monkeypatch.setenv(f"MILLPOND_{name}", str(path))
+
+    use(fresh)
+    with LocalCluster(config=config) as cluster:
+        use(old)
+        with running(cluster.bootstrap) as gateway:
+            block_until(lambda: findings(gateway, "broker_trouble"))
+            (line,) = findings(gateway, "broker_trouble")
+        assert line["severity"] == "warning"
+        assert line["cause"].endswith("a client certificate expires within 10 days")
+        status = run_command(["cluster", "status", "-b", cluster.bootstrap], os.environ)
+        assert status.returncode == 0
+        assert b"1 broker warning of clients' certificates that expire" in status.stdout
+        assert "billing" in cluster.logs(0)

@@ -340,3 +340,13 @@ def _file_state(path: Path) -> tuple[int, int, int]:
 
 def _iso_date(at: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(at))
+
+
+def life_ms(pem: bytes) -> tuple[int, int]:
+    """Return from when and until when a client's certificate is valid, or zeros if it cannot be read."""
+    try:
+        certificate = x509.load_pem_x509_certificate(pem)
+        issued, expires = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    except (ValueError, x509.InvalidVersion):  # gRPC's parser is less strict, and has admitted the client
+        return 0, 0
+    return int(issued.timestamp() * 1000), int(expires.timestamp() * 1000)

@@ -43,6 +43,7 @@ _WARNINGS: Final = (
     TroubleKind.DISK_LOW,
     TroubleKind.QUEUE_UNATTENDED,
     TroubleKind.TOKEN_EXPIRES,
+    TroubleKind.CLIENT_CERTIFICATE,
     TroubleKind.LIMIT_NEAR,
 )
 """The kinds that are not logged as errors, since nothing is known to have failed."""

@@ -34,6 +34,7 @@ TRACE_PARENT_CHARACTERS: Final = 55
 """The length of a W3C trace context of version 0. Others are ignored."""
 COMMON_NAME: Final = "x509_common_name"
 """What gRPC calls the common name of the subject of a certificate that it has verified."""
+CERTIFICATE: Final = "x509_pem_cert"
 _FOR_ANY_BROKER: Final = "MetadataService/Tunnel"
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
@@ -59,7 +60,8 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
                 await context.abort(
                     grpc.StatusCode.UNAVAILABLE, "this is another broker", ((OTHER_BROKER_KEY, "1"),)
                 )
-            caller = await broker.identity.caller(_presented_credentials(call_metadata, context, peer))
+            shown = _presented_credentials(call_metadata, context, peer, broker)
+            caller = await broker.identity.caller(shown)
             roles, tenant = roles_and_tenant(broker, caller.principal)
         except MillpondError as error:
             await refuse(context, error)
@@ -115,10 +117,14 @@ async def _while_credential_is_valid(
 
 
 def _presented_credentials(
-    call_metadata: dict[str, str | bytes], context: Context, peer: str
+    call_metadata: dict[str, str | bytes], context: Context, peer: str, broker: Broker
 ) -> PresentedCredentials:
-    names = context.auth_context().get(COMMON_NAME)
+    """Return what the caller has shown. Its certificate is noted, so that the end of that is announced."""
+    verified = context.auth_context()
+    names = verified.get(COMMON_NAME)
     common_name = next(iter(names)).decode(errors="replace") if names else ""
+    for pem in verified.get(CERTIFICATE, ()):
+        broker.client_certificates.note(common_name, pem)
     return PresentedCredentials(_text(call_metadata.get(AUTHORIZATION_KEY, "")), common_name, peer)
 
 

@@ -20,7 +20,14 @@ SLOW_SECONDS: Final = 300.0
 """How long a message may wait in a queue that has workers."""
 ALIKE_MAX: Final = 3
 """How many findings of one kind are listed one by one. More are folded into one."""
-_MILD_TROUBLES: Final = ("disk_low", "queue_unattended", "election_in_doubt", "token_expires", "limit_near")
+_MILD_TROUBLES: Final = (
+    "disk_low",
+    "queue_unattended",
+    "election_in_doubt",
+    "token_expires",
+    "client_certificate",
+    "limit_near",
+)
 
 Severity = Literal["critical", "warning"]
 Kind = Literal[

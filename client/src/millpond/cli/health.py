@@ -457,6 +457,10 @@ _TROUBLE_TEXTS: Final = {
         "warning of tokens that expire",
         "find them (millpond token list{b}), hand out new ones, and revoke the old ones",
     ),
+    "client_certificate": (
+        "warning of clients' certificates that expire",
+        "find client_certificate_expires in their logs, and renew those (millpond cert --client NAME)",
+    ),
     "limit_near": (
         "near a limit",
         'delete what is not used, or raise the limit; see "What runs out or expires" in the runbook',
@@ -471,6 +475,7 @@ _POSSIBLY_HARMLESS_TROUBLES: Final = (
     "disk_low",
     "queue_unattended",
     "token_expires",
+    "client_certificate",
     "limit_near",
 )
 """Clients may use another route than the broker itself, and a leader in doubt may have all records. The

@@ -1,11 +1,11 @@
-"""What will stop a cluster's users if nobody acts: limits that are nearly used, and tokens that expire.
+"""What will stop a cluster's users if nobody acts: limits that are nearly used, and credentials that end.
 
 Each kind is summed up in one line, however many there are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from millpond_broker.core.access.changes import RULES_MAX
@@ -18,8 +18,8 @@ from millpond_broker.core.metadata.image import MetadataImage
 DAY_MS: Final = 86_400_000
 TOKEN_WARN_MS: Final = 14 * DAY_MS
 """How long before its end a token is announced, but only in the last quarter of its life."""
-TOKEN_LIFE_MS_MIN: Final = 7 * DAY_MS
-"""A token with a shorter life is meant to end, or is replaced by a program."""
+LIFE_MS_MIN: Final = 7 * DAY_MS
+"""A credential with a shorter life is meant to end, or is replaced by a program."""
 
 
 class Use(NamedTuple):
@@ -50,21 +50,26 @@ def near_limits(uses: Iterable[Use]) -> str:
 
 def ending_tokens(tokens: Iterable[Token], now_ms: int) -> str:
     """Describe the tokens that expire soon, or return "". It names none: only administrators list tokens."""
-    left_ms = [left for token in tokens if (left := _announced_ms(token, now_ms)) is not None]
+    left_ms = (announced_ms(token.created_ms, token.expires_ms, now_ms, TOKEN_WARN_MS) for token in tokens)
+    return ending_line("token", [left for left in left_ms if left is not None])
+
+
+def ending_line(what: str, left_ms: Sequence[int]) -> str:
+    """Sum up credentials of one kind by the times that they have left. Return "" if there is none."""
     if not left_ms:
         return ""
     days = -(-min(left_ms) // DAY_MS)
     within = "within a day" if days == 1 else f"within {days} days"
     if len(left_ms) == 1:
-        return f"a token expires {within}"
-    return f"{len(left_ms):,} tokens expire soon, the first {within}"
+        return f"a {what} expires {within}"
+    return f"{len(left_ms):,} {what}s expire soon, the first {within}"
 
 
-def _announced_ms(token: Token, now_ms: int) -> int | None:
-    """Return the time that a token has left, if its end is to be announced now."""
-    if token.expires_ms is None:
+def announced_ms(created_ms: int, expires_ms: int | None, now_ms: int, warn_ms: int) -> int | None:
+    """Return the time that a credential has left, if its end is to be announced now."""
+    if expires_ms is None:
         return None
-    life_ms = token.expires_ms - token.created_ms
-    left_ms = token.expires_ms - now_ms
-    is_near = 0 < left_ms <= min(TOKEN_WARN_MS, life_ms // 4)
-    return left_ms if is_near and life_ms >= TOKEN_LIFE_MS_MIN else None
+    life_ms = expires_ms - created_ms
+    left_ms = expires_ms - now_ms
+    is_near = 0 < left_ms <= min(warn_ms, life_ms // 4)
+    return left_ms if is_near and life_ms >= LIFE_MS_MIN else None

@@ -24,6 +24,7 @@ LASTING: Final = frozenset(
         TroubleKind.DISK_LOW,
         TroubleKind.QUEUE_UNATTENDED,
         TroubleKind.TOKEN_EXPIRES,
+        TroubleKind.CLIENT_CERTIFICATE,
         TroubleKind.LIMIT_NEAR,
     }
 )

@@ -38,6 +38,7 @@ class TroubleKind(enum.StrEnum):
     DISK_LOW = "disk_low"
     QUEUE_UNATTENDED = "queue_unattended"
     TOKEN_EXPIRES = "token_expires"  # noqa: S105 - a label
+    CLIENT_CERTIFICATE = "client_certificate"
     LIMIT_NEAR = "limit_near"
 
 
@@ -79,6 +80,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.CERTIFICATE: "the certificate needs attention",
         TroubleKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
         TroubleKind.TOKEN_EXPIRES: "programs will soon be locked out",
+        TroubleKind.CLIENT_CERTIFICATE: "programs will soon be unable to connect",
         TroubleKind.LIMIT_NEAR: "a limit is nearly or fully used",
     }
 )

@@ -1,0 +1,71 @@
+"""Notices clients whose certificates expire soon. A broker knows only those that were shown to it."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import Final
+
+from millpond_broker.access.certificates import life_ms
+from millpond_broker.core.cluster.outlook import DAY_MS, announced_ms, ending_line
+from millpond_broker.observe.logs import event
+from millpond_broker.system import Clock
+
+_log: Final = logging.getLogger(__name__)
+
+WARN_MS: Final = 30 * DAY_MS
+"""How long before its end a certificate is announced, but only in the last quarter of its life."""
+REPLACED_SECONDS: Final = 3600.0
+"""A certificate that has a successor counts for this long after its last use: another machine may have it."""
+KNOWN_MAX: Final = 20_000
+"""One more makes the broker forget the certificate that was not shown for the longest time."""
+
+
+@dataclass(slots=True)
+class _Shown:
+    name: str
+    issued_ms: int
+    expires_ms: int
+    shown_at: float = 0.0
+    is_logged: bool = False
+
+
+class ClientCertificates:
+    """The certificates that clients have shown since the broker's start."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._known: dict[int, _Shown] = {}
+        """By the hash of their text, in the order of their last use."""
+
+    def note(self, name: str, pem: bytes) -> None:
+        """Remember that a call has come with this verified certificate."""
+        shown = self._known.pop(hash(pem), None) or _Shown(name, *life_ms(pem))
+        shown.shown_at = self._clock.monotonic()
+        self._known[hash(pem)] = shown
+        if len(self._known) > KNOWN_MAX:
+            del self._known[next(iter(self._known))]
+
+    def ending(self) -> str:
+        """Describe those that expire soon, or return "". Only the log has their names, once for each."""
+        now_ms, now = self._clock.now_ms(), self._clock.monotonic()
+        last_end_ms: dict[str, int] = {}
+        for each in self._known.values():
+            last_end_ms[each.name] = max(each.expires_ms, last_end_ms.get(each.name, 0))
+        left_ms = []
+        for each in self._known.values():
+            has_successor = each.expires_ms < last_end_ms[each.name]
+            is_replaced = has_successor and now - each.shown_at > REPLACED_SECONDS
+            left = announced_ms(each.issued_ms, each.expires_ms, now_ms, WARN_MS)
+            if left is not None and not is_replaced:
+                left_ms.append(left)
+                _log_once(each)
+        return ending_line("client certificate", left_ms)
+
+
+def _log_once(shown: _Shown) -> None:
+    if not shown.is_logged:
+        shown.is_logged = True
+        event(
+            _log, logging.WARNING, "client_certificate_expires", name=shown.name, expires_ms=shown.expires_ms
+        )
