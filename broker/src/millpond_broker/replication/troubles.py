@@ -45,6 +45,7 @@ _WARNINGS: Final = (
     TroubleKind.DEAD_LETTERS_EXPIRE,
     TroubleKind.GROUP_UNATTENDED,
     TroubleKind.TOKEN_EXPIRES,
+    TroubleKind.CLIENT_CERTIFICATE,
     TroubleKind.LIMIT_NEAR,
 )
 """The kinds that are not logged as errors, since nothing is known to have failed."""

@@ -27,6 +27,7 @@ _MILD_TROUBLES: Final = (
     "group_unattended",
     "election_in_doubt",
     "token_expires",
+    "client_certificate",
     "limit_near",
 )
 

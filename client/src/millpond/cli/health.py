@@ -465,6 +465,10 @@ _TROUBLE_TEXTS: Final = {
         "warning of tokens that expire",
         "find them (millpond token list{b}), hand out new ones, and revoke the old ones",
     ),
+    "client_certificate": (
+        "warning of clients' certificates that expire",
+        "find client_certificate_expires in their logs, and renew those (millpond cert --client NAME)",
+    ),
     "limit_near": (
         "near a limit",
         'delete what is not used, or raise the limit; see "What runs out or expires" in the runbook',
@@ -481,6 +485,7 @@ _POSSIBLY_HARMLESS_TROUBLES: Final = (
     "dead_letters_expire",
     "group_unattended",
     "token_expires",
+    "client_certificate",
     "limit_near",
 )
 """Clients may use another route than the broker itself, and a leader in doubt may have all records. The

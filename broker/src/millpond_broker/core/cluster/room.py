@@ -26,6 +26,7 @@ LASTING: Final = frozenset(
         TroubleKind.DEAD_LETTERS_EXPIRE,
         TroubleKind.GROUP_UNATTENDED,
         TroubleKind.TOKEN_EXPIRES,
+        TroubleKind.CLIENT_CERTIFICATE,
         TroubleKind.LIMIT_NEAR,
     }
 )

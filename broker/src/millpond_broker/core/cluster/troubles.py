@@ -40,6 +40,7 @@ class TroubleKind(enum.StrEnum):
     DEAD_LETTERS_EXPIRE = "dead_letters_expire"
     GROUP_UNATTENDED = "group_unattended"
     TOKEN_EXPIRES = "token_expires"  # noqa: S105 - a label
+    CLIENT_CERTIFICATE = "client_certificate"
     LIMIT_NEAR = "limit_near"
 
 
@@ -83,6 +84,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.DEAD_LETTERS_EXPIRE: "dead letters will soon be deleted",
         TroubleKind.GROUP_UNATTENDED: "a group with unread records has long had no members",
         TroubleKind.TOKEN_EXPIRES: "programs will soon be locked out",
+        TroubleKind.CLIENT_CERTIFICATE: "programs will soon be unable to connect",
         TroubleKind.LIMIT_NEAR: "a limit is nearly or fully used",
     }
 )
