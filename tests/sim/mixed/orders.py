@@ -145,9 +145,12 @@ class Approver(_User):
         self.world.count(f"orders {status.phase} in {book.app}")
 
     async def _check_listed(self, jobs: Jobs, call: Call) -> None:
-        just_after = Position(call.enqueued_ms + 1, "")
+        """A page is short if an owner has to wait for its disk, and other jobs may have the same time."""
         wanted = Selection(("done",), (call.task,))
-        found, _ = await newest_in_catalogs(jobs.port, wanted, just_after, 10)
+        found, has_more = [Position(call.enqueued_ms + 1, "")], True
+        while has_more and found[-1].order > Position.of(call).order:
+            page, has_more = await newest_in_catalogs(jobs.port, wanted, found[-1], 10)
+            found += page
         if Position.of(call) not in found:
             raise Anomaly("job-unlisted", f"job {call.id} of {self.book.app} is not among {found}")
 
