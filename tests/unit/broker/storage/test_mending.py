@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from random import Random
 
@@ -297,6 +297,22 @@ def test_a_lender_that_has_not_compacted_the_hole_fills_it(monkeypatch, *, forge
     for now_ms in (9000, 9010):
         compact(disks[0], log, settled_below=log.log_end, now_ms=now_ms)
     assert table(log) == {b"b": b"kept"}
+
+
+@pytest.mark.parametrize("is_tombstone_in_hole", [True, False])
+def test_a_lender_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(is_tombstone_in_hole) -> None:
+    options = replace(tiny(segment_bytes=100), compaction=CompactionOptions(delete_retention_ms=1))
+    disks = disk(), disk()
+    logs = [open_log(files, options) for files in disks]
+    for log in logs:
+        log.append([encode_batch([b"old", b"kept"], 1000, keys=[b"a", b"b"])], EPOCH)
+        log.append([encode_batch([None, b"too"], 1000, keys=[b"a", b"c"])], EPOCH)
+        sync(log)
+    for now_ms in (2000, 9000):
+        compact(disks[0], logs[0], settled_below=logs[0].log_end, now_ms=now_ms)
+    disks[0].flip_bit(segment_path(2 if is_tombstone_in_hole else 0), 8 * (FRAME_BYTES + 30))
+    with nullcontext() if is_tombstone_in_hole else pytest.raises(Unmendable):  # or `a` would come back
+        assert table(mended(disks[0], logs[0], disks[1])) == {b"b": b"kept", b"c": b"too"}
 
 
 def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:

@@ -115,7 +115,7 @@ class Borrower:
         if not lent:
             return None
         is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, lent[0])
-        if not (is_alike or self._can_compact_again(marks)):
+        if not (is_alike or self._can_compact_again(hole, marks)):
             return None
         batches: list[Batch] = []
         end, needed_from = offset, max(offset, self.log_start)
@@ -142,16 +142,28 @@ class Borrower:
 
     def _is_compacted_alike(self, hole: Hole, lender: CompactionMarks) -> bool:
         """Whether no deleted key and no aborted record can reappear through the lender's batches."""
-        own, forgotten_to = self.marks, max(self.marks)
+        forgotten_to = max(self.marks)
         brings_back = hole.first_offset < forgotten_to and lender.cleaned_to < forgotten_to
-        lacks_deletions = max(hole.first_offset, own.cleaned_to) < min(hole.next_offset, lender.settled_below)
-        return not brings_back and not lacks_deletions
+        return not brings_back and not self._lacks_deletions(hole, lender)
 
-    def _can_compact_again(self, lender: CompactionMarks) -> bool:
-        """Whether the lender is behind, and this log still has every tombstone and marker that the lender has
-        yet to apply. The next pass then removes the older values and the aborted records that come back.
+    def _lacks_deletions(self, hole: Hole, lender: CompactionMarks) -> bool:
+        """Whether the lender may have removed tombstones or markers that this log has yet to apply."""
+        return max(hole.first_offset, self.marks.cleaned_to) < min(hole.next_offset, lender.settled_below)
+
+    def _can_compact_again(self, hole: Hole, lender: CompactionMarks) -> bool:
+        """Whether the lender is behind, and this log will have every tombstone and marker that the lender has
+        yet to apply to the hole. The next pass then removes the older values and the aborted records that
+        come back. Those within the hole come with the loan, and those before it do not concern it.
         """
-        return self.marks.settled_below <= lender.cleaned_to < self.marks.cleaned_to
+        own = self.marks
+        if own.settled_below <= lender.cleaned_to:
+            return lender.cleaned_to < own.cleaned_to
+        has_all_later_ones = own.settled_below <= hole.next_offset
+        return (
+            has_all_later_ones
+            and lender.cleaned_to <= own.cleaned_to
+            and not self._lacks_deletions(hole, lender)
+        )
 
 
 def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
