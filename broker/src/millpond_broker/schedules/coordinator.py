@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer
-from millpond.wire.cron import next_run
 from millpond.wire.errors import (
     BrokerNotReady,
     InvalidRequest,
@@ -43,12 +42,13 @@ from millpond_broker.core.schedules.requests import (
     check_supported_by_all_brokers,
     validated_message,
 )
-from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS, run_after
+from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS, corrected_run, run_after
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.schedules.delays_ahead import DelaysAhead
 from millpond_broker.schedules.dispatcher import Dispatcher
 from millpond_broker.schedules.log import ScheduledLog, StoredMessage
 from millpond_broker.schedules.pace import Pace
@@ -150,6 +150,8 @@ class ScheduleCoordinator:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(chore(self._clock, self._dispatcher.run), name="posting")
             tasks.create_task(chore(self._clock, self._watch_clock), name="clock")
+            delays = DelaysAhead(self.host, self._clock, self._dispatcher.wake_if_sooner)
+            tasks.create_task(chore(self._clock, delays.run), name="delays")
             tasks.create_task(self._apply_committed_forever(), name="releasing")
 
     async def _apply_committed_forever(self) -> None:
@@ -226,11 +228,10 @@ class ScheduleCoordinator:
             return
         message = self._read_message(entry)
         try:
-            next_ms = run_after(message, message.last_run_ms, now_ms)
-            latest_ms = max(next_ms, next_run(message.cron, message.timezone, now_ms + CLOCKS_DIFFER_MS))
+            next_ms = corrected_run(message.cron, message.timezone, message.last_run_ms, due_ms, now_ms)
         except InvalidRequest:  # this broker does not know the message's time zone
             return
-        if due_ms > latest_ms:
+        if next_ms is not None:
             where = {"log": str(self.host.partition.name), "id": message.id}
             event(_log, logging.WARNING, "schedule_corrected", **where, due_ms=due_ms, next_ms=next_ms)
             self.host.serve([Call(None, Schedule([message._replace(due_ms=next_ms, number=NEW)]))])
@@ -363,7 +364,9 @@ class ScheduleCoordinator:
         # That run was posted while this was staged, or by a leader whose clock was ahead.
         if message.due_ms <= before.last_run_ms:
             with suppress(InvalidRequest):  # this broker does not know the message's time zone
-                return message._replace(due_ms=run_after(message, before.last_run_ms, now_ms))
+                return message._replace(
+                    due_ms=run_after(message.cron, message.timezone, before.last_run_ms, now_ms)
+                )
         return message
 
     async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None) -> bool:

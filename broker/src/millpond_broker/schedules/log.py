@@ -80,6 +80,8 @@ class ScheduledLog(MachineHost):
         """Whether committed batches have had to wait for the disk, and some are still staged. They may cancel
         or replace messages, so none is chosen for posting meanwhile (rule S4).
         """
+        self.latest_ms = 0
+        """The latest timestamp of a batch that was written or read."""
         self._restored_to = 0
         # The size of the records written or read so far: uncompressed, and in their compressed batches.
         self._record_bytes = self._stored_bytes = 1
@@ -196,14 +198,15 @@ class ScheduledLog(MachineHost):
         if events:
             # Compressed, because topic ids and times take as much as a small message.
             batch = encode_batch(events, self._clock.now_ms(), producer=self._producer, codec=Codec.LZ4)
-            self._count_bytes(events, batch)
+            self._note_batch(events, batch)
             self.partition.produce(bytes(batch.data), Acks.ALL, None)
             self.messages.next_offset = log.log_end - len(events)
         return log.log_end
 
-    def _count_bytes(self, records: Sequence[bytes], batch: Batch) -> None:
+    def _note_batch(self, records: Sequence[bytes], batch: Batch) -> None:
         self._record_bytes += sum(map(len, records))
         self._stored_bytes += len(batch.data)
+        self.latest_ms = max(self.latest_ms, batch.header.max_timestamp)
 
     # --- reading --------------------------------------------------------------------------------------
 
@@ -295,7 +298,7 @@ class ScheduledLog(MachineHost):
                     machine.next_offset = header.base_offset
                     records = _values(found.batch)
                     machine.load(records)
-                    self._count_bytes(records, found.batch)
+                    self._note_batch(records, found.batch)
                 elif header.record_count:
                     self._track_staged_batch(header, _values(found.batch))
                 elif self._markers.get(ended := Transaction(header.producer_id, header.producer_epoch)) == 0:

@@ -371,7 +371,7 @@ class TargetWriter:
 
     def _next_run(self, message: Message) -> int:
         """Return the time of a cron message's next run. Raises InvalidRequest."""
-        return run_after(message, message.due_ms, self._clock.now_ms())
+        return run_after(message.cron, message.timezone, message.due_ms, self._clock.now_ms())
 
     def _free_partition(self, topic: TopicImage, turn: int) -> int:
         """Return a partition for messages without a key that is not behind, with a leader if any has."""

@@ -30,6 +30,7 @@ from millpond._core.tasks.owner.machine import (
 )
 from millpond._core.tasks.owner.performing import Surroundings, perform
 from millpond._runtime.tasks import Tasks
+from millpond.wire.clocks import ClockAhead
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
 from millpond.wire.errors import Outcome as Written
 from millpond.wire.jobs import NEVER_MS
@@ -61,6 +62,8 @@ ROUND_SECONDS: Final = 2.0
 """The pause after all jobs were checked."""
 CATALOG_SECONDS: Final = 10.0
 """How often a catalog catches up with the log if no command makes it."""
+AHEAD_SECONDS: Final = 2.0
+"""How often an owner looks for waits that have ended by a clock that was ahead."""
 REPEATS_MAX: Final = 100
 """How often one job is checked in a row while each check gets it on."""
 
@@ -136,6 +139,7 @@ class JobOwner:
     def start_timers(self) -> None:
         """Also do what no command asks for: fire timers, repeat effects, and check jobs."""
         self._tasks.keep(self._fire_timers, "timers")
+        self._tasks.keep(self._fire_timers_ahead, "timers")
         self._tasks.keep(self._check_jobs, "checks")
         self._tasks.keep(self._follow_log, "catalog")
 
@@ -353,10 +357,35 @@ class JobOwner:
             index.postpone(version, change.now_ms + AGAIN_MS)
         return versions
 
-    def _tick(self, version: int, change: Change) -> None:
+    async def _fire_timers_ahead(self) -> None:
+        """Go by an earlier clock too, while the log has times of it that are ahead (rule S5)."""
+        clock = ClockAhead()
+        done_ms = done_version = 0
+        while True:
+            await asyncio.sleep(AHEAD_SECONDS)
+            if self._partition is None:
+                continue
+            index, now_ms = self._partition.index, self._host.now_ms()
+            if (ahead_ms := clock.read(index.latest_ms, now_ms, self._loop.time())) is None:
+                done_ms = done_version = 0
+                continue
+            newest = index.newest
+            with suppress(MillpondError):  # the next round does the same again
+                await self._tick_between(range(max(now_ms, done_ms), ahead_ms), 0)
+                if done_version:
+                    await self._tick_between(range(now_ms, ahead_ms), done_version)
+                done_ms, done_version = ahead_ms, newest
+
+    async def _tick_between(self, times: range, after: int) -> None:
+        while versions := await self._run(partial(_due_between, times, after)):
+            ticks = (partial(self._tick, version, ahead_ms=times.stop) for version in versions)
+            await _side_by_side([self._run(tick) for tick in ticks])
+            after = versions[-1]
+
+    def _tick(self, version: int, change: Change, ahead_ms: int | None = None) -> None:
         with suppress(MillpondError):  # a damaged record holds up no other
             if (key := change.partition.key_at(version)) is not None:
-                decide(change, Tick(key))
+                decide(change, Tick(key, ahead_ms))
                 if key not in self._next:
                     self._due_keys.append(key)
 
@@ -423,6 +452,10 @@ def _result_of(given: _Input, change: Change) -> object:
         change.roll_back(savepoint)
         _log.exception("the owner of jobs cannot decide about %r", given.key)
         return InvalidRequest(reason=f"the owner of this job has failed with {error!r}")
+
+
+def _due_between(times: range, after: int, change: Change) -> list[int]:
+    return change.partition.index.due_between(times, after, DUE_TOGETHER)
 
 
 def _checked_between(after: int, last: int, limit: int, change: Change) -> list[int]:

@@ -32,9 +32,10 @@ from millpond.embedded._places import TOPIC, Places, place_of
 from millpond.embedded.columns import BATCH_BYTES_MAX
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.embedded.sending import CRON, DUE, GIVEN, ID, next_run
+from millpond.embedded.sending import CRON, DUE, GIVEN, ID
 from millpond.wire import companions
 from millpond.wire.batch import Batch, Producer, encode_batch
+from millpond.wire.clocks import ClockAhead
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
@@ -84,6 +85,11 @@ class Scheduler:
 
     def _reset_state(self) -> None:
         self._read_to = 0
+        self._latest_ms = 0
+        """The latest timestamp in the log."""
+        self._clock_ahead = ClockAhead()
+        self._due_ahead: list[tuple[int, int]] | None = None
+        """While that timestamp is ahead: a heap like `_due`, of the jobs that were delayed by its clock."""
         self._waiting: dict[int, _WaitingMessage] = {}
         """By number, in the order of their offsets."""
         self._due: list[tuple[int, int]] = []
@@ -174,6 +180,7 @@ class Scheduler:
         if self._posting is not None:
             self._complete_posting(log, self._posting)
             return True
+        self._follow_clock_ahead(log)
         due = self._take_due()
         for place, numbers in due.items():
             sequence = self._sequences.get(place, 0)
@@ -185,6 +192,35 @@ class Scheduler:
             self._trim_log(log)
         return bool(due)
 
+    def _follow_clock_ahead(self, log: Partition) -> None:
+        """Let nothing wait for a time that a clock has stored while it was ahead (rules S3 and S5)."""
+        now_ms = _now_ms()
+        if (ahead_ms := self._clock_ahead.read(self._latest_ms, now_ms, time.monotonic())) is None:
+            self._due_ahead = None
+            return
+        if self._due_ahead is None:
+            self._due_ahead = self._review(log, now_ms)
+        while self._due_ahead and self._due_ahead[0][0] <= ahead_ms:
+            heapq.heappush(self._due, (now_ms, heapq.heappop(self._due_ahead)[1]))
+
+    def _review(self, log: Partition, now_ms: int) -> list[tuple[int, int]]:
+        """Correct the next runs of recurring messages, and return the jobs whose delays end too late."""
+        from millpond._core.tasks.delays import is_job_delayed_by_clock_ahead  # noqa: PLC0415 - it loads msgspec
+
+        delayed, corrected = list[tuple[int, int]](), list[Batch]()
+        for number, waiting in self._waiting.items():
+            if waiting.name is None or waiting.due_ms <= now_ms:
+                continue
+            record = self._read_message(log, number)
+            if CRON not in record.headers:
+                if is_job_delayed_by_clock_ahead(record.value, waiting.due_ms, now_ms):
+                    delayed.append((waiting.due_ms, number))
+            elif (headers := _corrected_run(record, number, now_ms)) is not None:
+                corrected.append(encode_batch([record.value], now_ms, keys=[record.key], headers=[headers]))
+        if corrected:
+            self._write(log, corrected)
+        return sorted(delayed)
+
     def _catch_up(self, log: Partition) -> None:
         while records := log.read(max(self._read_to, log.bounds()[0]), _READ_BYTES):
             for record in records:
@@ -193,6 +229,7 @@ class Scheduler:
 
     def _apply(self, record: RawRecord) -> None:
         headers = record.headers
+        self._latest_ms = max(self._latest_ms, record.timestamp)
         if (due := headers.get(DUE)) is not None:
             due_ms, priority = due.decode().split()
             number = int(headers.get(_NUMBER) or record.offset)
@@ -220,7 +257,9 @@ class Scheduler:
             if other < number and (self._posting is None or other not in self._posting.numbers):
                 self._remove(other)
             self._named[message.name] = number
-        if self._waiting.pop(number, None) is None:
+        if (before := self._waiting.pop(number, None)) is None or before.due_ms != message.due_ms:
+            if before is not None:  # its next run was corrected
+                self._due = sorted(each for each in self._due if each[1] != number)
             heapq.heappush(self._due, (message.due_ms, number))
         self._waiting[number] = message
 
@@ -235,14 +274,15 @@ class Scheduler:
     def _take_due(self) -> dict[int, list[int]]:
         """The numbers of the next messages that are due, by place, in the order of their times."""
         now_ms, due = _now_ms(), dict[int, list[int]]()
-        count = size_bytes = 0
+        taken, size_bytes = set[int](), 0  # `_follow_clock_ahead` adds a number for the second time
         while self._due and self._due[0][0] <= now_ms:
-            if count >= MESSAGES_MAX or size_bytes >= BATCH_BYTES_MAX:
+            if len(taken) >= MESSAGES_MAX or size_bytes >= BATCH_BYTES_MAX:
                 break
             _, number = heapq.heappop(self._due)
-            if (waiting := self._waiting.get(number)) is not None:
+            if (waiting := self._waiting.get(number)) is not None and number not in taken:
                 due.setdefault(waiting.place, []).append(number)
-                count, size_bytes = count + 1, size_bytes + waiting.size_bytes
+                taken.add(number)
+                size_bytes += waiting.size_bytes
         return due
 
     def _complete_posting(self, log: Partition, posting: _PostingIntent) -> None:
@@ -318,9 +358,23 @@ def _posted_headers(record: RawRecord) -> Headers:
 
 def _next_run(record: RawRecord, number: int) -> Headers:
     """Return the headers of a recurring message's next run. Missed runs are skipped (rule S3)."""
+    from millpond_broker.core.schedules.runs import run_after  # noqa: PLC0415 - it loads the library for cron
+
     (due_ms, priority), (cron, timezone, _) = record.headers[DUE].split(), json.loads(record.headers[CRON])
-    next_ms = next_run(cron, timezone, max(_now_ms(), int(due_ms)))
+    next_ms = run_after(cron, timezone, int(due_ms), _now_ms())
     changed = {DUE: b"%d %s" % (next_ms, priority), _NUMBER: b"%d" % number, companions.LAST_RUN: due_ms}
+    return Headers([*_headers_without(record, *changed), *changed.items()])
+
+
+def _corrected_run(record: RawRecord, number: int, now_ms: int) -> Headers | None:
+    """Return the headers of a recurring message with an earlier next run, if its own is too late."""
+    from millpond_broker.core.schedules.runs import corrected_run  # noqa: PLC0415 - as above
+
+    (due_ms, priority), (cron, timezone, _) = record.headers[DUE].split(), json.loads(record.headers[CRON])
+    last_ms = int(record.headers.get(companions.LAST_RUN) or 0)
+    if (next_ms := corrected_run(cron, timezone, last_ms, int(due_ms), now_ms)) is None:
+        return None
+    changed = {DUE: b"%d %s" % (next_ms, priority), _NUMBER: b"%d" % number}
     return Headers([*_headers_without(record, *changed), *changed.items()])
 
 

@@ -44,6 +44,8 @@ class JobIndex:
         """How many records are checked now and then."""
         self.newest = 0
         """The version of the latest mark."""
+        self.latest_ms = 0
+        """The latest timestamp of a batch in the log."""
         self.next_due_ms = NEVER_MS
         """No record is due before this time."""
         self.tentative: set[int] = set()
@@ -142,6 +144,17 @@ class JobIndex:
                 marks = zip(block.versions, block.dues, strict=True)
                 found += [version for version, due_ms in marks if due_ms <= now_ms and version > after]
         self.next_due_ms = min((block.earliest_ms for block in self._blocks), default=NEVER_MS)
+        return found[:limit]
+
+    def due_between(self, times: range, after: int, limit: int) -> list[int]:
+        """Return the next versions after this one that are due at one of these times."""
+        found: list[int] = []
+        for block in self._blocks[max(0, bisect_right(self._starts, after) - 1) :]:
+            if block.earliest_ms < times.stop and max(block.dues) >= times.start:
+                marks = zip(block.versions, block.dues, strict=True)
+                found += [version for version, due_ms in marks if version > after and due_ms in times]
+            if len(found) >= limit:
+                break
         return found[:limit]
 
     def checked_after(self, version: int, limit: int) -> list[int]:

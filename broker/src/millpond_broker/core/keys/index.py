@@ -122,6 +122,7 @@ class KeyIndex:
                     done = 0
                     yield
             self.end = header.next_offset
+            self.jobs.latest_ms = max(self.jobs.latest_ms, header.max_timestamp)
 
     def _changes_at_marker(self, header: BatchHeader) -> Iterator[_Change]:
         records = self._undecided.pop(Transaction(header.producer_id, header.producer_epoch), {})

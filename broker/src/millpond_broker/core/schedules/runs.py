@@ -6,19 +6,26 @@ from typing import Final
 
 from millpond.wire.cron import next_run
 from millpond_broker.core.cluster.clocks import FLOOR_STEP_MS, SKEW_MS_MAX
-from millpond_broker.core.schedules.messages import Message
 
 CLOCKS_DIFFER_MS: Final = FLOOR_STEP_MS + 2 * SKEW_MS_MAX
 """How far the time of one leader may be behind that of an earlier one, unless most clocks were wrong."""
 
 
-def run_after(message: Message, last_run_ms: int, now_ms: int) -> int:
+def run_after(cron: str, timezone: str, last_run_ms: int, now_ms: int) -> int:
     """Return the time of the run that follows the one of `last_run_ms`. Raises InvalidRequest.
 
     A last run that lies far ahead holds up no runs before it. If it is itself the next, it is not repeated.
     """
-    next_ms = next_run(message.cron, message.timezone, now_ms)
+    next_ms = next_run(cron, timezone, now_ms)
     is_far_ahead = last_run_ms > now_ms + CLOCKS_DIFFER_MS
     if next_ms > last_run_ms or (is_far_ahead and next_ms < last_run_ms):
         return next_ms
-    return next_run(message.cron, message.timezone, last_run_ms)
+    return next_run(cron, timezone, last_run_ms)
+
+
+def corrected_run(cron: str, timezone: str, last_run_ms: int, due_ms: int, now_ms: int) -> int | None:
+    """Return an earlier time for the next run, if `due_ms` is later than any clock within the tolerance would
+    have chosen. Raises InvalidRequest.
+    """
+    next_ms = run_after(cron, timezone, last_run_ms, now_ms)
+    return next_ms if due_ms > max(next_ms, next_run(cron, timezone, now_ms + CLOCKS_DIFFER_MS)) else None

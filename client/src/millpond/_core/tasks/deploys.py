@@ -16,10 +16,10 @@ from typing import Final
 from msgspec import Struct
 
 from millpond._core.tasks.call import TaskInfo
-from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.port import Repeated
 from millpond._core.tasks.released.workers import GONE_MS, STORES_STARTS, UNHEARD_MS
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, next_run, times_of
+from millpond.wire.clocks import is_ahead
 
 BEAT_MS: Final = 20_000
 """How often a worker says that its release still runs."""

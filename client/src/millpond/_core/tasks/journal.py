@@ -14,6 +14,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, encode
+from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidRequest
 
 STEPS_MAX: Final = 10_000
@@ -237,7 +238,8 @@ class Journal:
         if known is not None and known.is_outcome:
             return entry.cancellation is not None and known.state != "failed"
         if entry.state == "waiting":
-            return entry.name not in self.waits or entry.tries > self.waits[entry.name].tries
+            begun = self.waits.get(entry.name)
+            return begun is None or entry.tries > begun.tries or is_ahead(begun.at_ms, entry.at_ms)
         return known != entry
 
     def apply(self, entry: Entry) -> None:

@@ -30,6 +30,7 @@ from millpond._core.tasks.journal import (
 from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
 from millpond._core.tasks.released.journals import close_signal, fence_released_pass, import_journal
 from millpond._core.tasks.status import Status
+from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidArguments, InvalidRequest
 
 FRESH_MS: Final = 1000
@@ -82,6 +83,8 @@ class Pass:
         """What the next write stores. Any thread may append to it."""
         self.waits: dict[str, Pause] = {}
         """The waits that are not over."""
+        self.dates: set[str] = set()
+        """The waits that end at a date, and not after a duration."""
         self.skew_ms = 0
         """How far the owner's clock is ahead of this one at least, or behind it. Waits go by the owner's."""
         self._attempt = attempt
@@ -367,8 +370,22 @@ class Pass:
         if known is None or entry.tries > known.tries:
             known = replace(entry, after=self._begun[name])
             self.pending.append(known)
+        elif (corrected := self._by_right_clock(known, entry.at_ms)) is not None:
+            self.pending.append(known := corrected)
         self._waiting[name] = known
         return known
+
+    def _by_right_clock(self, wait: Entry, now_ms: int) -> Entry | None:
+        """Move a wait that began while the clock was ahead, if the owner has woken the job by that clock. The
+        message then says how far that has got (rule S5).
+        """
+        reached_ms = self._call.due_ms or 0
+        is_wrong = is_ahead(wait.at_ms, now_ms) and reached_ms >= wait.at_ms
+        if not is_wrong or wait.until_ms is None or wait.name in self.dates or wait.kind == "jobs":
+            return None
+        return replace(
+            wait, at_ms=now_ms, started_ms=now_ms, until_ms=now_ms + max(0, wait.until_ms - reached_ms)
+        )
 
     def _wait(self, entry: Entry) -> None:
         channels = (entry.channel,) if entry.channel else ()

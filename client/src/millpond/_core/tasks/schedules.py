@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, Options, TaskInfo, call_of, encode, is_id
-from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.errands import schedule_tick
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import (
@@ -35,6 +34,7 @@ from millpond._core.tasks.port import (
 )
 from millpond._core.tasks.status import FAILED_MS, time_of
 from millpond._core.tasks.ticks import enqueue_run, next_run
+from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import Priority
 from millpond.wire.errors import Forbidden, InvalidArguments, InvalidConfig, InvalidRequest
 

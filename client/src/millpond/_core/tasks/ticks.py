@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from millpond._core.schedule_times import when_of
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode
-from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Outgoing, Port, Repeated
 from millpond._core.tasks.status import DONE_MS_MIN
+from millpond.wire.clocks import is_ahead
 
 RECENT_MS: Final = 180_000
 """Missed runs of this age are all made up. That is longer than it takes to notice a worker's death."""

@@ -312,6 +312,8 @@ def _is_call_of(app: App, job: object) -> bool:
 
 def _until_ms(call: StepCall, until: Until | None, waiting: Entry | None) -> int | None:
     """Return when a wait ends that begins now. A time in the past is now. Raises TypeError and ValueError."""
+    if isinstance(until, datetime):
+        call.stepper.rules.dates.add(call.name)
     if waiting is not None or until is None:
         return None
     if isinstance(until, datetime):

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import check_call, is_id
+from millpond._core.tasks.delays import is_delayed_by_clock_ahead
 from millpond._core.tasks.owner import batches, catalog, ending, overwriting, running, starting, unique
 from millpond._core.tasks.owner import commands as c
 from millpond._core.tasks.owner.change import Change, Cold, Rights, allow_all
@@ -33,14 +34,17 @@ from millpond._core.tasks.owner.records import (
     owned_of,
     posted,
     posting,
+    resumed,
     save,
     with_owned,
+    without_message,
     woken,
 )
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.ownership import Request
 from millpond._core.tasks.port import Withdrawal
 from millpond._core.tasks.status import JOB, Status, remembered_ms
+from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidRequest, MillpondError
 
 LOCAL_ROUNDS_MAX: Final = 16
@@ -80,6 +84,8 @@ class Tick(NamedTuple):
     """The record with this key is due."""
 
     key: str
+    ahead_ms: int | None = None
+    """It is due only by a clock that was ahead, and that would now show this time (rule S5)."""
 
 
 Input: TypeAlias = Command | Performed | Tick
@@ -196,11 +202,25 @@ def _tick(change: Change, tick: Tick) -> None:
     if status is None or status.is_final or status.owned is None:
         return
     if timer_of(status, status.owned) > change.now_ms:
+        if tick.ahead_ms is not None:
+            _tick_by_clock_ahead(change, status, tick.ahead_ms)
         return
     if status.has_message:
         ending.end_unbegun(change, status.ended("expired", change.now_ms))
     else:
         save(change, woken(change, status) if status.is_suspended else posting(change, status))
+
+
+def _tick_by_clock_ahead(change: Change, status: Status, ahead_ms: int) -> None:
+    """End a sleep or a delay that a clock has stored while it was ahead, once it has lasted its time."""
+    call, wake_ms = status.call, owned_of(status).wake_ms
+    if wake_ms is None or wake_ms > ahead_ms or not is_ahead(status.finished_ms or 0, change.now_ms):
+        return
+    status = replace(status, finished_ms=None)  # so that this happens once
+    if status.is_suspended:  # its pass sees the time, and decides which of its waits have begun by that clock
+        save(change, posting(change, without_message(status, resumed(call, wake_ms), discards=True)))
+    elif is_delayed_by_clock_ahead(call, wake_ms, change.now_ms):
+        save(change, posting(change, status))
 
 
 def _performed(change: Change, performed: Performed) -> None:

@@ -11,10 +11,10 @@ from typing import Final
 from msgspec import Struct, json
 
 from millpond._core.tasks.call import NULL, Call, Claim, encode
-from millpond._core.tasks.clocks import is_ahead
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Accepted, Answer, Done, Free, Occupied, Take, Taken
 from millpond._core.tasks.owner.records import RELEASED_GRANT
+from millpond.wire.clocks import is_ahead
 from millpond.wire.jobs import OWNED_VERSION
 
 FREE_MS: Final = 86_400_000

@@ -1,0 +1,80 @@
+"""Jobs that began to wait while the clock was a month ahead go on once it is right (rules S3 and S5)."""
+
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import os, sys, time
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from millpond.tasks import App, SignalTimeout, current
+from millpond.testing import LocalCluster
+from tests.integration.tasks.conftest import working
+from tests.support.moved_clocks import MovedClocks
+
+folder, backend, home = sys.argv[1:]
+clocks = MovedClocks(Path(folder))
+ticks = []
+
+def until(holds):
+    end = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < end
+        time.sleep(0.05)
+
+with ExitStack() as stack:
+    if backend == "cluster":
+        cluster = stack.enter_context(LocalCluster())
+        app = App("shop", bootstrap=cluster.bootstrap)
+    else:
+        app = App("shop", directory=home)
+    stack.enter_context(closing(app))
+    date = datetime.now(UTC) + timedelta(days=30, seconds=5)
+
+    @app.task(name="plain")
+    def plain() -> None: ...
+
+    @app.task(name="tick", every=1)
+    def tick() -> None:
+        ticks.append(time.time())
+
+    @app.task(name="sleeps")
+    def sleeps(until_date: bool = False) -> None:
+        current().sleep("nap", date + timedelta(hours=1) if until_date else 4)
+
+    @app.task(name="waits")
+    def waits() -> None:
+        try:
+            current().wait("go", timeout=4)
+        except SignalTimeout:
+            pass
+
+    rightly_late = [plain.using(at=date + timedelta(hours=1), id=id).enqueue() for id in (None, "named")]
+    with working(app):
+        clocks.set_wrong(timedelta(days=30))
+        until(lambda: ticks and ticks[-1] > date.timestamp() - 60)
+        jobs = [sleeps.enqueue(), waits.enqueue(), sleeps.enqueue(True)]
+        until(lambda: all(job.info().state in ("scheduled", "done") for job in jobs))
+        rightly_late.append(jobs.pop())
+    jobs += [plain.using(delay=4, id=id).enqueue() for id in (None, "delayed")]
+    app.close()
+    clocks.set_wrong(timedelta())
+    if backend == "cluster":
+        cluster.kill(0)
+        cluster.restart(0)
+    ticks.clear()
+    with working(app):
+        for job in jobs:
+            job.result(60)
+        until(lambda: len([at for at in ticks if at < date.timestamp() - 86400]) > 2)
+        assert [job.info().state for job in rightly_late] == ["scheduled"] * 3
+"""
+
+
+@pytest.mark.parametrize("backend", ["cluster", "directory"])
+def test_waits_end_after_their_own_time(moved_clocks, tmp_path, backend):
+    command = [sys.executable, "-c", PROGRAM, moved_clocks.folder, backend, tmp_path / "shop"]
+    subprocess.run(command, check=True, timeout=200)
