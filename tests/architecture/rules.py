@@ -193,6 +193,12 @@ CROSSINGS: Final = (
         reason="an owner reads the headers of a dead letter as a client does",
     ),
     Crossing(
+        "millpond_broker.schedules.delays_ahead",
+        "millpond._core.tasks.delays",
+        lazy=False,
+        reason="only the message of a job shows by which clock it was delayed",
+    ),
+    Crossing(
         "millpond_broker.storage.job_records",
         "millpond._core.tasks.owner.change",
         lazy=False,
