@@ -789,3 +789,24 @@ def test_a_signal_after_its_deadline_is_refused_although_no_worker_has_looked(ap
     millpond_tasks.advance(60)
     with pytest.raises(InvalidRequest, match="timed out"):
         job.signal("go")
+
+
+def test_a_late_copy_of_a_start_does_not_end_a_cancelled_job_whose_body_runs(app):
+    starts, phases = [], []
+    port = app.session.port
+
+    async def ask(commands):
+        starts.extend(it for it in commands if b'"command":"begin"' in it[1])
+        return await real(commands)
+
+    real, port.ask = port.ask, ask
+
+    @app.task(unique=True)
+    def report() -> None:
+        app.job(current().id).cancel()
+        app.session.call(lambda _: real(starts))
+        phases.append(app.session.call(lambda jobs: jobs.read(current().id)).phase)
+
+    with pytest.raises(JobFailed, match="cancelled"):
+        report.enqueue().result()
+    assert (len(starts), phases) == (1, ["open"])

@@ -135,7 +135,8 @@ def begin(change: Change, command: Begin) -> Answer:
         return described(status if status is stored else save(change, status))
     if status.holder is not None and status.holder[:2] > delivery.rank:
         return Overtaken()
-    if status.cancel_ms is not None:
+    # A repeat of the command may come while the body runs, and must not end the job.
+    if status.cancel_ms is not None and not _is_own(status, delivery):
         return described(end(change, cancelled(status, change.now_ms, may_have_run=command.may_have_run)))
     if has_expired(status.call, change.now_ms) and not delivery.is_redriven and not _is_own(status, delivery):
         return described(end(change, status.ended("expired", change.now_ms)))
