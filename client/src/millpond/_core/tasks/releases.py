@@ -199,7 +199,7 @@ class Declarer:
         """List the tasks of all living releases.
 
         The list is read before the releases. So if a release starts after that, and lists its own tasks, this
-        worker's write fails instead of removing them.
+        worker's write fails instead of removing them. So a worker that starts writes even the same list.
         """
         port = self._port
         if self._has_declared:
@@ -211,7 +211,7 @@ class Declarer:
             known = _decode_deploys(deploys.value or b"{}")
             lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
             value = self._encode_list(_united_tasks(known, listed, lists, keeps_all=keeps_all))
-            if value != listed.value:
+            if value != listed.value or not self._has_declared:
                 (listed,) = await port.put([Put(_TASKS, value, listed.version)])
             if value == listed.value:
                 return
