@@ -349,6 +349,7 @@ class Jobs:
         check_name("a signal's name", name)
         if len(value) > VALUE_BYTES_MAX:
             raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+        sent_ms = self.port.now_ms()
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
         try:
             answer = await self._ask_about(command, lane)
@@ -357,7 +358,7 @@ class Jobs:
                 raise
             answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
-        if await self._share_with_released(answer, name, value):
+        if await self._share_with_released(answer, name, value, sent_ms):
             answer = await self._ask_about(command, lane)
             assert isinstance(answer, Signalled), "any other answer is a refusal"
         return answer.counts
@@ -395,7 +396,7 @@ class Jobs:
         await import_journal(self.port, status.call, is_last=False)
         return True
 
-    async def _share_with_released(self, answer: Signalled, name: str, value: bytes) -> bool:
+    async def _share_with_released(self, answer: Signalled, name: str, value: bytes, sent_ms: int) -> bool:
         """Copy a signal to where released workers look, and import what released SDKs have stored (rule J9).
         Returns whether the owner has learnt anything, such as that a released pass has had a timeout.
         """
@@ -404,7 +405,7 @@ class Jobs:
         workers = await running_workers(self.port)
         may_have_released = workers.released_until_ms >= call.enqueued_ms or not workers.has_todays
         if may_have_released and answer.counts:
-            await copy_signal(self.port, call, name, value)
+            await copy_signal(self.port, call, name, value, sent_ms)
         if answer.is_new and not may_have_released:
             return False
         return await import_journal(self.port, call, is_last=False)

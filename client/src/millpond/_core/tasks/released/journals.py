@@ -89,11 +89,13 @@ async def fence_released_pass(port: Port, call: Call) -> None:
     await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
 
 
-async def copy_signal(port: Port, call: Call, name: str, value: bytes) -> None:
-    """Store a signal that the owner has taken where a released worker looks for it."""
+async def copy_signal(port: Port, call: Call, name: str, value: bytes, sent_ms: int) -> None:
+    """Store a signal that the owner has taken where a released worker looks for it. `sent_ms` is from before
+    that, so that a late copy does not bring back a signal that a retry from a step has dropped.
+    """
 
     def slot_for(journal: Journal) -> dict[str, object] | None:
-        entry = Entry(name, "sent", port.now_ms(), "signal", value=Raw(value), index=journal.generation)
+        entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=journal.generation)
         return {"entries": [entry]} if journal.takes(entry) else None
 
     await _append(port, call, slot_for)
