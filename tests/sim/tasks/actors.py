@@ -174,7 +174,13 @@ class Caller(Program):
                 self.world.start(self._relay(partial(batches.relay_part, part=planned._replace(calls=part))))
             found = planned.calls if task != "unique" else None
         else:
-            _, found = await batches.enqueue_batch(self.jobs, planned)
+            try:
+                _, found = await batches.enqueue_batch(self.jobs, planned)
+            except InvalidRequest:
+                record = await todays_batches.find_batch(self, name)
+                if self.is_earlier and record.digest.startswith(todays_batches.GIVEN_UP):
+                    return  # it cannot revive the continuation
+                raise
         is_certain = found is not None and name != "unique"  # repeats may have found different jobs
         self.judge.enqueued_batch(
             planned.record.id, [it.id for it in found] if is_certain else None, collects=collects

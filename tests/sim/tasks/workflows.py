@@ -6,6 +6,7 @@ and continues as a new run with the messages so far (rules J6 and J12 to J14).
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import closing, suppress
 
 from msgspec import Raw, json
@@ -27,6 +28,8 @@ KEPT = "a new run keeps the job's key and its unused signals"
 UNDONE = "a job that is cancelled gracefully undoes its steps"
 AGAIN = "a retry runs only the children without a result"
 ORPHANS = "an ended job leaves no child running"
+RETRY_MS = 60_000
+"""By then, a call of `retry` has had its effect, however long it has stalled."""
 COUNT = 5
 
 
@@ -38,6 +41,7 @@ class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
         self.released_until_ms, self.has_released = 0, False
+        self.retries_end_ms = Counter()
         self.cancelled, self.done_children = set(), set()
 
     def _read_slots(self, job):
@@ -107,19 +111,20 @@ class Run(steps.Run):
 
         async def send(jobs, number):
             options = {"channel": "chat", "value": b"%d" % number, "idempotency_key": str(number)}
-            while True:
-                with suppress(InvalidRequest):  # the job has ended, and may be retried
-                    return await jobs.send_message(ids[0], request=jobs.port.new_id(), **options)
-                if ids[0] in self.cancelled:
-                    return None
-                await Sleep(3000)
+            await until_taken(lambda: jobs.send_message(ids[0], request=jobs.port.new_id(), **options))
 
         async def signal(jobs):
-            while ids[0] not in self.cancelled:
-                with suppress(InvalidRequest):  # as above
-                    return await jobs.signal(ids[0], name="last", value=b"0")
+            await until_taken(lambda: jobs.signal(ids[0], name="last", value=b"0"))
+
+        async def until_taken(sending):
+            """A job that has ended may be retried, also by a call that began before it was cancelled."""
+            while ids[0] not in self.cancelled or self.world.clock.now_ms < self.retries_end_ms[ids[0]]:
+                with suppress(InvalidRequest):
+                    await sending()
+                    return
                 await Sleep(3000)
-            return None
+            with suppress(InvalidRequest):
+                await sending()
 
         await self.insist(enqueue)
         self.jobs.append(ids[0])
@@ -142,6 +147,7 @@ class Run(steps.Run):
                     self.world.start(self.retry(person := self.process(), job), person)
 
     async def retry(self, person, job):
+        self.retries_end_ms[job] = self.world.clock.now_ms + RETRY_MS
         with suppress(OperationTimeout, InvalidRequest):
             await person.jobs.retry(job)
             self.world.counts["retries of children"] += 1
