@@ -9,6 +9,7 @@ from collections import deque
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Options, call_of, decode_call
@@ -277,7 +278,7 @@ class Shop:
 def test_a_failed_job_outlasts_an_outage_and_goes_after_its_uptime():
     async def story(world, client):
         shop = Shop(client)
-        done, failed = shop.call("plain"), shop.call("plain")
+        done, failed = replace(shop.call("plain"), keep_ms=60 * DAY * 1000), shop.call("plain")
         for call, ending in (done, Ending("done")), (failed, Ending("fail", error=("Fail", "no", ""))):
             await shop.jobs.enqueue(call, is_named=False)
             await shop.work(ending)

@@ -94,7 +94,7 @@ OpenMetadata = Callable[[DataDirectory], Awaitable[MetadataLog]]
 name of another proposer: if two proposers numbered their proposals under one name, they would be mixed up."""
 
 STORE_UPTIME_SECONDS: Final = 3600.0
-"""How often the uptime is stored, and so how much of it a restart may forget."""
+"""How often the uptime is stored, and so how much of it a crash may forget."""
 ROLE: Final = "broker"
 LOGS_AT_ONCE: Final = 16
 """How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which a
@@ -306,6 +306,7 @@ class Broker:
                 if not await member.leave(self.options.stop_seconds_max):
                     partitions.end_waits()
             await self._drain()
+            await self._store_uptime()
             parts.peer_requests.leave()  # first: the controller probes a broker whose heartbeat stream closes
             for task in owned:
                 task.cancel()

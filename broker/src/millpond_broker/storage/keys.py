@@ -6,12 +6,13 @@ Brokers and embedded queues share this. Each function or step does a bounded amo
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import EXPIRES
-from millpond.wire.jobs import FAILED_MS
+from millpond.wire.jobs import FAILED_MS, JOB
 from millpond.wire.slices import Slices
 from millpond.wire.uptime import Uptime
 from millpond_broker.core.keys.index import KeyIndex, digest_of
@@ -117,10 +118,28 @@ def with_their_uptime(
     Those are failed jobs, which somebody may want to retry, and what the continuation of a batch needs.
     """
     keys = {index.slots.get(digest_of(key))[0]: key for key in due}
+    reader = RecordReader(read)
     for version, written_ms, expires_ms in lifetimes(keys, read):
-        if expires_ms - written_ms >= FAILED_MS and (left_ms := FAILED_MS - uptime.since_ms(written_ms)) > 0:
+        left_ms = FAILED_MS - uptime.since_ms(written_ms) if expires_ms - written_ms >= FAILED_MS else 0
+        if left_ms > 0 and not _is_only_result(keys[version], reader.value(version)):
             index.slots.put(digest_of(keys.pop(version)), version, now_ms + left_ms)
     return list(keys.values())
+
+
+def _is_only_result(key: bytes, value: bytes | None) -> bool:
+    """Whether a record is that of a done job in no batch. Its time is its `keep`, which a user has set."""
+    try:
+        status = json.loads(value or b"") if key.startswith(JOB.encode()) else {}
+        return status.get("phase") == "done" and not (
+            status["call"].get("member") or status.get("is_adopted")
+        )
+    except (
+        ValueError,
+        RecursionError,
+        AttributeError,
+        KeyError,
+    ):  # any writer of the topic can spoil a record
+        return False
 
 
 def expiring_keys(
