@@ -41,6 +41,8 @@ def supervised(workers: Sequence[Worker], http: tuple[str, int] | None, home: Pa
         return [trouble for each in workers for trouble in each.troubles()]
 
     with ExitStack() as stack:
+        for worker in workers if home is not None else ():
+            stack.enter_context(worker._as_whole_process())  # noqa: SLF001 - it is not for programs
         if http is not None:
             stack.enter_context(
                 answering(*http, troubles, lambda: prometheus([it.metrics for it in workers]))

@@ -94,6 +94,8 @@ class App:
         """The tasks by name."""
         self.lifespans: list[Callable[..., Any]] = []
         self.arounds: list[Callable[..., Any]] = []
+        self._only_works = False
+        """Whether this process is a worker and nothing else. All that it enqueues is then a follow-up."""
         self._step_hooks: list[Callable[[], AbstractContextManager[object]]] = []
         """Adapters add what has to surround a step's plain function in the thread that `astep` gives it."""
         self.failure_hooks: list[Callable[[FailedAttempt], Any]] = []

@@ -291,6 +291,7 @@ def _start_process(
     global _pool  # noqa: PLW0603 - one per process
     app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
     app.connect_options, app.timeout = app.connect_options | options, timeout
+    app._only_works = True  # noqa: SLF001 - it is not for programs
     _pool = app, LoopUser(asyncio.new_event_loop())
     _pool[1].loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_JOB))
     atexit.register(_pool[1].loop.close)

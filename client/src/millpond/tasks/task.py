@@ -187,7 +187,7 @@ class Bound(Generic[P, R]):
         call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
         if call.key and not (job or self._options.id):
             call = structs.replace(call, id=beside_key(call.id, call.key))
-        if running_job.get() is not None:
+        if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
             call = structs.replace(call, is_follow_up=True)
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
         return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call

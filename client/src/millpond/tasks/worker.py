@@ -12,9 +12,16 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future, InvalidStateError
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import cache, partial
 from pathlib import Path
 from types import TracebackType
@@ -122,8 +129,18 @@ class Worker:
                 await self.wait()
 
         self.waits_for_cluster = False
-        with suppress(KeyboardInterrupt):
+        is_all = threading.current_thread() is threading.main_thread()
+        with suppress(KeyboardInterrupt), self._as_whole_process() if is_all else nullcontext():
             asyncio.run(run())
+
+    @contextmanager
+    def _as_whole_process(self) -> Iterator[None]:
+        """Within the block, the process only works. So its hooks and threads may use a disk's reserve too."""
+        self._app._only_works = True  # noqa: SLF001 - it is not for programs
+        try:
+            yield
+        finally:
+            self._app._only_works = False  # noqa: SLF001 - as above
 
     async def __aenter__(self) -> Self:
         app, session, loop = self._app, self._app.session, asyncio.get_running_loop()
