@@ -8,6 +8,7 @@ from celery import chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from kombu.exceptions import EncodeError
 
+from millpond.wire.jobs import is_follow_up
 from tests.integration.celery import project
 from tests.integration.celery.calls import ask, queue_of, result, task
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -42,6 +43,15 @@ def test_chains_groups_and_nested_chords_keep_their_order_and_shape(app):
     assert result(group([task(app, "echo", number) for number in range(12)], app=app)) == list(range(12))
     inner = chain(task(app, "echo", 1), group([task(app, "add", 1), task(app, "add", 2)], app=app))
     assert result(chord([task(app, "echo", 0), inner], task(app, "echo"), app=app)) == [0, [2, 3]]
+
+
+def test_only_what_a_worker_sends_may_use_the_reserve_of_a_disk(app):
+    assert result(chain(task(app, "echo", "by the caller"), task(app, "echo"))) == "by the caller"
+    with app.connection_for_write() as connection:
+        client = connection.default_channel._session.client
+        with client.consumer(queue_of(app)[0], start="beginning", stop="end") as consumer:
+            values = [record.value for record in consumer if b"by the caller" in record.value]
+    assert sorted(map(is_follow_up, values)) == [False, True]
 
 
 def test_a_failure_reaches_the_caller_and_the_body_of_its_chord(app):

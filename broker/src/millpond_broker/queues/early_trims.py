@@ -1,4 +1,4 @@
-"""Deletes the finished jobs of apps' queues before their retention, when the disk runs short (rule 73)."""
+"""Deletes finished jobs from their queues before their retention, when the disk runs short (rule 73)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from millpond.wire.errors import MillpondError
-from millpond.wire.jobs import is_queue_of_app
+from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.replication.partition import Partition, State
@@ -41,8 +41,13 @@ class EarlyTrims:
                     event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
 
     def _may_trim(self, partition: Partition) -> bool:
-        if partition.state is not State.LEADING or not is_queue_of_app(partition.name.topic):
+        if partition.state is not State.LEADING or not self._has_jobs(partition):
             return False
         now = self._clock.monotonic()
         knows_its_groups = now - partition.leading_since >= LEADING_SECONDS_MIN
         return knows_its_groups and now - partition.lag_asked_at >= GROUP_SECONDS
+
+    def _has_jobs(self, partition: Partition) -> bool:
+        topic = partition.name.topic
+        groups = [group for group, _ in self._backlogs.groups_of(partition.topic_id)]
+        return is_queue_of_app(topic) or celery_group_of(topic) in groups

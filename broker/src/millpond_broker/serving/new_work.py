@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from millpond.wire.batch import decode_batch, parse_batch
-from millpond.wire.jobs import is_follow_up, is_queue_of_app
+from millpond.wire.jobs import has_jobs, is_follow_up
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.reserve import Reserve
 
@@ -16,13 +16,13 @@ def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch
     batch = parse_batch(data)
     if log.producers.check(batch.header, first_epoch) is not None:
         return  # it is in the log already, and its producer has to learn that
-    is_compacted, is_queue = log.options.compaction is not None, is_queue_of_app(partition.name.topic)
+    is_compacted, is_queue = log.options.compaction is not None, has_jobs(partition.name.topic)
     if not (is_compacted or is_queue) or batch.header.record_count == 0:
-        partition.check_space(0, "new work")
+        partition.check_space(len(data), "new work")
         return
 
     values = decode_batch(batch).values
     if is_compacted and all(value is None for value in values):
         return
     has_follow_up = is_queue and any(map(is_follow_up, values))
-    partition.check_space(0, "follow-ups" if has_follow_up else "new work")
+    partition.check_space(len(data), "follow-ups" if has_follow_up else "new work")

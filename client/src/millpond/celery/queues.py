@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -14,6 +15,7 @@ from millpond.celery.session import Session, log
 from millpond.errors import Forbidden, UnknownGroup, UnknownTopic
 from millpond.receipts import Outcome
 from millpond.wire.fair import FAIR
+from millpond.wire.jobs import as_follow_up
 
 if TYPE_CHECKING:
     from millpond.admin.queue_contents import QueueDescription
@@ -94,12 +96,20 @@ def _send(session: Session, queue: str, message: dict[str, Any]) -> None:
     if not is_task(message):
         session.producer.send(topic, value, ttl=ttl_of(message), **options)
         return
+    if _is_in_task():  # it may use the reserve of a disk
+        value = as_follow_up(value)
     # A task that has expired has to reach a worker, which stores that it was revoked. So it gets no ttl.
     options["key"] = str(headers.get("id")).encode(errors="replace")
     if (due := _due_time(headers.get("eta"))) is None:
         session.producer.send(topic, value, **options)
     else:
         session.producer.schedule(topic, value, at=due, **options)
+
+
+def _is_in_task() -> bool:
+    """Whether a worker sends for a task that it runs, as for a chain or a retry."""
+    state = sys.modules.get("celery._state")
+    return state is not None and state.get_current_worker_task() is not None
 
 
 def encode(message: dict[str, Any]) -> bytes:

@@ -43,6 +43,7 @@ A key of an app's state that lives this long or longer gets this much uptime (ru
 NEVER_MS: Final = (1 << 63) - 1
 
 _QUEUE: Final = re.compile(r"(?:.+\.)?tasks\..+\.queue-.+(?<!\.dlq)")
+_CELERY_QUEUE: Final = re.compile(r"(?:.+\.)?([\w-]+)\.queue-.+(?<!\.dlq)")
 _STATE: Final = re.compile(r"(?:.+\.)?tasks\..+\.state")
 _FOLLOW_UP: Final = b',"is_follow_up":true'
 _FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?( tentative)?")
@@ -91,6 +92,16 @@ def is_queue_of_app(topic: str) -> bool:
     return _QUEUE.fullmatch(topic) is not None
 
 
+def celery_group_of(topic: str) -> str | None:
+    """Return the group that Celery's workers have, if a topic is named as one of their queues is."""
+    return None if (found := _CELERY_QUEUE.fullmatch(topic)) is None else found[1]
+
+
+def has_jobs(topic: str) -> bool:
+    """Whether a topic is named as a queue of an app, or of Celery."""
+    return is_queue_of_app(topic) or celery_group_of(topic) is not None
+
+
 def is_state_of_app(topic: str) -> bool:
     """Whether a topic has the records of an app's jobs."""
     return _STATE.fullmatch(topic) is not None
@@ -99,6 +110,16 @@ def is_state_of_app(topic: str) -> bool:
 def has_results(topic: str) -> bool:
     """Whether the keys of a topic are the state of an app, or the results of Celery."""
     return is_state_of_app(topic) or topic.endswith(".results")
+
+
+def is_declaration(key: bytes) -> bool:
+    """Whether a key of an app's state has what workers declare. It is small, and they need it to start."""
+    return key in (b"deploys", b"releases", b"tasks") or key.startswith(b"tasks:")
+
+
+def as_follow_up(message: bytes) -> bytes:
+    """Add the field for `is_follow_up` to a JSON object."""
+    return message[:-1] + _FOLLOW_UP + b"}"
 
 
 def is_follow_up(message: bytes | None) -> bool:
