@@ -2,6 +2,7 @@
 `python -m tests.chaos.full_disk --brokers 3`. It mounts a tmpfs for each broker, which takes root.
 
 Each job enqueues a second one while it runs, and some have an id, and so an owner (rule 73).
+With `--fan-out`, a running job fills the disks, and so takes most of the reserve. Its jobs enqueue nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 
 from millpond.errors import MillpondError, StorageFull
 from millpond.tasks import App
+from millpond.tasks._raised import running_job
 from millpond.testing import LocalCluster
 from millpond_broker.storage.reserve import default_reserve_bytes
 from tests.integration.tasks.conftest import working
@@ -47,7 +49,8 @@ def small_disk(path, size_mb):
 class Shop:
     """An app whose jobs are large."""
 
-    def __init__(self, **where):
+    def __init__(self, *, fans_out, **where):
+        self._fans_out = fans_out
         self.app = App("shop", timeout=3, **where)
         self.accepted, self.begun, self.done = set(), set(), set()
         self._numbers = count()
@@ -58,13 +61,20 @@ class Shop:
 
         @self.app.task(name="order", keep=1, retries=[1] * 100)
         def order(number: int, text: str) -> None:
-            receipt.enqueue(number)
+            self.done.add(number) if fans_out else receipt.enqueue(number)
             self.begun.add(number)
 
         self._order = order
 
     def fill(self):
         """Enqueue jobs until one is refused for lack of space, and return the error."""
+        token = running_job.set(self if self._fans_out else None)
+        try:
+            return self._fill()
+        finally:
+            running_job.reset(token)
+
+    def _fill(self):
         while True:
             number = next(self._numbers)
             task = self._order.using(id=f"order-{number}") if number % 10 == 0 else self._order
@@ -109,15 +119,18 @@ def count_short(disks):
     return sum(it.free < 1.9 * default_reserve_bytes(it.total) for it in map(shutil.disk_usage, disks))
 
 
-def run(directory, clocks, *, brokers, disk_mb, rounds):
+def run(directory, clocks, *, brokers, disk_mb, rounds, fan_out):
     """`brokers` is 0 for an app's directory. Yields a line about each round."""
     with ExitStack() as stack:
         homes = [directory / f"broker-{number + 1}" / "data" for number in range(brokers)]
         disks = [stack.enter_context(small_disk(it, disk_mb)) for it in homes or [directory / "jobs"]]
         if brokers:
-            shop = Shop(bootstrap=stack.enter_context(LocalCluster(brokers, data_dir=directory)).bootstrap)
+            shop = Shop(
+                fans_out=fan_out,
+                bootstrap=stack.enter_context(LocalCluster(brokers, data_dir=directory)).bootstrap,
+            )
         else:
-            shop = Shop(directory=disks[0] / "shop")
+            shop = Shop(fans_out=fan_out, directory=disks[0] / "shop")
         stack.enter_context(closing(shop.app))
         with working(shop.app):  # so that its queue exists
             pass
@@ -135,6 +148,7 @@ def main():
     parser.add_argument("--brokers", type=int, default=1, help="0 for an app's directory")
     parser.add_argument("--disk-mb", type=int, default=200)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--fan-out", action="store_true", help="a running job fills the disks")
     options = vars(parser.parse_args())
     if (directory := os.environ.get(DIRECTORY)) is None:  # the clocks of a process move only from its start
         with tempfile.TemporaryDirectory() as directory:

@@ -55,8 +55,9 @@ async def is_taken(write):
     [
         (1.5, "record scheduled key result follow-up tombstone"),
         (0.9, "result follow-up tombstone"),
-        (0.4, "follow-up tombstone"),
-        (0.2, "tombstone"),
+        (0.4, "result follow-up tombstone"),
+        (0.2, "result tombstone"),
+        (0.1, "tombstone"),
     ],
 )
 def test_the_reserve_is_for_what_finishes_work_or_frees_space(share, taken):
@@ -84,6 +85,22 @@ def test_the_reserve_is_for_what_finishes_work_or_frees_space(share, taken):
     play(story)
 
 
+def test_results_wait_after_an_eighth_of_the_reserve_and_workers_can_still_start():
+    async def story(world, client):
+        config = {"cleanup_policy": "compact", "key_index": "true"}
+        await client.admin.create_topic("tasks.shop.state", partitions=1, config=config)
+        state = client.table("tasks.shop.state", lazy=True)
+        for share, is_result_taken in (0.6, True), (0.5, True), (0.4, False):
+            await leave_free(world, share)
+            assert await is_taken(state.set(b"job:1", b"1")) == is_result_taken
+        assert await is_taken(state.set(b"deploys", b"{}"))
+        world.skip(2 * 86_400, is_awake=True)
+        await asyncio.sleep(2)
+        assert await is_taken(state.set(b"job:1", b"1"))
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_leader_that_is_down_to_its_reserve_lets_another_take_new_work():
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1)
@@ -99,14 +116,16 @@ def test_a_leader_that_is_down_to_its_reserve_lets_another_take_new_work():
 def test_only_settled_jobs_that_no_group_reads_go_before_their_retention():
     async def story(world, client):
         names = "tasks.shop.queue-default", "tasks.shop.queue-audited", "tasks.shop.queue-idle", "orders"
+        names += "celery.queue-mail", "print.queue-colour"
         async with client.producer() as producer:
             for name in names:
                 await client.admin.create_topic(name, partitions=1, config={"segment_bytes": 4096})
                 for _ in range(6):
                     await producer.send(name, os.urandom(5000))
-        for name in (names[0], names[1], names[3]):
+        for name in (*names[:2], *names[3:]):
+            group = "celery" if name.startswith("celery.") else name
             for _ in range(4):
-                (message,) = await client.receipts.receive(name, name, wait=20)
+                (message,) = await client.receipts.receive(name, group, wait=20)
                 await client.receipts.settle([Outcome(receipt=message.receipt, outcome="ack")])
         async with client.consumer(names[1], group="audit", start="beginning") as consumer:
             assert await consumer.poll(1, 20.0)
@@ -116,9 +135,9 @@ def test_only_settled_jobs_that_no_group_reads_go_before_their_retention():
             logs = [it.log for host in world.hosts.values() for it in host.broker._partitions if it.leader]
             return [next(log.log_start for log in logs if log.partition.topic == name) for name in names]
 
-        assert starts() == [0, 0, 0, 0]
+        assert starts() == [0] * 6
         await leave_free(world, 1.5)
         await asyncio.sleep(5)
-        assert starts() == [4, 0, 0, 0]
+        assert starts() == [4, 0, 0, 0, 4, 0]
 
     play(story)

@@ -161,7 +161,7 @@ class Broker:
         self.metrics = metrics
         self._files = files if isinstance(files, WatchedFiles) else WatchedFiles(files)
         self._reserve = Reserve(
-            files, options.data_dir, options.reserve_bytes, f"on broker {options.broker_id}"
+            files, options.data_dir, options.reserve_bytes, f"on broker {options.broker_id}", clock.now_ms
         )
         self.troubles = Troubles()
         self.tunnel_ends: Final = TunnelEnds()

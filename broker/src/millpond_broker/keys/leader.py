@@ -13,7 +13,7 @@ from copy import copy
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, Forbidden, MillpondError, Outcome, ProducerFenced
-from millpond.wire.jobs import has_results, is_state_of_app
+from millpond.wire.jobs import has_results, is_declaration, is_state_of_app
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
@@ -195,6 +195,13 @@ class PartitionKeys:
         """Return the offset up to which the log must be committed before these results are true."""
         return max(result.version or self.index.deleted_end for result in results)
 
+    def _check_space(self, writes: Sequence[KeyWrite]) -> None:
+        """Raise StorageFull if the disk has no room for these writes (rule 73)."""
+        if self._is_state_of_app:
+            writes = [write for write in writes if not is_declaration(write.key)]
+        if sizes := [len(write.value) for write in writes if write.value is not None]:
+            self.partition.check_space(sum(sizes), "results" if self._has_results else "new work")
+
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
         bytes_max = self.partition.options.limits.record_bytes_max
         if due := self.index.expired_among(keys, now_ms):
@@ -322,8 +329,7 @@ class PartitionKeys:
         rules.check_placed([write.key for write in writes], partition.name)
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
-        if values := [write.value for write in writes if write.value is not None]:
-            partition.check_space(sum(map(len, values)), "results" if self._has_results else "new work")
+        self._check_space(writes)
         self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
         bytes_max = partition.options.limits.record_bytes_max
         runs, results = decide(

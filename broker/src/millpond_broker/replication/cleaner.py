@@ -203,7 +203,7 @@ class Cleaner:
         finally:
             self._report_log_failure(partition, log)
         if job is not None and self._is_space_short():
-            job = replace(job, is_urgent=True)
+            job = job.as_urgent()
         if job is not None and self._clock.is_in_doubt():
             # An administrator has asked for this pass. It neither dates nor removes tombstones (rule 45).
             return replace(job, rules=replace(job.rules, delete_retention_ms=None))

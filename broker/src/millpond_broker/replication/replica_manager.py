@@ -146,7 +146,7 @@ class ReplicaManager:
         """
         self.broker_id = options.broker_id
         self._lacks_descriptors = lacks_descriptors
-        self.reserve = reserve or Reserve(files, directory.path, 0, "")
+        self.reserve = reserve or Reserve(files, directory.path, 0, "", clock.now_ms)
         journal = Journal(files, directory, has_threads=group_commit.has_threads)
         self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
         self.has_lease, self.request_sync = has_lease, self.syncer.request

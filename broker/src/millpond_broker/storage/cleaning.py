@@ -35,6 +35,8 @@ SYNC_BYTES: Final = 4 << 20
 
 SPARE_BYTES: Final = 4 << 20
 """The space that a pass leaves free for other writers on a disk that is almost full."""
+URGENT_SPARE_BYTES: Final = 256 << 10
+"""The same on a disk with a reserve, where results may have taken more than that (rule 73)."""
 _LATER_MS: Final = 3_600_000
 
 Pace = Callable[[int], None]
@@ -70,6 +72,10 @@ class CleaningJob:
     is_urgent: bool = False
     """Whether the disk is short of space, so that the pass must not wait for an idle processor."""
     spare_bytes: int = SPARE_BYTES
+
+    def as_urgent(self) -> CleaningJob:
+        """Return this job for a disk that is near its reserve."""
+        return replace(self, is_urgent=True, spare_bytes=URGENT_SPARE_BYTES)
 
 
 class CleanedSegment(NamedTuple):

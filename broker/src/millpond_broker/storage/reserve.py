@@ -7,14 +7,18 @@ needs a tombstone and a compaction. So writes are refused in three stages:
     free space < reserve / 2    results and steps too; their workers wait, and begin no further jobs
     free space < reserve / 4    follow-ups too: signals, and jobs that running jobs enqueue
 
+Workers wait for earlier results to expire. But follow-ups alone can pass the half, and then there are none.
+So results always get an eighth of the reserve below the level at which they find the disk.
+
 Acknowledgements, tombstones, compaction, replication and the metadata are never refused here.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import StorageFull
 from millpond.wire.jobs import Need
@@ -27,7 +31,13 @@ SEGMENTS_PER_RESERVE: Final = 16
 SEGMENT_BYTES_MIN: Final = 64 << 10
 LOOKS_PER_RESERVE: Final = 64
 """The free space is read again whenever this fraction of the reserve has been written."""
-_FRACTIONS: Final[dict[Need, int]] = {"new work": 1, "results": 2, "follow-ups": 4}
+FLOOR_MS: Final = 2 * 86_400_000
+"""If results have waited for so long, earlier ones with the default `keep` have expired in vain."""
+
+
+class _Floor(NamedTuple):
+    size_bytes: int
+    since_ms: int
 
 
 def default_reserve_bytes(disk_bytes: int) -> int:
@@ -46,14 +56,18 @@ def segment_bytes_max(reserve_bytes: int) -> int | None:
 class Reserve:
     """Knows how far a disk is from its reserve. Its owner calls `look` about once a second."""
 
-    def __init__(self, files: Files, path: Path, size_bytes: int, place: str) -> None:
+    def __init__(
+        self, files: Files, path: Path, size_bytes: int, place: str, now_ms: Callable[[], int]
+    ) -> None:
         """`size_bytes` is 0 for no reserve. `place` is for errors, as in "on broker 1"."""
         self.size_bytes = size_bytes
         self.free_bytes: int | None = None
         self._files = files
         self._path = path
         self._place = place
+        self._now_ms = now_ms
         self._admitted_bytes = 0
+        self._floor: _Floor | None = None
 
     def look(self) -> None:
         """Read the free space again."""
@@ -76,19 +90,35 @@ class Reserve:
 
     @property
     def is_nearly_used(self) -> bool:
-        return self._has_less_than(self.size_bytes // _FRACTIONS["follow-ups"])
+        return self._has_less_than(self.size_bytes // 4)
 
     def has_room(self, size_bytes: int) -> bool:
         """Count a write of this size, and return whether it may be anything. Otherwise, call `check`."""
         self._admitted_bytes += size_bytes
         if self.is_reached or self._admitted_bytes * LOOKS_PER_RESERVE > self.size_bytes > 0:
             self.look()
-        return not self.is_reached
+        return not self._has_less_than(self.size_bytes + size_bytes) or not self.size_bytes
 
     def check(self, size_bytes: int, need: Need) -> None:
         """Count a write of this size. Raises StorageFull if it is to be refused."""
         if self.has_room(size_bytes):
             return
-        if self._has_less_than(kept_bytes := self.size_bytes // _FRACTIONS[need]):
+        if need == "results":  # a batch of them may pass their level, but has to leave room for compaction
+            kept_bytes = self._floor_of_results()
+            needed_bytes = max(kept_bytes, self.size_bytes // 16 + size_bytes)
+        else:
+            kept_bytes = self.size_bytes // (4 if need == "follow-ups" else 1)
+            needed_bytes = kept_bytes + size_bytes
+        if self._has_less_than(needed_bytes):
             rest = f"which keeps its last {kept_bytes >> 20:,} MiB for finishing work and freeing space"
             raise StorageFull(path=f"{need} {self._place}, {rest}")
+
+    def _floor_of_results(self) -> int:
+        """Return the free space below which results are refused. It is set anew after FLOOR_MS."""
+        eighth, now_ms = self.size_bytes // 8, self._now_ms()
+        if not self._has_less_than(5 * eighth):
+            self._floor = None
+            return 4 * eighth
+        if self._floor is None or not 0 <= now_ms - self._floor.since_ms < FLOOR_MS:
+            self._floor = _Floor(max(eighth, (self.free_bytes or 0) - eighth), now_ms)
+        return self._floor.size_bytes

@@ -71,7 +71,7 @@ class Store:
         self.path = path
         self._is_of_app = is_of_app
         self.config = config
-        self.reserve = Reserve(files, path, 0, f"in {path.parent}")
+        self.reserve = Reserve(files, path, 0, f"in {path.parent}", lambda: time.time_ns() // 1_000_000)
         """Only the queues of an app's directory give it a size (rule 73)."""
         self._pid = os.getpid()
         self.shield = Shield("queue")

@@ -230,6 +230,8 @@ class Upkeep:
                 unique=uuid.uuid4().hex,
                 is_forced=is_forced,
             )
+            if job is not None and self._reserve.is_near:
+                job = job.as_urgent()
         if job is not None:
             partition.clean(self._files, replace(job, slots_max=SLOTS_MAX), self._throttle)
 

@@ -55,7 +55,7 @@ from millpond.wire.errors import (
     Outcome,
     PartialDelivery,
 )
-from millpond.wire.jobs import Need, is_follow_up
+from millpond.wire.jobs import Need, is_declaration, is_follow_up
 from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
@@ -270,7 +270,8 @@ class DirectoryPort(RealPort):
 
     async def put(self, writes: list[Put]) -> list[Stored]:
         given = writes_of(writes)
-        if values := [write.value for write in writes if write.value is not None]:
+        results = [write for write in writes if not is_declaration(write.key.encode())]
+        if values := [write.value for write in results if write.value is not None]:
             self._reserve.check(sum(map(len, values)), "results")
         try:
             return stored_after(writes, await self._in_thread(lambda: self._table.set_many(given)))
