@@ -6,7 +6,6 @@ import logging
 from dataclasses import dataclass
 from typing import Final
 
-from millpond_broker.access.certificates import life_ms
 from millpond_broker.core.cluster.outlook import DAY_MS, announced_ms, ending_line
 from millpond_broker.observe.logs import event
 from millpond_broker.system import Clock
@@ -40,6 +39,8 @@ class ClientCertificates:
 
     def note(self, name: str, pem: bytes) -> None:
         """Remember that a call has come with this verified certificate."""
+        from millpond_broker.access.certificates import life_ms  # noqa: PLC0415 - a broker without TLS does not load it
+
         shown = self._known.pop(hash(pem), None) or _Shown(name, *life_ms(pem))
         shown.shown_at = self._clock.monotonic()
         self._known[hash(pem)] = shown
