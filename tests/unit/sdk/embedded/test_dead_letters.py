@@ -444,7 +444,8 @@ def test_the_failed_jobs_of_an_app_go_too(directory, days, is_purged):
             with embedded.open(directory / "queue-default") as queue:
                 assert queue.purge("tasks", state="dead") == 1
         else:
-            days[0] = 31
+            for days[0] in range(100, 131):
+                embedded.open(directory / "queue-default").close()
         assert (app.jobs(state="failed"), stored_bytes(directory)) == ([], 0)
     finally:
         app.close()
