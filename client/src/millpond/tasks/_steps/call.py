@@ -75,8 +75,10 @@ class Branch(Protocol):
     def others(self) -> Iterable[object]:
         """Return the job's other asyncio tasks."""
 
-    def parents(self) -> Iterable[Parent]:
-        """Return those that wait for this one, the nearest first, if the job has `graceful_cancel`."""
+    def parents(self, task: Any = None) -> Iterable[Parent]:
+        """Return those that wait for this task or the given one, the nearest first. Only a job with
+        `graceful_cancel` needs them.
+        """
 
     def offset_ms(self) -> int:
         """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
@@ -164,24 +166,24 @@ class StepCall:
         """Return the step's stored outcome, or else the one that `anew` gets, given the start of its wait.
         `check` compares the call with the loaded journal.
         """
-        stepper = self.stepper
+        stepper, branch = self.stepper, self.branch
         with (
             stepper.activity.calling(),
-            stepper.undoing.calling(self.branch.task, self.branch.parents(), self._handled),
+            stepper.undoing.calling(branch.task, branch.parents(), self._handled),
+            branch.watching_timeouts(self.name),
         ):
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
-                await self.branch.ask(self._rules.load)
+                await branch.ask(self._rules.load)
             self._after = stepper.order.delivered
             known = stepper.begin(self.name, self._kind, self._after)
             if check is not None:
                 check()
             try:
-                with self.branch.watching_timeouts(self.name):
-                    await self.branch.repeat_timeouts(self.name)
-                    if known is not None and _is_repeated(known):
-                        return await self._repeat(known)
-                    return await self._get_anew(anew, self._rules.journal.waits.get(self.name), caught)
+                await branch.repeat_timeouts(self.name)
+                if known is not None and _is_repeated(known):
+                    return await self._repeat(known)
+                return await self._get_anew(anew, self._rules.journal.waits.get(self.name), caught)
             finally:
                 stepper.order.skip(self._turn)
                 self._rules.waits.pop(self.name, None)

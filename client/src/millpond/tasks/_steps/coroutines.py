@@ -45,6 +45,7 @@ class OnLoop:
         self.turns = Turns(job, stepper, self._start_helper)
         self.suspension = Suspension(job, stepper, self._start_helper)
         self.expiries = Expiries(stepper, self.turns, self._start_helper)
+        self.turns.seconds_to_hold = self.expiries.seconds_to_hold
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.callers: set[asyncio.Task[Any]] = set()
         """The tasks that run a step's function."""
@@ -103,10 +104,10 @@ class TaskBranch:
     def others(self) -> Iterable[object]:
         return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
 
-    def parents(self) -> Iterable[Parent]:
+    def parents(self, task: Any = None) -> Iterable[Parent]:
         if not (self._stepper.surroundings.is_graceful or self._stepper.rules.is_undoing):
             return ()
-        waiters = branches.waiters_of(self.task, self._stepper.surroundings.body_task)
+        waiters = branches.waiters_of(task or self.task, self._stepper.surroundings.body_task)
         return [Parent(it.task, it.child, is_waiting=it.group is None) for it in waiters]
 
     def offset_ms(self) -> int:

@@ -13,6 +13,7 @@ the body takes the stored path all the same.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -58,8 +59,6 @@ class _Watched:
     """Whether it was running just before its deadline."""
     is_explained: bool = False
     """Whether the journal already tells that it has expired."""
-    is_expired_early: bool = False
-    """Whether it was made to expire together with another, before the repeat of its own entry."""
 
 
 class _Seen(NamedTuple):
@@ -90,6 +89,9 @@ class Expiries:
         """The latest timeout with each name, for the steps that have stored expiries."""
         self._missed: set[tuple[str, str]] = set()
         """The names of the timeouts for which a repeat has waited in vain."""
+        self._expired_early: set[int] = set()
+        """The numbers of the entries whose first timeout was made to expire together with an earlier one."""
+        self._expired_at = -math.inf
         self._looks: list[tuple[float, int, _Watched]] = []
         """A heap of the times at which to look at each running timeout."""
         self._numbers = count()
@@ -111,9 +113,7 @@ class Expiries:
         self._look_at_due()
         self._calls[step] = task
         self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
-        if not self._unsearched:
-            self._loop.call_soon(self._search_new_calls)
-        self._unsearched.append(step)
+        self._search_soon(step)
         if is_branch and self._searcher is None:
             self._searcher = self._start(self._search_parents())
         try:
@@ -121,8 +121,13 @@ class Expiries:
         finally:
             if is_branch:
                 self._watch(step, timers.above(task, self._body_task))
-            del self._calls[step]
+            self._calls.pop(step, None)  # a body may have used the name twice
             self._note_change()
+
+    def _search_soon(self, step: str) -> None:
+        if not self._unsearched:
+            self._loop.call_soon(self._search_new_calls)
+        self._unsearched.append(step)
 
     def _search_new_calls(self) -> None:
         steps, self._unsearched = self._unsearched, []
@@ -201,9 +206,19 @@ class Expiries:
         is_beside_call = any(it in self._calls for it in watched.names)
         since = self._changed_at if is_beside_call else max(self._changed_at, watched.found_at)
         expiry = Expiry(name, round(1000 * (loop_time() - since)), is_beside_call)
-        entry = Entry(step, "expired", now_ms, after=self._stepper.order.delivered, expiry=expiry)
+        after = self._stepper.order.delivered if self._stepper.rules.is_loaded else 0
+        entry = Entry(step, "expired", now_ms, after=after, expiry=expiry)
         self._seen.append(_Seen(watched, entry))
+        self._expired_at = loop_time()
         self._note_change()
+
+    def seconds_to_hold(self) -> float:
+        """Return how long an outcome has to wait, so that it does not tie with a timeout. A later pass could
+        not repeat a tie.
+        """
+        self._look_at_due()
+        is_near = bool(self._looks) and self._looks[0][0] < loop_time() + 2 * NEAR_SECONDS
+        return 3 * NEAR_SECONDS if is_near or loop_time() - self._expired_at < NEAR_SECONDS else 0.0
 
     def note_explained(self, timer: Timer) -> None:
         """Note that a timeout has cancelled a call, whose outcome then tells of it."""
@@ -225,10 +240,8 @@ class Expiries:
 
     def _may_be_seen(self, watched: _Watched) -> bool:
         """The TimeoutError may still wait for a function to end, or lie in a branch that nobody has asked."""
-        if not watched.timer.cancels:
-            return True
-        is_cancelling = any(self._calls[step].cancelling() for step in watched.names.keys() & self._calls)
-        return not (is_cancelling or has_unseen_error(watched.timer.task))
+        timer = watched.timer
+        return not (timer.is_unwinding() or (timer.cancels and has_unseen_error(timer.task)))
 
     # --- repeating stored expiries ----------------------------------------------------------------------
 
@@ -242,6 +255,8 @@ class Expiries:
             self._stepper.unrepeated[entry.index] = entry
             self.repeats.add(repeat := self._start(self._repeat(entry)))
             repeat.add_done_callback(self.repeats.discard)
+        if entries:
+            self._search_soon(step)  # the first search may have come before the journal
         return bool(entries)
 
     async def _repeat(self, entry: Entry) -> None:
@@ -249,7 +264,7 @@ class Expiries:
         assert expiry is not None, "the entry is one of an expiry"
         await self._turns.take(rank_of(entry))
         try:
-            for _ in range(expiry.count):
+            for _ in range(expiry.count - (entry.index in self._expired_early)):
                 if not await self._expire_again(entry, expiry):
                     return
                 await let_others_run()
@@ -271,32 +286,27 @@ class Expiries:
             self._look_at_due()
             if not self._can_stand_for_expiry(watched):
                 return False
-        for each in self._expired_together_with(entry):
-            each.is_expired_early = True
-            self._expire(each)
-        watched.is_expired_early = False
-        self._expire(watched)
+        for each in (watched, *self._expired_together_with(entry)):
+            self.note_explained(each.timer)
+            each.timer.expire()
         self._note_change()
         return True
-
-    def _expire(self, watched: _Watched) -> None:
-        self.note_explained(watched.timer)
-        watched.timer.expire()
 
     def _expired_together_with(self, entry: Entry) -> Iterator[_Watched]:
         """Of nested timeouts with one deadline, the body must not see the inner one alone."""
         for other in self._stepper.unrepeated.values():
-            is_together = other.index > entry.index and (other.at_ms, other.after) == (
-                entry.at_ms,
-                entry.after,
-            )
-            if is_together and other.expiry is not None:
-                watched = self._by_name.get((other.name, other.expiry.timer))
-                yield from () if watched is None or watched.timer.deadline() is None else (watched,)
+            is_together = (other.at_ms, other.after) == (entry.at_ms, entry.after)
+            is_left = other.index > entry.index and other.index not in self._expired_early
+            if not (is_together and is_left) or other.expiry is None:
+                continue
+            watched = self._by_name.get((other.name, other.expiry.timer))
+            if watched is not None and watched.timer.deadline() is not None:
+                self._expired_early.add(other.index)
+                yield watched
 
     def _can_stand_for_expiry(self, watched: _Watched) -> bool:
         """A timeout of the same name may be that of an earlier round of a loop, and have ended."""
-        has_just_expired = watched.is_expired_early or any(it.watched is watched for it in self._seen)
+        has_just_expired = any(it.watched is watched for it in self._seen)
         return has_just_expired or watched.timer.deadline() is not None
 
     async def _find(self, step: str, expiry: Expiry) -> _Watched | None:

@@ -143,8 +143,7 @@ class Stepper:
 
     def _note_refusal(self) -> None:
         """A thread that has not been suspended itself may be the one that asks for the job's signal."""
-        handled = sys.exception()
-        is_cleaning_up = handled is not None and any(isinstance(it, Suspended) for it in leaves_of(handled))
+        is_cleaning_up = _has_suspension(sys.exception())
         if not is_cleaning_up and threading.get_ident() not in self._suspended_threads:
             self._has_cut_off_thread = True
 
@@ -245,7 +244,8 @@ class Stepper:
         has_failed = (
             error is not None and not self.is_undone_by(error) and self.failures.has_ended_body(error)
         )
-        if is_paused and has_failed:
+        # A TaskGroup with a suspended branch still waits for that, and the body may catch its errors then.
+        if is_paused and has_failed and not _has_suspension(error):
             self.stop = None
         if self.stop is not None:
             return
@@ -353,6 +353,10 @@ class Stepper:
 
 def _not_after(pause: Pause, wake_ms: int) -> Pause:
     return replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
+
+
+def _has_suspension(error: BaseException | None) -> bool:
+    return error is not None and any(isinstance(it, Suspended) for it in leaves_of(error))
 
 
 def _is_cancellation_of_job(error: BaseException) -> bool:

@@ -67,7 +67,7 @@ class ThreadBranch:
     def others(self) -> Iterable[object]:
         return ()
 
-    def parents(self) -> Iterable[Parent]:
+    def parents(self, _task: object = None) -> Iterable[Parent]:
         return ()
 
     def offset_ms(self) -> int:

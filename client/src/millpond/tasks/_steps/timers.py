@@ -46,6 +46,9 @@ class Timer(Protocol):
     def has_expired(self) -> bool:
         """Only right for a timeout that was still running just before its deadline."""
 
+    def is_unwinding(self) -> bool:
+        """Whether it has expired, and still waits for the end of what it has cancelled."""
+
     def expire(self) -> None:
         """Let it expire now, if its time is running."""
 
@@ -64,6 +67,9 @@ class _Block:
     def has_expired(self) -> bool:
         return self.timeout.expired()
 
+    def is_unwinding(self) -> bool:
+        return "[expiring]" in repr(self.timeout)
+
     def expire(self) -> None:
         with suppress(RuntimeError):  # it has expired already, or its block is over
             self.timeout.reschedule(asyncio.get_running_loop().time())
@@ -71,12 +77,21 @@ class _Block:
 
 @dataclass(frozen=True)
 class _Wait:
-    """`asyncio.wait`, and `asyncio.wait_for` of Python 3.11. Their timers end a future."""
+    """`asyncio.wait`, and `asyncio.wait_for` of Python 3.11. Their timers end a future. `wait_for` then
+    cancels what it has `awaited`.
+    """
 
     future: asyncio.Future[None]
     task: Task
     when: float = field(compare=False)
-    cancels: bool
+    awaited: asyncio.Future[Any] | None
+
+    @property
+    def cancels(self) -> bool:
+        return self.awaited is not None
+
+    def is_unwinding(self) -> bool:
+        return self.awaited is not None and self.has_expired() and not self.awaited.done()
 
     def deadline(self) -> float | None:
         return None if self.future.done() else self.when
@@ -106,6 +121,9 @@ class _AsCompleted:
     def has_expired(self) -> bool:
         return not self.unfinished
 
+    def is_unwinding(self) -> bool:
+        return False
+
     def expire(self) -> None:
         self.on_timeout()
 
@@ -124,6 +142,9 @@ class _AnyioScope:
 
     def has_expired(self) -> bool:
         return bool(self.scope.cancel_called)
+
+    def is_unwinding(self) -> bool:
+        return self.has_expired() and getattr(self.scope, "_active", False)
 
     def expire(self) -> None:
         self.scope.deadline = asyncio.get_running_loop().time()
@@ -253,7 +274,7 @@ def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:
     if frame.f_globals is vars(asyncio.tasks):
         future, handle = frame.f_locals.get("waiter"), frame.f_locals.get("timeout_handle")
         if future is not None and handle is not None:
-            yield _Wait(future, task, handle.when(), cancels=frame.f_code.co_name == "wait_for")
+            yield _Wait(future, task, handle.when(), frame.f_locals.get("fut"))
 
 
 def _timer_of_as_completed(task: Task, held: Any) -> Timer | None:

@@ -57,13 +57,15 @@ class Turns:
         self._start = start
         self._waiters: list[_Waiter] = []
         self._numbers = count()
+        self.seconds_to_hold: Callable[[], float] = float
+        """Says for how long no outcome is to be handed out."""
         self._is_held = False
         self._changed = asyncio.Event()
         self._helper: asyncio.Task[None] | None = None
 
     @property
     def is_free(self) -> bool:
-        return not (self._waiters or self._is_held)
+        return not (self._waiters or self._is_held or self.seconds_to_hold())
 
     def enter(self, rank: float, *, is_new: bool = False) -> asyncio.Future[int]:
         """Return a future that gets the turn. Its owner then has to `release` that."""
@@ -116,6 +118,8 @@ class Turns:
         while self._waiters and not self._stepper.has_ended:
             while self._is_held and not self._stepper.has_ended:
                 await self._until_changed()
+            if seconds := self.seconds_to_hold():
+                await asyncio.sleep(seconds)
             await let_others_run()
             if await self._is_first_due():
                 self._hand_over(heappop(self._waiters))

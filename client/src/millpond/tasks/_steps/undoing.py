@@ -8,7 +8,7 @@ for it. All further calls undo steps, and run as usual.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -22,6 +22,10 @@ class Parent(NamedTuple):
     task: Any
     child: Any
     is_waiting: bool
+
+
+ParentsOf = Callable[[Any], Iterable[Parent]]
+"""Returns the tasks above an asyncio task, the nearest first."""
 
 
 class Undoing:
@@ -98,17 +102,20 @@ class Undoing:
             self._is_body_thread_untold = False
 
     def note_told(
-        self, turn: int, task: object, name: str, *, others: Iterable[object], parents: Iterable[Parent]
+        self, turn: int, task: object, name: str, *, others: Iterable[object], parents_of: ParentsOf
     ) -> None:
-        """`others`: the job's other asyncio tasks. `parents`: those above this one, the nearest first."""
+        """`others`: the job's other asyncio tasks."""
         if not self.has_told:
             self._untold.update(others)
             self._is_body_thread_untold = self._is_body_thread_in_call
+        # The parent of new siblings learns of it when this task ends, but they do not.
+        new = [it for it in others if it not in self._untold]
+        self._untold.update(it for it in new if self._is_untold(it, parents_of(it)))
         self._told_turn = min(turn, self._told_turn or turn)
         self._note_informed(task)
         if task is not None and task is not self._body_task:
             self._told[task] = name
-        for parent in parents:
+        for parent in parents_of(task):
             self._heirs.setdefault(parent.task, set()).add(parent)
 
     def must_tell(self, after: int, task: object, parents: Iterable[Parent]) -> bool:
@@ -117,6 +124,9 @@ class Undoing:
             return True
         if task is None:
             return self._is_body_thread(task) and self._is_body_thread_untold
+        return self._is_untold(task, parents)
+
+    def _is_untold(self, task: object, parents: Iterable[Parent]) -> bool:
         for each in (task, *(it.task for it in parents)):
             if self._is_informed(each):
                 return False
