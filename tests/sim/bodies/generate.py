@@ -137,7 +137,11 @@ class _Generator:
             return self.node("beside", parts=(inner(), listening)) if may_wait else self.step()
         if self.is_cancelled and self.random.random() < 0.4:
             saga = lambda: (self.saga(inner(), may_wait=may_wait),)  # noqa: E731 - as above
-            return saga()[0] if draw < 0.6 else self.node("first_error", parts=self.some(saga, 2))
+            return (
+                saga()[0]
+                if draw < 0.6
+                else self.node("first_error", parts=tuple(map(without_pauses, self.some(saga, 2))))
+            )
         if draw < 0.5:
             return self.caught(inner(), inner())
         if draw < 0.62:
@@ -145,9 +149,8 @@ class _Generator:
         if draw < 0.75:
             return self.caught((self.timeout(depth),), inner())
         kinds = ["race", "group", "in_order", *["first_error"] * (not self.is_calm)]
-        node = self.node(
-            self.random.choice(kinds), parts=self.some(rival, 2), choice=self.random.random() < 0.5
-        )
+        kind, rivals = self.random.choice(kinds), tuple(map(without_pauses, self.some(rival, 2)))
+        node = self.node(kind, parts=rivals, choice=self.random.random() < 0.5)
         return self.caught((node,), inner()) if self.random.random() < 0.7 else node
 
     def saga(self, work, *, may_wait):
@@ -212,6 +215,12 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
             last,
         )
     return Body(nodes, is_async, is_calm, generator.seconds(8.0) if generator.is_cancelled else None)
+
+
+def without_pauses(nodes):
+    """The manual says not to race a step against work outside steps."""
+    kept = (node for node in nodes if node.kind != "pause")
+    return tuple(node._replace(parts=tuple(map(without_pauses, node.parts))) for node in kept)
 
 
 def nodes_in(nodes):
