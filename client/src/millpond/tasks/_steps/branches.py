@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator
@@ -169,7 +170,7 @@ class Waiter(NamedTuple):
 
     task: asyncio.Task[Any]
     child: asyncio.Task[Any]
-    group: asyncio.TaskGroup | None
+    group: object | None
     level: int
     """1 if its child is the task that was asked about, 2 if it is the waiter of that one, and so on."""
 
@@ -186,9 +187,9 @@ def waiters_of(task: asyncio.Task[Any], body_task: object) -> list[Waiter]:
     return found[1:]
 
 
-def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], asyncio.TaskGroup | None]:
+def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], object | None]:
     """Follow the callbacks by which the end of a task wakes others."""
-    found: dict[asyncio.Task[Any], asyncio.TaskGroup | None] = {}
+    found: dict[asyncio.Task[Any], object | None] = {}
     futures: list[asyncio.Future[Any]] = [task]
     for future in futures:  # which grows meanwhile
         for callback, _context in getattr(future, "_callbacks", None) or ():
@@ -199,7 +200,37 @@ def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], async
                 found.setdefault(parent, None if getattr(owner, "_exiting", False) else owner)
             else:
                 futures += [it for it in _ended_by(callback) if it not in futures]
+    if (group := _scope_of_anyio_group(task)) is not None:
+        is_exiting = any(it.f_code.co_qualname == "TaskGroup.__aexit__" for it in _frames_of(group.host))
+        found.setdefault(group.host, None if is_exiting else group.scope)
     return found
+
+
+def is_watching(task: asyncio.Task[Any]) -> bool:
+    """Whether a task waits in `asyncio.wait`."""
+    return any(it.f_code is asyncio.wait.__code__ for it in _frames_of(task))
+
+
+class _GroupScope(NamedTuple):
+    scope: object
+    host: asyncio.Task[Any]
+
+
+def _scope_of_anyio_group(task: asyncio.Task[Any]) -> _GroupScope | None:
+    """Return the cancel scope of the task group of anyio that has started a task."""
+    for scope in anyio_scopes_of(task):
+        if isinstance(host := getattr(scope, "_host_task", None), asyncio.Task) and host is not task:
+            return _GroupScope(scope, host)
+    return None
+
+
+def anyio_scopes_of(task: asyncio.Task[Any]) -> Iterator[Any]:
+    """Yield the cancel scopes of anyio that a task is in, from the innermost."""
+    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
+    scope = getattr(states.get(task), "cancel_scope", None)
+    while scope is not None:
+        yield scope
+        scope = getattr(scope, "_parent_scope", None)
 
 
 def _ended_by(callback: Any) -> Iterator[asyncio.Future[Any]]:

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, takewhile
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -286,23 +286,25 @@ class Expiries:
             self._look_at_due()
             if not self._can_stand_for_expiry(watched):
                 return False
-        for each in (watched, *self._expired_together_with(entry)):
+        for each in self._expired_together_with(entry, watched):
             self.note_explained(each.timer)
             each.timer.expire()
         self._note_change()
         return True
 
-    def _expired_together_with(self, entry: Entry) -> Iterator[_Watched]:
+    def _expired_together_with(self, entry: Entry, first: _Watched) -> list[_Watched]:
         """Of nested timeouts with one deadline, the body must not see the inner one alone."""
-        for other in self._stepper.unrepeated.values():
-            is_together = (other.at_ms, other.after) == (entry.at_ms, entry.after)
-            is_left = other.index > entry.index and other.index not in self._expired_early
-            if not (is_together and is_left) or other.expiry is None:
-                continue
-            watched = self._by_name.get((other.name, other.expiry.timer))
-            if watched is not None and watched.timer.deadline() is not None:
-                self._expired_early.add(other.index)
-                yield watched
+        found = [first]
+        others = (self._stepper.unrepeated.get(index) for index in count(entry.index + 1))
+        for other in takewhile(lambda it: _is_at_once(entry, it), others):
+            assert other is not None, "it is at once"
+            watched = self._by_name.get((other.name, other.expiry.timer if other.expiry else ""))
+            is_running = watched is not None and watched.timer.deadline() is not None
+            if watched is None or not is_running or watched in found or other.index in self._expired_early:
+                break
+            self._expired_early.add(other.index)
+            found.append(watched)
+        return found
 
     def _can_stand_for_expiry(self, watched: _Watched) -> bool:
         """A timeout of the same name may be that of an earlier round of a loop, and have ended."""
@@ -323,6 +325,16 @@ class Expiries:
             else:
                 await asyncio.sleep(POLL_SECONDS)
         return None
+
+
+def _is_at_once(first: Entry, other: Entry | None) -> bool:
+    """Whether an expiry was seen without any time or outcome after the one before it."""
+    return (
+        other is not None
+        and other.after == first.after
+        and other.expiry is not None
+        and not other.expiry.after_ms
+    )
 
 
 def _with_counts(entries: list[Entry]) -> list[Entry]:

@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from types import AsyncGeneratorType, FrameType, GeneratorType, MethodType
 from typing import Any, Final, NamedTuple, Protocol
 
-from millpond.tasks._steps.branches import waiters_of
+from millpond.tasks._steps.branches import anyio_scopes_of, waiters_of
 
 Task = asyncio.Task[Any]
 
@@ -163,15 +162,12 @@ def around(task: Task, body_task: object) -> Named:
 
 def scopes_of(task: Task, level: int = 0) -> Named:
     """Return the timeouts of anyio that a task is in."""
-    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
-    scope = getattr(states.get(task), "cancel_scope", None)
     found: Named = {}
-    while scope is not None:
+    for scope in anyio_scopes_of(task):
         if scope.deadline != math.inf:
             found[f"{level}/anyio/{len(found)}"] = _AnyioScope(
                 scope, getattr(scope, "_host_task", None) or task
             )
-        scope = getattr(scope, "_parent_scope", None)
     return found
 
 
@@ -219,7 +215,7 @@ def _coroutines_of(task: Task) -> list[_Coroutine]:
     return found
 
 
-def _down_to(group: asyncio.TaskGroup, coroutines: list[_Coroutine]) -> list[_Coroutine]:
+def _down_to(group: object, coroutines: list[_Coroutine]) -> list[_Coroutine]:
     """Return the coroutines from the outermost one to the one that has the block of this TaskGroup."""
     for count, coroutine in enumerate(coroutines, 1):
         if group in _held_by(coroutine.itself):
