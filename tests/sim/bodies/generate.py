@@ -158,7 +158,8 @@ class _Generator:
             is_sleep = may_wait and self.random.random() < 0.3
             return self.node("sleep", seconds=self.seconds()) if is_sleep else self.step(may_fail=False)
 
-        return self.node("saga", parts=(work, self.some(undoing, 1, 2)))
+        how = self.random.choice(["", "", "in a task"])
+        return self.node("saga", parts=(work, self.some(undoing, 1, 2)), how=how)
 
     def rival(self, *, may_wait):
         """A branch of a calm body whose end has to be at the same moment in every run."""
@@ -235,5 +236,6 @@ def forward_steps(body):
     nodes = list(nodes_in(body.nodes))
     if any(node.kind in ("race", "timeout") for node in nodes):
         return set()
-    undoing = {it.name for node in nodes if node.kind == "saga" for it in node.parts[1]}
+    handlers = (node.parts[1] for node in nodes if node.kind in ("saga", "attempt"))
+    undoing = {it.name for handler in handlers for it in nodes_in(handler)}
     return {node.name for node in nodes} - undoing

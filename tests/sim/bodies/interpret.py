@@ -171,7 +171,8 @@ class Interpreter:
             except Exception as error:  # only a cancellation is undone, and all are raised again
                 if is_cancellation(error):
                     self.see(view, node.name, "cancelled")
-                    await self.run(node.parts[1], view)
+                    undoing = self.run(node.parts[1], view)
+                    await (asyncio.create_task(undoing) if node.how else undoing)
                 raise
         except (Exception, asyncio.CancelledError):  # the block is left, unless the pass has ended
             if self.outside.is_alive():

@@ -843,3 +843,67 @@ async def test_a_cancelled_job_does_not_leave_a_busy_branch_in_silence(
     await millpond_tasks.adrain()
     left[-1].cancel()
     assert (await job.ainfo()).state == state
+
+
+async def in_anyio_group(work):
+    async with anyio.create_task_group() as group:
+        group.start_soon(lambda: work)
+
+
+@pytest.mark.parametrize("wrap", [lambda work: work, asyncio.shield, in_anyio_group])
+@pytest.mark.parametrize(
+    "fails", [False, True], ids=["told by another task", "in the except block of a failure"]
+)
+def test_a_refund_runs_wherever_it_is_called(app, wrap, fails):
+    events = []
+
+    @app.task(graceful_cancel=True, retries=0)
+    async def order() -> None:
+        job = current()
+        approval = asyncio.create_task(job.await_signal("approved"))
+
+        async def charge() -> None:
+            await app.job(job.id).acancel()
+            await job.stepper.aask(job.stepper.rules.refresh)  # as the pass does once a second
+            if fails:
+                raise OSError("declined")
+
+        try:
+            await job.astep("charge", charge)
+            await approval
+        except (OSError, JobCancelled):
+            await wrap(job.astep("refund", events.append, "refund"))
+        await asyncio.gather(approval, return_exceptions=True)
+
+    with pytest.raises(JobFailed, match="cancelled"):
+        order.enqueue().result()
+    assert events == ["refund"]
+
+
+@pytest.mark.parametrize("looks", [False, True], ids=["told at its next step", "told by result()"])
+def test_a_body_that_has_only_seen_a_told_task_end_does_not_go_forward(app, looks):
+    events = []
+
+    @app.task(graceful_cancel=True, retries=0)
+    async def order() -> None:
+        job = current()
+
+        async def charge() -> None:
+            await app.job(job.id).acancel()
+            await job.stepper.aask(job.stepper.rules.refresh)
+
+        charging = asyncio.create_task(job.astep("charge", charge))
+        patience = asyncio.create_task(job.asleep("patience", 60))
+        await asyncio.wait([charging, patience])
+        patience.cancel()
+        try:
+            if looks:
+                patience.result()
+            await job.astep("ship", events.append, "ship")
+        except JobCancelled:
+            pass
+        await job.astep("refund", events.append, "refund")
+
+    with pytest.raises(JobFailed, match="cancelled"):
+        order.enqueue().result()
+    assert events == ["refund"]

@@ -28,7 +28,7 @@ from millpond._runner.variables import free_variables
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
-from millpond.tasks._steps.undoing import Parent
+from millpond.tasks._steps.undoing import Parent, handled_by, is_failure
 from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
 from millpond.wire.errors import RecordTooLarge
 
@@ -302,7 +302,15 @@ class StepCall:
     @property
     def _must_raise_job_cancelled(self) -> bool:
         undoing, branch = self.stepper.undoing, self.branch
-        return self._rules.is_undoing and undoing.must_tell(self._after, branch.task, branch.parents())
+        if not self._rules.is_undoing or (self._kind == "step" and self._follows_failure):
+            return False
+        return undoing.must_tell(self._after, branch.task, branch.parents())
+
+    @property
+    def _follows_failure(self) -> bool:
+        """Whether the call is in an `except` block, also that of a task which waits for its own."""
+        above = (error for it in self.branch.parents() if it.is_waiting for error in handled_by(it.task))
+        return any(is_failure(error) for error in (self._handled, *above))
 
     async def _raise_job_cancelled(self) -> Outcome:
         # Any branch may end the body, which then undoes the work of the other branches' children too.

@@ -1,12 +1,15 @@
 """Decides which calls of a job that is cancelled gracefully raise JobCancelled (rule J13).
 
 The first call does, and so does every call that was under way then. Each other asyncio task that existed then
-gets it at its next call, unless it has learned of it from another. A new task stands for the one that waits
-for it. All further calls undo steps, and run as usual.
+gets it at its next call, unless it has learned of it from another. A new task or thread stands for the task
+that waits for it, or else for the body. All further calls undo steps, and run as usual.
+
+The function of a step in an `except` block always runs, since it may undo another step already.
 """
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -22,6 +25,8 @@ class Parent(NamedTuple):
     task: Any
     child: Any
     is_waiting: bool
+    is_watching: bool
+    """Whether it waits in `asyncio.wait`, which hands on no exception."""
 
 
 ParentsOf = Callable[[Any], Iterable[Parent]]
@@ -106,7 +111,7 @@ class Undoing:
     ) -> None:
         """`others`: the job's other asyncio tasks."""
         if not self.has_told:
-            self._untold.update(others)
+            self._untold.update(it for it in (*others, *self._callers, self._body_task) if it is not None)
             self._is_body_thread_untold = self._is_body_thread_in_call
         # The parent of new siblings learns of it when this task ends, but they do not.
         new = [it for it in others if it not in self._untold]
@@ -122,30 +127,60 @@ class Undoing:
         """`after`: the latest turn that the body had got when the call began, maybe in an earlier pass."""
         if self._told_turn is None or after < self._told_turn:
             return True
-        if task is None:
-            return self._is_body_thread(task) and self._is_body_thread_untold
+        if self._is_body_thread(task):
+            return self._is_body_thread_untold
         return self._is_untold(task, parents)
 
     def _is_untold(self, task: object, parents: Iterable[Parent]) -> bool:
-        for each in (task, *(it.task for it in parents)):
+        for each in () if task is None else (task, *(it.task for it in parents)):
             if self._is_informed(each):
                 return False
             if each in self._untold:
                 return True
-        return False
+        # Nobody is known to wait for it. It may belong to any task that undoes its steps.
+        running = [it for it in (*self._untold, *self._informed) if not it.done()]
+        return self._body_task in running and not any(map(self._is_informed, running))
 
-    def _is_informed(self, task: object) -> bool:
+    def _is_informed(self, task: Any) -> bool:
+        is_handling = any(map(_has_cancellation, handled_by(task)))
+        if is_handling:
+            self._informed.add(task)
         return task in self._informed or any(map(self._has_learned, self._heirs.get(task, ())))
 
     def _has_learned(self, parent: Parent) -> bool:
-        """A parent that goes on because another child has failed still has to be told."""
+        """A parent that goes on because another child has failed still has to be told. So does one that has
+        not got its child's exception.
+        """
         child = parent.child
-        if not child.done() or child.cancelled():
+        if not child.done() or child.cancelled() or getattr(child, "_log_traceback", False):
             return False
         if (error := child.exception()) is not None:
-            return _has_cancellation(error)
+            return _has_cancellation(error) and (not parent.is_watching or _has_left(error, child))
         return parent.is_waiting and self._is_informed(child)
+
+
+def handled_by(task: Any) -> Iterator[BaseException]:
+    """Yield the exceptions in whose `except` blocks an asyncio task waits."""
+    coroutine = task.get_coro()
+    while getattr(coroutine, "cr_await", None) is not None:
+        last = gc.get_referents(coroutine)[-1]  # CPython visits that exception after the coroutine's frame
+        if isinstance(last, BaseException):
+            yield last
+        coroutine = coroutine.cr_await
+
+
+def _has_left(error: BaseException, task: Any) -> bool:
+    """Whether the exception of an asyncio task has been raised again outside it."""
+    outermost = error.__traceback__
+    return outermost is not None and outermost.tb_frame.f_code is not getattr(
+        task.get_coro(), "cr_code", None
+    )
 
 
 def _has_cancellation(error: BaseException) -> bool:
     return any(isinstance(it, JobCancelled) for it in leaves_of(error))
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Whether this is an ordinary exception, and not the cancellation of the job or of a task."""
+    return isinstance(error, Exception) and not _has_cancellation(error)
