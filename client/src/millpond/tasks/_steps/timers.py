@@ -12,7 +12,8 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from types import AsyncGeneratorType, FrameType, GeneratorType, MethodType
+from itertools import pairwise
+from types import AsyncGeneratorType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, NamedTuple, Protocol
 
 from millpond.tasks._steps.branches import anyio_scopes_of, waiters_of
@@ -225,11 +226,13 @@ def _down_to(group: object, coroutines: list[_Coroutine]) -> list[_Coroutine]:
 
 def _held_by(coroutine: object, depth: int = MANAGERS_DEEP) -> Iterator[object]:
     """Yield the wanted ones among a coroutine's variables, and among the context managers that it is in."""
-    for it in gc.get_referents(coroutine):
+    for before, it in pairwise([None, *gc.get_referents(coroutine)]):
         if type(it) in _WANTED:
             yield it
         elif type(it) is MethodType and getattr(it, "__name__", "") in _EXITS:  # how a block has its manager
             yield from _within(it.__self__, depth)
+        elif type(before) is FunctionType and before.__name__ in _EXITS:  # how it does since Python 3.14
+            yield from _within(it, depth)
 
 
 def _within(manager: object, depth: int) -> Iterator[object]:
