@@ -57,6 +57,8 @@ ERRORS = (
 )
 TIMEOUT_SECONDS = 5.0
 RETRY_SECONDS = (3.0, 3.0)
+DROPPING = ("race", "timeout", "beside", "first_error")
+"""The kinds of nodes that do not raise the exception of each branch."""
 
 
 class Node(NamedTuple):
@@ -145,7 +147,8 @@ class _Generator:
         if draw < 0.5:
             return self.caught(inner(), inner())
         if draw < 0.62:
-            return self.node("gather", parts=self.some(inner, 2))
+            drops_cancellation = self.is_cancelled and self.random.random() < 0.3
+            return self.node("gather", parts=self.some(inner, 2), choice=drops_cancellation)
         if draw < 0.75:
             return self.caught((self.timeout(depth),), inner())
         kinds = ["race", "group", "in_order", *["first_error"] * (not self.is_calm)]
@@ -158,7 +161,7 @@ class _Generator:
             is_sleep = may_wait and self.random.random() < 0.3
             return self.node("sleep", seconds=self.seconds()) if is_sleep else self.step(may_fail=False)
 
-        how = self.random.choice(["", "", "in a task"])
+        how = self.random.choice(["", "", "in a task", "after the block"])
         return self.node("saga", parts=(work, self.some(undoing, 1, 2)), how=how)
 
     def rival(self, *, may_wait):
@@ -232,10 +235,17 @@ def nodes_in(nodes):
 
 
 def forward_steps(body):
-    """Return the steps that must not begin after a JobCancelled. A race or a timeout may swallow that."""
+    """Return the steps that must not begin after a JobCancelled. A timeout may swallow that."""
     nodes = list(nodes_in(body.nodes))
-    if any(node.kind in ("race", "timeout") for node in nodes):
+    if any(node.kind == "timeout" for node in nodes):
         return set()
     handlers = (node.parts[1] for node in nodes if node.kind in ("saga", "attempt"))
     undoing = {it.name for handler in handlers for it in nodes_in(handler)}
     return {node.name for node in nodes} - undoing
+
+
+def may_drop_cancellation(body):
+    """Whether the body may go on although one of its branches has ended with JobCancelled."""
+    return any(
+        node.choice if node.kind == "gather" else node.kind in DROPPING for node in nodes_in(body.nodes)
+    )

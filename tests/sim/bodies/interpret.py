@@ -166,19 +166,29 @@ class Interpreter:
         open_sagas = self.outside.open_sagas
         open_sagas.add(node.name)
         try:
-            try:
-                await self.run(node.parts[0], view)
-            except Exception as error:  # only a cancellation is undone, and all are raised again
-                if is_cancellation(error):
-                    self.see(view, node.name, "cancelled")
-                    undoing = self.run(node.parts[1], view)
-                    await (asyncio.create_task(undoing) if node.how else undoing)
-                raise
+            await self._run_or_undo(node, view)
         except (Exception, asyncio.CancelledError):  # the block is left, unless the pass has ended
             if self.outside.is_alive():
                 open_sagas.discard(node.name)
             raise
         open_sagas.discard(node.name)
+
+    async def _run_or_undo(self, node, view):
+        try:
+            await self.run(node.parts[0], view)
+        except Exception as error:  # only a cancellation is undone, and all are raised again
+            if not is_cancellation(error):
+                raise
+            self.see(view, node.name, "cancelled")
+            undoing, cancellation = self.run(node.parts[1], view), error
+            if node.how != "after the block":
+                await (asyncio.create_task(undoing) if node.how else undoing)
+                raise
+        else:
+            return
+        with self.job.undoing():
+            await undoing
+        raise cancellation
 
     async def timeout(self, node, view):
         """What the block has seen before it was cancelled counts too."""
@@ -230,7 +240,8 @@ class Interpreter:
         if suspension := next((it for it in errors if not isinstance(it, Exception)), None):
             raise suspension
         self.see(view, node.name, [seen_of(it) for it in errors])
-        if cancellation := next(filter(is_cancellation, errors), None):
+        drops_cancellation = node.kind == "gather" and node.choice
+        if not drops_cancellation and (cancellation := next(filter(is_cancellation, errors), None)):
             raise cancellation
 
     def _branches(self, node, view):

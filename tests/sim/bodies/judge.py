@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from random import Random
 from typing import NamedTuple
 
-from tests.sim.bodies.generate import body_of, nodes_in
+from tests.sim.bodies.generate import body_of, may_drop_cancellation, nodes_in
 from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import Outside, VirtualLoop
 from tests.sim.bodies.plain import PlainJob
@@ -20,8 +20,13 @@ EFFECTS = "a job has the effects of one uninterrupted run"
 ENDS = "a job ends"
 NEVER_STOPS = "a body that follows the manual never stops"
 UNDONE = "a job that ends as cancelled has undone the steps of all its branches"
-CUT_OFF = "was cancelled while it undid its steps"
-"""The manual says that a job fails if its body cancels such a branch, as a TaskGroup does."""
+DOUBTS = {
+    "was cancelled while it undid its steps": "they cancelled their own undoing",
+    "were cancelled in the `except` block of a failure": "a cancelled child may have been a refund",
+}
+"""The manual says that a cancelled job fails for these reasons."""
+DROPPED = "had dropped the JobCancelled of another branch"
+"""So it does if its body drops that exception, and then undoes nothing."""
 
 
 class Report(NamedTuple):
@@ -84,8 +89,10 @@ def _judge(body, seed, faults, expected, counts):
     errors = info.errors
     if body.cancelled_at is not None:  # the failure of a step in any branch then fails the attempt
         errors = [it for it in errors if it.type.startswith("Invalid")]
-    if errors and CUT_OFF in errors[0].message:
-        counts["jobs that stopped, since they cancelled their own undoing"] += 1
+    if errors and (doubt := next((why for text, why in DOUBTS.items() if text in errors[0].message), None)):
+        counts[f"jobs that stopped, since {doubt}"] += 1
+    elif errors and DROPPED in errors[0].message and may_drop_cancellation(body):
+        counts["jobs that stopped, since they dropped a cancellation"] += 1
     elif errors:
         counts["jobs that stopped"] += 1
         return NEVER_STOPS, errors[0].message, errors[0].traceback[-600:]

@@ -7,7 +7,7 @@ import time
 import traceback
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from millpond._core.durations import Duration
 from millpond._core.worker.messages import delay_of, reason_of, safe_text
@@ -63,8 +63,8 @@ class InvalidMessage(ValueError):
 
 
 class JobCancelled(Exception):
-    """Raised by a wait or a step of a job with `graceful_cancel` that somebody has cancelled. The steps after
-    it run as usual, and the job then ends as cancelled.
+    """Raised by a wait or a step of a job with `graceful_cancel` that somebody has cancelled. The steps in
+    its `except` block run as usual, and the job then ends as cancelled.
     """
 
 
@@ -104,3 +104,13 @@ def leaves_of(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return [it for each in error.exceptions for it in leaves_of(each)]
     return [error]
+
+
+def has_cancellation(error: BaseException | None) -> TypeGuard[BaseException]:
+    """Whether an exception is a JobCancelled, or a group with one."""
+    return error is not None and any(isinstance(it, JobCancelled) for it in leaves_of(error))
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Whether this is an ordinary exception, and not the cancellation of the job or of a task."""
+    return isinstance(error, Exception) and not has_cancellation(error)

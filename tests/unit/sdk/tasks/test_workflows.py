@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field, make_dataclass
 from datetime import timedelta
 
@@ -659,7 +661,8 @@ def test_a_branch_that_has_waited_for_its_turn_begins_no_work_in_a_cancelled_job
     async def book_all() -> None:
         turns = asyncio.Semaphore(2)
         await asyncio.gather(*(book(number, turns) for number in range(4)), return_exceptions=True)
-        await current().astep("apologise", events.append, "sorry")
+        with current().undoing():
+            await current().astep("apologise", events.append, "sorry")
 
     @app.task(graceful_cancel=True, time_limit=1)
     async def trip() -> None:
@@ -863,8 +866,7 @@ def test_a_refund_runs_wherever_it_is_called(app, wrap, fails):
         approval = asyncio.create_task(job.await_signal("approved"))
 
         async def charge() -> None:
-            await app.job(job.id).acancel()
-            await job.stepper.aask(job.stepper.rules.refresh)  # as the pass does once a second
+            await cancel_own_job(app)
             if fails:
                 raise OSError("declined")
 
@@ -880,30 +882,136 @@ def test_a_refund_runs_wherever_it_is_called(app, wrap, fails):
     assert events == ["refund"]
 
 
-@pytest.mark.parametrize("looks", [False, True], ids=["told at its next step", "told by result()"])
-def test_a_body_that_has_only_seen_a_told_task_end_does_not_go_forward(app, looks):
+async def cancel_own_job(app):
+    job = current()
+    await app.job(job.id).acancel()
+    await job.stepper.aask(job.stepper.rules.refresh)  # as the pass does once a second
+
+
+async def collect_exceptions(work):
+    await asyncio.gather(work, return_exceptions=True)
+
+
+async def only_watch(work):
+    await asyncio.wait([task := asyncio.create_task(work)])
+    task.exception()
+
+
+async def catch_in_branch(work):
+    async def branch():
+        with suppress(JobCancelled):
+            await work
+
+    await asyncio.create_task(branch())
+
+
+async def catch_after_its_end(work):
+    task = asyncio.create_task(work)
+    await asyncio.sleep(0.01)
+    with suppress(JobCancelled):
+        await task
+
+
+@pytest.mark.parametrize("drop", [collect_exceptions, only_watch, catch_in_branch, catch_after_its_end])
+@pytest.mark.parametrize(
+    ("refunds", "expected"),
+    [
+        ("in an except block", ("cancelled", ["refund"])),
+        ("in a block of undoing()", ("cancelled", ["refund"])),
+        ("without a block", ("failed", [])),
+        ("in branches whose errors it drops", ("failed", [])),
+    ],
+)
+def test_a_body_that_drops_the_cancellation_of_a_branch_neither_goes_forward_nor_skips_a_refund_in_silence(
+    app, drop, refunds, expected
+):
     events = []
 
     @app.task(graceful_cancel=True, retries=0)
     async def order() -> None:
         job = current()
 
-        async def charge() -> None:
-            await app.job(job.id).acancel()
-            await job.stepper.aask(job.stepper.rules.refresh)
+        def step(name):
+            return job.astep(name, events.append, name)
 
-        charging = asyncio.create_task(job.astep("charge", charge))
-        patience = asyncio.create_task(job.asleep("patience", 60))
-        await asyncio.wait([charging, patience])
-        patience.cancel()
-        try:
-            if looks:
-                patience.result()
-            await job.astep("ship", events.append, "ship")
-        except JobCancelled:
-            pass
-        await job.astep("refund", events.append, "refund")
+        await job.astep("charge", cancel_own_job, app)
+        await drop(step("mail"))
+        if refunds == "in an except block":
+            try:
+                await step("ship")
+            except JobCancelled:
+                await step("refund")
+        elif refunds == "in a block of undoing()":
+            with job.undoing():
+                await asyncio.gather(step("refund"))
+        else:
+            await (step("refund") if refunds == "without a block" else collect_exceptions(step("refund")))
 
-    with pytest.raises(JobFailed, match="cancelled"):
+    with pytest.raises(JobFailed, match=r"is cancelled|'refund' has not run") as caught:
         order.enqueue().result()
-    assert events == ["refund"]
+    assert (caught.value.state, events) == expected
+
+
+def test_a_body_that_returns_is_done_if_only_a_listener_has_got_the_cancellation(app):
+    @app.task(graceful_cancel=True)
+    async def order() -> str:
+        job = current()
+        listener = asyncio.create_task(job.await_signal("note"))
+
+        async def ship() -> None:
+            await cancel_own_job(app)
+            while not listener.done():  # no task may wait for it
+                await asyncio.sleep(0.001)
+
+        await asyncio.sleep(0)
+        await job.astep("ship", ship)
+        left.append(listener)
+        return "shipped"
+
+    left = []
+    assert order.enqueue().result() == "shipped"
+    assert isinstance(left[-1].exception(), JobCancelled)
+
+
+@pytest.mark.parametrize("copies_context", [False, True])
+@pytest.mark.parametrize("has_block", [False, True])
+def test_no_item_of_a_thread_pool_goes_forward_and_no_refund_in_one_is_skipped_in_silence(
+    app, copies_context, has_block
+):
+    events = []
+
+    @app.task(graceful_cancel=True, retries=0)
+    def order() -> None:
+        job = current()
+
+        def refund() -> None:
+            with job.undoing() if has_block else nullcontext():
+                job.step("refund", events.append, "refund")
+
+        def submit(*call):
+            return pool.submit(copy_context().run, *call) if copies_context else pool.submit(*call)
+
+        job.step("charge", lambda: app.job(job.id).cancel())
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                for booking in [submit(job.step, name, events.append, name) for name in "abc"]:
+                    booking.result()
+            except JobCancelled:
+                submit(refund).result()
+
+    with pytest.raises(JobFailed, match="is cancelled" if has_block else "'refund' has raised JobCancelled"):
+        order.enqueue().result()
+    assert events == ["refund"] * has_block
+
+
+def test_a_refund_in_a_child_is_not_cancelled_in_silence(app, millpond_tasks):
+    refund = app.task(name="refund")(lambda: current().wait("bank"))
+
+    @app.task(graceful_cancel=True)
+    def order() -> None:
+        try:
+            current().step("ship", int, "no number")
+        except ValueError:
+            current().call("refund", refund.later())
+
+    assert cancelled_while_waiting(order, millpond_tasks) == "failed"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, overload
@@ -201,6 +202,12 @@ class Steps(StepCalls):
             raise InvalidRequest(reason="step_id is only known in the function of a step")
         return self._stepper().rules.step_id(running.name)
 
+    def undoing(self) -> AbstractContextManager[None]:
+        """Return a context manager for steps that undo others. Its calls do not raise JobCancelled, and
+        neither do those of the asyncio tasks and copied contexts that begin within it.
+        """
+        return self._stepper().undoing.block()
+
     # --- waits ------------------------------------------------------------------------------------------
 
     def sleep(self, name: str, until: Until, /) -> None:
@@ -290,7 +297,7 @@ class Steps(StepCalls):
         if cancelled is not None:
             results.raise_if_failed(call, cancelled)
         if stepper.undoing.has_told:
-            stepper.end(Stop("cancelled", is_orderly=True))
+            stepper.end(stepper.stop_after_undoing(None))
         if not _is_call_of(self._app, job):
             reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))

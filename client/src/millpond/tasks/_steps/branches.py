@@ -169,7 +169,6 @@ class Waiter(NamedTuple):
     """A task that waits for its child, or only has that in this TaskGroup."""
 
     task: asyncio.Task[Any]
-    child: asyncio.Task[Any]
     group: object | None
     level: int
     """1 if its child is the task that was asked about, 2 if it is the waiter of that one, and so on."""
@@ -177,13 +176,13 @@ class Waiter(NamedTuple):
 
 def waiters_of(task: asyncio.Task[Any], body_task: object) -> list[Waiter]:
     """Return the tasks up to the body's that wait for this one, also through others, the nearest first."""
-    found = [Waiter(task, task, None, 0)]
+    found = [Waiter(task, None, 0)]
     for below in found:  # which grows meanwhile
         if below.task is body_task:
             continue
         for above, group in _direct_waiters_of(below.task).items():
             if all(it.task is not above for it in found):
-                found.append(Waiter(above, below.task, group, below.level + 1))
+                found.append(Waiter(above, group, below.level + 1))
     return found[1:]
 
 
@@ -204,11 +203,6 @@ def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], objec
         is_exiting = any(it.f_code.co_qualname == "TaskGroup.__aexit__" for it in _frames_of(group.host))
         found.setdefault(group.host, None if is_exiting else group.scope)
     return found
-
-
-def is_watching(task: asyncio.Task[Any]) -> bool:
-    """Whether a task waits in `asyncio.wait`."""
-    return any(it.f_code is asyncio.wait.__code__ for it in _frames_of(task))
 
 
 class _GroupScope(NamedTuple):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
@@ -25,10 +25,10 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised, result_of
 from millpond._core.typed_json import Json
 from millpond._runner.variables import free_variables
-from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
+from millpond.tasks._raised import JobCancelled, RunningStep, Snooze, is_failure
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
-from millpond.tasks._steps.undoing import Parent, handled_by, is_failure
+from millpond.tasks._steps.undoing import Parent, handled_by
 from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
 from millpond.wire.errors import RecordTooLarge
 
@@ -75,7 +75,7 @@ class Branch(Protocol):
     def others(self) -> Iterable[object]:
         """Return the job's other asyncio tasks."""
 
-    def parents(self, task: Any = None) -> Iterable[Parent]:
+    def parents(self, task: Any = None) -> Sequence[Parent]:
         """Return those that wait for this task or the given one, the nearest first. Only a job with
         `graceful_cancel` needs them.
         """
@@ -301,10 +301,12 @@ class StepCall:
 
     @property
     def _must_raise_job_cancelled(self) -> bool:
-        undoing, branch = self.stepper.undoing, self.branch
-        if not self._rules.is_undoing or (self._kind == "step" and self._follows_failure):
+        undoing = self.stepper.undoing
+        is_job_cancelled = self._rules.is_undoing or undoing.has_told
+        if not is_job_cancelled or undoing.undoes(self._handled):
             return False
-        return undoing.must_tell(self._after, branch.task, branch.parents())
+        may_be_refund = self._kind == "step" and self._follows_failure
+        return not may_be_refund
 
     @property
     def _follows_failure(self) -> bool:
@@ -320,13 +322,15 @@ class StepCall:
         return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
 
     async def before_new_run(self) -> Outcome | None:
-        """Load the journal for `continue_as`. Returns its JobCancelled, if the body has got none yet."""
+        """Load the journal for `continue_as`. Returns its JobCancelled, unless its branch undoes steps."""
         if not self._rules.is_loaded:
             await self.branch.ask(self._rules.load)
             self.branch.raise_cancellation()
         known = self._rules.journal.steps.get(self.name)
-        is_cancelled = self._rules.is_undoing or (known is not None and _is_repeated(known))
-        if not is_cancelled or self.stepper.undoing.has_told:
+        undoing = self.stepper.undoing
+        was_refused = known is not None and _is_repeated(known)
+        is_cancelled = self._rules.is_undoing or undoing.has_told or was_refused
+        if not is_cancelled or (undoing.has_told and undoing.undoes(self._handled)):
             return None
         return await self.outcome(lambda _: self._raise_job_cancelled())
 

@@ -104,14 +104,11 @@ class TaskBranch:
     def others(self) -> Iterable[object]:
         return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
 
-    def parents(self, task: Any = None) -> Iterable[Parent]:
+    def parents(self, task: Any = None) -> Sequence[Parent]:
         if not (self._stepper.surroundings.is_graceful or self._stepper.rules.is_undoing):
             return ()
         waiters = branches.waiters_of(task or self.task, self._stepper.surroundings.body_task)
-        return [
-            Parent(it.task, it.child, is_waiting=it.group is None, is_watching=branches.is_watching(it.task))
-            for it in waiters
-        ]
+        return [Parent(it.task, is_waiting=it.group is None) for it in waiters]
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))

@@ -31,10 +31,8 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
     stepper = call.stepper
     error = error or _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
     if isinstance(error, JobCancelled):
-        others, parents_of = call.branch.others(), call.branch.parents
-        stepper.undoing.note_told(
-            entry.turn, call.branch.task, call.name, others=others, parents_of=parents_of
-        )
+        branch = call.branch
+        stepper.undoing.note_told(entry, error, branch.task, branch.others(), branch.parents)
     elif entry.kind == "jobs":  # its timeout stays over, however often the job is attempted
         stepper.failures.fails_at_once(error)
     _raise(call, entry, error)

@@ -251,8 +251,8 @@ class Stepper:
             return
         if error is None and self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
-        elif self.is_undone_by(error):
-            self.stop = self._stop_after_undoing(error)
+        elif self.is_undone_by(error) and not (error is None and self._has_missed_cancellation):
+            self.stop = self.stop_after_undoing(error)
         elif error is None:
             self.stop = self._stop_for_other_path()
 
@@ -260,7 +260,15 @@ class Stepper:
         """Whether this end of the body makes the job cancelled."""
         return self.undoing.has_told and (error is None or _is_cancellation_of_job(error))
 
-    def _stop_after_undoing(self, error: BaseException | None) -> Stop:
+    @property
+    def _has_missed_cancellation(self) -> bool:
+        """Whether only a branch in the background has got JobCancelled, and nothing was undone."""
+        return not (self.undoing.has_undone or self.undoing.refusals.may_body_know)
+
+    def stop_after_undoing(self, error: BaseException | None) -> Stop:
+        """Return how a cancelled job ends whose body has ended so."""
+        if (doubt := self.undoing.refusals.why_in_doubt()) is not None:
+            return Stop("fail", InvalidRequest(reason=doubt))
         if (name := self.undoing.cut_off_step) is not None:
             reason = (
                 f"the branch of step {name!r} was cancelled while it undid its steps. A TaskGroup does that "
@@ -273,7 +281,7 @@ class Stepper:
                 "so it may not have undone them. Put its slow work into a step, or cancel or await it"
             )
             return Stop("fail", InvalidRequest(reason=reason))
-        if isinstance(error, BaseExceptionGroup) and not self.undoing.has_gone_on:
+        if isinstance(error, BaseExceptionGroup) and not self.undoing.has_undone:
             what = (
                 "job %s has undone no step. Its JobCancelled is in an ExceptionGroup, which takes `except*`"
             )

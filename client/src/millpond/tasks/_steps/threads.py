@@ -9,7 +9,7 @@ import math
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final, TypeVar
 
@@ -67,7 +67,7 @@ class ThreadBranch:
     def others(self) -> Iterable[object]:
         return ()
 
-    def parents(self, _task: object = None) -> Iterable[Parent]:
+    def parents(self, _task: object = None) -> Sequence[Parent]:
         return ()
 
     def offset_ms(self) -> int:

@@ -180,7 +180,7 @@ def blocks_of(task: Task) -> Named:
 def above(task: Task, body_task: object) -> Named:
     """Return the timeouts of the tasks that wait for this one."""
     found: Named = {}
-    for waiter, _, group, level in waiters_of(task, body_task):
+    for waiter, group, level in waiters_of(task, body_task):
         coroutines = _coroutines_of(waiter)
         if group is None:
             found |= scopes_of(waiter, level) | _named(waiter, coroutines, level)

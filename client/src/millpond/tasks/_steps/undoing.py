@@ -1,66 +1,69 @@
 """Decides which calls of a job that is cancelled gracefully raise JobCancelled (rule J13).
 
-The first call does, and so does every call that was under way then. Each other asyncio task that existed then
-gets it at its next call, unless it has learned of it from another. A new task or thread stands for the task
-that waits for it, or else for the body. All further calls undo steps, and run as usual.
+Every call raises it, unless the call *undoes* steps. A call does that
 
-The function of a step in an `except` block always runs, since it may undo another step already.
+- in a block of `current().undoing()`,
+- in an `except` block for JobCancelled, also in an asyncio task that was started there,
+- in a branch whose own call has raised JobCancelled before, and in the branches that it starts afterwards.
+
+A branch that is not known to undo steps never goes forward. If one of its refused calls may have been a
+refund all the same, `Refusals` says so, and the job fails instead of ending as cancelled.
 """
 
 from __future__ import annotations
 
 import gc
-import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
-from millpond.tasks._raised import JobCancelled, leaves_of
+from millpond._core.tasks.journal import Entry
+from millpond.tasks._raised import has_cancellation, running_job
+from millpond.tasks._steps.refusals import Refusals
+
+_undoing_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing", default=None)
+"""The mark of the pass whose steps this context undoes. New tasks and copied contexts inherit it."""
 
 
 class Parent(NamedTuple):
     """An asyncio task above a branch. Unless it `is_waiting`, it only has its child in a TaskGroup."""
 
     task: Any
-    child: Any
     is_waiting: bool
-    is_watching: bool
-    """Whether it waits in `asyncio.wait`, which hands on no exception."""
 
 
-ParentsOf = Callable[[Any], Iterable[Parent]]
+ParentsOf = Callable[[Any], Sequence[Parent]]
 """Returns the tasks above an asyncio task, the nearest first."""
 
 
 class Undoing:
-    """Which branches of one pass have been told of the job's cancellation."""
+    """Which branches of one pass undo steps. A `task` of None stands for the calling thread."""
 
     def __init__(self, body_task: object, body_thread: int) -> None:
         self._body_task = body_task
-        self._body_thread = body_thread
-        self._is_body_thread_in_call = False
-        self._is_body_thread_untold = False
-        """Nobody can tell what a thread waits for. But while it is in a call, it waits for no other."""
+        self._mark = object()
+        self.refusals = Refusals(body_task, body_thread)
         self._told_turn: int | None = None
         """The turn of the first JobCancelled."""
         self._callers = WeakSet[Any]()
         """The asyncio tasks beside the body's own that have made a call, or have waited for one that has."""
-        self._untold = WeakSet[Any]()
+        self._forward = WeakSet[Any]()
+        """The asyncio tasks that were not started in order to undo steps."""
         self._informed = WeakSet[Any]()
-        """The asyncio tasks that have got JobCancelled from a call, or have made one while handling it."""
-        self._heirs: dict[Any, set[Parent]] = {}
-        """The tasks above those that were told. Each learns of it when its child has ended."""
+        """The asyncio tasks whose contexts have the mark for good."""
         self._told: dict[Any, str] = {}
         """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
         self._undoers: dict[Any, str] = {}
         """Those of them that have made another call since."""
-        self.has_gone_on = False
-        """Whether a call has begun after the first JobCancelled."""
+        self.has_undone = False
+        """Whether a call that undoes steps has begun after the first JobCancelled."""
         self.has_left_busy_branch = False
 
     @property
     def has_told(self) -> bool:
+        """Whether any call has raised JobCancelled."""
         return self._told_turn is not None
 
     @property
@@ -74,89 +77,83 @@ class Undoing:
         return next((name for task, name in self._undoers.items() if task.cancelled()), None)
 
     @contextmanager
-    def calling(
-        self, task: object, parents: Iterable[Parent], handled: BaseException | None
-    ) -> Iterator[None]:
-        """Surround a call in this asyncio task, or with None in a thread. `handled`: the exception in whose
-        `except` block it is made.
-        """
-        self.has_gone_on = self.has_told
-        if task is not None and task is not self._body_task:
-            branches = (task, *(it.task for it in parents))
-            self._callers.update(it for it in branches if it is not self._body_task)
-        if task in self._told:
-            self._undoers[task] = self._told[task]
-        if handled is not None and _has_cancellation(handled):
-            self._note_informed(task)
-
-        if is_body_thread := self._is_body_thread(task):
-            self._is_body_thread_in_call = True
+    def block(self) -> Iterator[None]:
+        """Let the calls within undo steps."""
+        token = _undoing_pass.set(self._mark)
         try:
             yield
         finally:
-            if is_body_thread:
-                self._is_body_thread_in_call = False
+            _undoing_pass.reset(token)
 
-    def _is_body_thread(self, task: object) -> bool:
-        return task is None and threading.get_ident() == self._body_thread
+    @contextmanager
+    def calling(
+        self, task: object, parents: Sequence[Parent], handled: BaseException | None
+    ) -> Iterator[None]:
+        """Surround a call. `handled`: the exception in whose `except` block it is made."""
+        if task is not None:
+            branches = (task, *(it.task for it in parents))
+            self._callers.update(it for it in branches if it is not self._body_task)
+        if self.has_told:
+            self._note_late_call(task, parents, handled)
+        with self.refusals.calling(task):
+            yield
 
-    def _note_informed(self, task: object) -> None:
+    def _note_late_call(self, task: object, parents: Sequence[Parent], handled: BaseException | None) -> None:
+        if task in self._told:
+            self._undoers[task] = self._told[task]
+        caught = [handled] if has_cancellation(handled) else self._caught_by_starter(task, parents)
+        if caught:
+            self._mark_branch(task)
+            self.refusals.note_caught(caught)
+        self.has_undone |= self.undoes(handled)
+
+    def _mark_branch(self, task: object) -> None:
+        # The thread of a pool keeps its own context for the next item, which has not been told.
+        has_context_of_job = task is not None or running_job.get() is not None
+        if has_context_of_job:
+            _undoing_pass.set(self._mark)
         if task is not None:
             self._informed.add(task)
-        elif self._is_body_thread(task):
-            self._is_body_thread_untold = False
+
+    def undoes(self, handled: BaseException | None) -> bool:
+        """Whether the current call undoes steps. `handled` is as for `calling`."""
+        return _undoing_pass.get() is self._mark or has_cancellation(handled)
 
     def note_told(
-        self, turn: int, task: object, name: str, *, others: Iterable[object], parents_of: ParentsOf
+        self,
+        entry: Entry,
+        error: BaseException,
+        task: object,
+        others: Iterable[object],
+        parents_of: ParentsOf,
     ) -> None:
-        """`others`: the job's other asyncio tasks."""
-        if not self.has_told:
-            self._untold.update(it for it in (*others, *self._callers, self._body_task) if it is not None)
-            self._is_body_thread_untold = self._is_body_thread_in_call
-        # The parent of new siblings learns of it when this task ends, but they do not.
-        new = [it for it in others if it not in self._untold]
-        self._untold.update(it for it in new if self._is_untold(it, parents_of(it)))
-        self._told_turn = min(turn, self._told_turn or turn)
-        self._note_informed(task)
+        """Note that a call raises JobCancelled. `others`: the job's other asyncio tasks."""
+        is_late = self._told_turn is not None and entry.after >= self._told_turn
+        parents = [it.task for it in parents_of(task)]
+        self.refusals.note(entry, error, task, parents, is_late=is_late, is_new=task not in self._forward)
+
+        known = (*others, *self._callers, self._body_task)
+        new = [it for it in known if it is not None and it not in self._forward]
+        self._forward.update([it for it in new if not self._caught_by_starter(it, parents_of(it))])
+        self._told_turn = min(entry.turn, self._told_turn or entry.turn)
+        self._mark_branch(task)
         if task is not None and task is not self._body_task:
-            self._told[task] = name
-        for parent in parents_of(task):
-            self._heirs.setdefault(parent.task, set()).add(parent)
+            self._told[task] = entry.name
 
-    def must_tell(self, after: int, task: object, parents: Iterable[Parent]) -> bool:
-        """`after`: the latest turn that the body had got when the call began, maybe in an earlier pass."""
-        if self._told_turn is None or after < self._told_turn:
-            return True
-        if self._is_body_thread(task):
-            return self._is_body_thread_untold
-        return self._is_untold(task, parents)
+    def _caught_by_starter(self, task: object, parents: Sequence[Parent]) -> list[BaseException]:
+        """Return the JobCancelled in whose `except` block an asyncio task was started, if that is certain."""
+        if task is None or task in self._forward or not self.has_told:
+            return []
+        for parent in parents:
+            caught = _cancellations_handled_by(parent.task)
+            if caught or parent.task in self._forward:
+                return caught
 
-    def _is_untold(self, task: object, parents: Iterable[Parent]) -> bool:
-        for each in () if task is None else (task, *(it.task for it in parents)):
-            if self._is_informed(each):
-                return False
-            if each in self._untold:
-                return True
-        # Nobody is known to wait for it. It may belong to any task that undoes its steps.
-        running = [it for it in (*self._untold, *self._informed) if not it.done()]
-        return self._body_task in running and not any(map(self._is_informed, running))
-
-    def _is_informed(self, task: Any) -> bool:
-        is_handling = any(map(_has_cancellation, handled_by(task)))
-        if is_handling:
-            self._informed.add(task)
-        return task in self._informed or any(map(self._has_learned, self._heirs.get(task, ())))
-
-    def _has_learned(self, parent: Parent) -> bool:
-        """A parent that goes on because another child has failed still has to be told. So does one that has
-        not got its child's exception.
-        """
-        child = parent.child
-        if not child.done() or child.cancelled() or getattr(child, "_log_traceback", False):
-            return False
-        if (error := child.exception()) is not None:
-            return _has_cancellation(error) and (not parent.is_watching or _has_left(error, child))
-        return parent.is_waiting and self._is_informed(child)
+        # No older task waits for this one, so each branch that may have started it has to be in such a block.
+        branches = (self._body_task, *self._callers)
+        starters = [it for it in branches if it in self._forward and it not in self._informed]
+        caught_by_each = [_cancellations_handled_by(it) for it in starters if not it.done()]
+        return [error for caught in caught_by_each for error in caught] if all(caught_by_each) else []
 
 
 def handled_by(task: Any) -> Iterator[BaseException]:
@@ -169,18 +166,5 @@ def handled_by(task: Any) -> Iterator[BaseException]:
         coroutine = coroutine.cr_await
 
 
-def _has_left(error: BaseException, task: Any) -> bool:
-    """Whether the exception of an asyncio task has been raised again outside it."""
-    outermost = error.__traceback__
-    return outermost is not None and outermost.tb_frame.f_code is not getattr(
-        task.get_coro(), "cr_code", None
-    )
-
-
-def _has_cancellation(error: BaseException) -> bool:
-    return any(isinstance(it, JobCancelled) for it in leaves_of(error))
-
-
-def is_failure(error: BaseException | None) -> bool:
-    """Whether this is an ordinary exception, and not the cancellation of the job or of a task."""
-    return isinstance(error, Exception) and not _has_cancellation(error)
+def _cancellations_handled_by(task: Any) -> list[BaseException]:
+    return [error for error in handled_by(task) if has_cancellation(error)]

@@ -1,0 +1,126 @@
+"""Finds the calls that have raised JobCancelled although they may have been refunds (rule J13).
+
+`undoing` decides which calls run. This module only decides how the job ends: a refund that was refused must
+not go unnoticed, so such a job fails and names the step. There are three signs of one:
+
+- The JobCancelled of a new branch has come out in an `except` block, where that branch has probably begun.
+- A branch has gone on from the JobCancelled of another branch outside an `except` block, as after
+  `gather(return_exceptions=True)`, and has got a second one.
+- Children that were called in the `except` block of a failure are cancelled.
+
+The last two are no signs if the body catches that JobCancelled and undoes steps.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from millpond._core.tasks.journal import Entry
+from millpond.tasks._raised import has_cancellation, is_failure, leaves_of
+
+
+class _Refusal(NamedTuple):
+    entry: Entry
+    error: BaseException
+
+
+class Refusals:
+    """The calls of one pass that have raised JobCancelled. A `task` of None stands for the calling thread."""
+
+    def __init__(self, body_task: object, body_thread: int) -> None:
+        self._body = body_task or body_thread
+        self._body_thread = body_thread
+        self._is_body_in_call = False
+        self._aware: set[object] = set()
+        """The branches that have got JobCancelled, or were waiting for a branch that got it."""
+        self._unawaited: list[Any] = []
+        """The asyncio tasks that got it while no task was waiting for them."""
+        self._of_new_branches: list[_Refusal] = []
+        self._of_children: list[_Refusal] = []
+        self._repeated: list[_Refusal] = []
+        """The refusals in branches that may have known of the cancellation already."""
+
+    def _branch(self, task: object) -> object:
+        """Return the task, the body, or None for any other thread, which may serve a pool."""
+        return task or (self._body if threading.get_ident() == self._body_thread else None)
+
+    @contextmanager
+    def calling(self, task: object) -> Iterator[None]:
+        """Surround a call. While the body is in one, it waits for no other thread."""
+        is_body = self._branch(task) == self._body
+        self._is_body_in_call |= is_body
+        try:
+            yield
+        finally:
+            if is_body:
+                self._is_body_in_call = False
+
+    def note(
+        self,
+        entry: Entry,
+        error: BaseException,
+        task: object,
+        parents: list[Any],
+        *,
+        is_late: bool,
+        is_new: bool,
+    ) -> None:
+        """`is_late`: the call began after an earlier JobCancelled. `is_new`: its branch may have, too."""
+        branch, refusal = self._branch(task), _Refusal(entry, error)
+        if is_new and branch != self._body:
+            self._of_new_branches.append(refusal)
+        if entry.kind == "jobs":
+            self._of_children.append(refusal)
+        starters = parents if is_new else []
+        if is_late and branch is not None and self._may_know(branch, *starters):
+            self._repeated.append(refusal)
+
+        self._aware.update((branch, *parents))
+        if task is None and not self._is_body_in_call:
+            self._aware.add(self._body)
+        elif task is not None and not parents:
+            self._unawaited.append(task)
+
+    def _may_know(self, *branches: object) -> bool:
+        return not self._aware.isdisjoint(branches) or any(map(_has_handed_on_error, self._unawaited))
+
+    @property
+    def may_body_know(self) -> bool:
+        """Whether a JobCancelled may have reached the body itself."""
+        return self._may_know(self._body)
+
+    def note_caught(self, caught: Iterable[BaseException]) -> None:
+        """Note that a call undoes steps in the `except` block of these exceptions."""
+        leaves = {id(leaf) for error in caught for leaf in leaves_of(error)}
+        if any(id(it.error) in leaves for it in self._repeated):
+            self._repeated.clear()
+        self._of_children = [it for it in self._of_children if id(it.error) not in leaves]
+
+    def why_in_doubt(self) -> str | None:
+        """Return why the job must not end as cancelled, if there is a reason."""
+        advice = "If it undoes another step, call it or start its branch within `with current().undoing()`"
+        for entry, error in self._of_new_branches:
+            context = error.__context__
+            if has_cancellation(context) or (is_failure(context) and entry.kind == "step"):
+                return f"the step {entry.name!r} has raised JobCancelled into an `except` block. {advice}"
+        if self._repeated:
+            return (
+                f"the step {self._repeated[0].entry.name!r} has not run, since the body had dropped the "
+                f"JobCancelled of another branch. {advice}. Otherwise raise that JobCancelled again"
+            )
+        for entry, error in self._of_children:
+            if is_failure(error.__context__):
+                return (
+                    f"the children of step {entry.name!r} were cancelled in the `except` block of a failure. "
+                    "If they undo another step, catch JobCancelled and call them again"
+                )
+        return None
+
+
+def _has_handed_on_error(task: Any) -> bool:
+    """Whether some code has got the exception of an asyncio task."""
+    has_error = getattr(task, "_exception", None) is not None
+    return has_error and not getattr(task, "_log_traceback", False)
