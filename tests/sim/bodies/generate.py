@@ -57,6 +57,17 @@ ERRORS = (
 )
 TIMEOUT_SECONDS = 5.0
 RETRY_SECONDS = (3.0, 3.0)
+CANCEL_NOTHING = (
+    "shield",
+    "wait",
+    "poll with wait",
+    "as_completed",
+    "sleep",
+    "poll with sleep",
+    "rival",
+    "look",
+)
+"""The ways in which a body finds out that a block is late, while that block goes on."""
 DROPPING = ("race", "timeout", "beside", "first_error")
 """The kinds of nodes that do not raise the exception of each branch."""
 
@@ -175,14 +186,18 @@ class _Generator:
         return self.some(one)
 
     def timeout(self, depth):
-        how = self.random.choice(["timeout", "timeout", "wait_for", "shield", "wait", "poll", "as_completed"])
+        how = self.random.choice(["timeout", "timeout", "wait_for", *CANCEL_NOTHING])
         if not self.is_calm:  # the manual says not to wait in such a block
             seconds = self.random.choice([1.0, self.seconds(6.0)])
             block = self.sequence(depth - 1, may_wait=False)
+            if how in CANCEL_NOTHING:
+                block = without_polling(block)
             if how in ("timeout", "wait_for") and self.random.random() < 0.5:
                 block += (self.node("pause", seconds=self.seconds() + 0.0025),)  # which ties with no step
             return self.node("timeout", parts=(block,), seconds=seconds, how=how)
-        how = "wait" if how == "poll" else how  # a crash changes how often a loop has to look
+        how = how.removeprefix("poll with ").replace(
+            "sleep", "rival"
+        )  # a crash changes how often a loop has to look
         steps = self.some(lambda: self.step(seconds=self.seconds(0.5)), 0)
         if self.random.random() < 0.7:
             steps += (self.step(may_fail=False, seconds=-2 * TIMEOUT_SECONDS),)
@@ -225,6 +240,17 @@ def without_pauses(nodes):
     """The manual says not to race a step against work outside steps."""
     kept = (node for node in nodes if node.kind != "pause")
     return tuple(node._replace(parts=tuple(map(without_pauses, node.parts))) for node in kept)
+
+
+def without_polling(nodes):
+    """The manual says that the sleeps of a task in the background are not stored."""
+    return tuple(
+        node._replace(
+            parts=tuple(map(without_polling, node.parts)),
+            how=node.how.replace("sleep", "wait") if node.kind == "timeout" else node.how,
+        )
+        for node in nodes
+    )
 
 
 def nodes_in(nodes):

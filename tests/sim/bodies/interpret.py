@@ -208,7 +208,7 @@ class Interpreter:
         expiries = 0
         while not await self._ends_in_time(node, block):
             expiries += 1
-            if node.how != "poll":
+            if not node.how.startswith("poll"):
                 break
         self.see(view, node.name, expiries)
         if expiries:
@@ -217,8 +217,16 @@ class Interpreter:
         view.update(await block)
 
     async def _ends_in_time(self, node, block):
-        if node.how in ("wait", "poll"):
-            return bool((await asyncio.wait([block], timeout=node.seconds))[0])
+        if node.how.endswith("wait") or node.how == "look":
+            return bool((await asyncio.wait([block], timeout=0 if node.how == "look" else node.seconds))[0])
+        if node.how.endswith("sleep"):
+            await asyncio.sleep(node.seconds)
+            return block.done()
+        if node.how == "rival":
+            rival = asyncio.create_task(asyncio.sleep(node.seconds))
+            done, _ = await asyncio.wait([block, rival], return_when=asyncio.FIRST_COMPLETED)
+            rival.cancel()
+            return block in done
         try:
             if node.how == "shield":
                 await asyncio.wait_for(asyncio.shield(block), node.seconds)

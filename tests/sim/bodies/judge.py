@@ -21,6 +21,7 @@ ENDS = "a job ends"
 NEVER_STOPS = "a body that follows the manual never stops"
 UNDONE = "a job that ends as cancelled has undone the steps of all its branches"
 DOUBTS = {
+    "has raised JobCancelled into an `except` block": "a branch that nobody awaited may have been a refund",
     "was cancelled while it undid its steps": "they cancelled their own undoing",
     "were cancelled in the `except` block of a failure": "a cancelled child may have been a refund",
 }

@@ -43,6 +43,17 @@ async def by_wait(branch, seconds):
     return bool(done)
 
 
+async def by_sleep(branch, seconds):
+    await asyncio.sleep(seconds)
+    return branch.done()
+
+
+async def by_rival(branch, seconds):
+    for ending in asyncio.as_completed([branch, asyncio.sleep(seconds, "late")]):
+        return await ending != "late"
+    raise AssertionError
+
+
 async def by_shield(branch, seconds):
     try:
         await asyncio.wait_for(asyncio.shield(branch), seconds)
@@ -102,7 +113,18 @@ async def by_late_wait(branch, seconds):
     return await by_wait(branch, seconds)
 
 
-WAYS = by_wait, by_shield, by_as_completed, by_anyio, by_manager, by_generator, by_second_waiter, by_late_wait
+WAYS = (
+    by_wait,
+    by_shield,
+    by_as_completed,
+    by_anyio,
+    by_manager,
+    by_generator,
+    by_second_waiter,
+    by_late_wait,
+    by_sleep,
+    by_rival,
+)
 
 
 @pytest.mark.parametrize("is_in_time", WAYS)

@@ -21,11 +21,11 @@ from millpond.tasks._raised import running_step
 
 REST: Final = 9
 """A search through all tasks is followed by a pause of this many times its length."""
+GROUP_EXITS: Final = {"TaskGroup.__aexit__", "TaskGroup._aexit"}
+AS_COMPLETED: Final = {"as_completed.<locals>._wait_for_one", "_AsCompletedIterator._wait_for_one"}
 _JOINS: Final = {
-    "TaskGroup.__aexit__",
-    "TaskGroup._aexit",
-    "as_completed.<locals>._wait_for_one",
-    "_AsCompletedIterator._wait_for_one",
+    *GROUP_EXITS,
+    *AS_COMPLETED,
     "Suspension._park",
     "Turns.take",
     "TaskBranch.repeat_cancellation",
@@ -82,14 +82,14 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
     busy = Busy()
     awaited = {future for task in branches for future in awaited_by(task)}
     for task in branches:
-        frames = _frames_of(task)
+        frames = frames_of(task)
         places = {frame.f_code.co_qualname for frame in frames}
         waiter = getattr(task, "_fut_waiter", None)
         is_blocked = waiter is not None and not waiter.done()
         if is_blocked and (places & _JOINS or all(it.done() or it in branches for it in awaited_by(task))):
             continue
 
-        own = [frame for frame in frames if _is_of_program(frame, package)]
+        own = [frame for frame in frames if is_of_program(frame, package)]
         name = f"{own[0].f_code.co_qualname} (line {own[0].f_lineno})" if own else task.get_name()
         busy = busy._replace(any=name)
         if not (is_blocked and places & _LOCKS):
@@ -99,14 +99,20 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
     return busy
 
 
-def _is_of_program(frame: FrameType, package: str) -> bool:
-    module = str(frame.f_globals.get("__name__")).partition(".")[0]
+def package_of(frame: FrameType) -> str:
+    """Return the first part of the name of a frame's module."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def is_of_program(frame: FrameType, package: str) -> bool:
+    """Whether a frame runs the program's own code, and not that of a library."""
+    module = package_of(frame)
     return module == package or not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
 
 
 def is_at_lock(task: asyncio.Task[Any]) -> bool:
     """Whether a task waits at a lock or a queue, as an idle member of a pool does."""
-    return any(frame.f_code.co_qualname in _LOCKS for frame in _frames_of(task))
+    return any(frame.f_code.co_qualname in _LOCKS for frame in frames_of(task))
 
 
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:
@@ -140,7 +146,8 @@ def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
     return found
 
 
-def _frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
+def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
+    """Return the frames of the coroutines in which a task waits, from the outermost."""
     frames = list[FrameType]()
     inner: object = task.get_coro()
     while (frame := getattr(inner, "cr_frame", None)) is not None:
@@ -152,7 +159,7 @@ def _frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
 def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
     """Yield the futures behind the `gather`, `wait` or `wait_for` at which a task is."""
     left = [getattr(task, "_fut_waiter", None)]
-    for frame in _frames_of(task)[-1:]:
+    for frame in frames_of(task)[-1:]:
         if frame.f_globals.get("__name__") == "asyncio.tasks":
             given = frame.f_locals
             left = {"_wait": list(given.get("fs", ())), "wait_for": [given.get("fut")]}.get(
@@ -200,7 +207,7 @@ def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], objec
             else:
                 futures += [it for it in _ended_by(callback) if it not in futures]
     if (group := _scope_of_anyio_group(task)) is not None:
-        is_exiting = any(it.f_code.co_qualname == "TaskGroup.__aexit__" for it in _frames_of(group.host))
+        is_exiting = any(it.f_code.co_qualname == "TaskGroup.__aexit__" for it in frames_of(group.host))
         found.setdefault(group.host, None if is_exiting else group.scope)
     return found
 

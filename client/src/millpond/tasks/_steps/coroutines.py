@@ -194,10 +194,15 @@ class TaskBranch:
 
     # --- turns and waits --------------------------------------------------------------------------------
 
+    def _needs_no_queue(self, *, overlaps: bool) -> bool:
+        """In no pass does a branch end at once, since the body can see that with `timeout=0`."""
+        is_body = self.task is self._stepper.surroundings.body_task
+        return is_body and not overlaps and self._on_loop.turns.is_free
+
     @asynccontextmanager
     async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:
         turns = self._on_loop.turns
-        if not overlaps and turns.is_free and self._stepper.order.next == turn:
+        if self._needs_no_queue(overlaps=overlaps) and self._stepper.order.next == turn:
             yield turn
             return
         await turns.take(turn)
@@ -209,7 +214,7 @@ class TaskBranch:
     @asynccontextmanager
     async def new_turn(self, at_ms: int, *, overlaps: bool) -> AsyncIterator[int]:
         turns, order = self._on_loop.turns, self._stepper.order
-        if not overlaps and turns.is_free and order.next is None:
+        if self._needs_no_queue(overlaps=overlaps) and order.next is None:
             yield order.claim_next()
             return
         turn = await turns.take(at_ms, is_new=True)

@@ -5,6 +5,8 @@ A later pass gets outcomes at once, so such a timeout would not expire again by 
 - The timeout does not cancel the step, as that of `asyncio.wait`, or one around `asyncio.shield`.
 - The step has used up most of the time, and the timeout cancels an `await` that follows the step.
 
+A plain sleep that races a step counts as a timeout of the first kind.
+
 An expiry is stored with the next new call, since only then can anything follow from it. A later pass gives
 it its place among the outcomes, if the timeout is still there to expire. If it is not, the job stops unless
 the body takes the stored path all the same.
@@ -14,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -28,6 +30,7 @@ from millpond._core.tasks.journal import Entry, Expiry
 from millpond.tasks._steps import timers
 from millpond.tasks._steps.branches import has_unseen_error
 from millpond.tasks._steps.order import rank_of
+from millpond.tasks._steps.sleeps import Sleeps
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.timers import Timer
 from millpond.tasks._steps.turns import POLL_SECONDS, StartHelper, Turns, let_others_run, loop_time
@@ -74,6 +77,7 @@ class Expiries:
     def __init__(self, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
         self._stepper = stepper
         self._body_task = stepper.surroundings.body_task
+        self._sleeps = Sleeps(self._body_task, stepper.surroundings.package)
         self._turns = turns
         self._start = start
         self._loop = asyncio.get_running_loop()
@@ -112,6 +116,7 @@ class Expiries:
         is_branch = task is not self._body_task
         self._look_at_due()
         self._calls[step] = task
+        self._sleeps.note_call(task)
         self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
         self._search_soon(step)
         if is_branch and self._searcher is None:
@@ -121,6 +126,8 @@ class Expiries:
         finally:
             if is_branch:
                 self._watch(step, timers.above(task, self._body_task))
+            if step in self._stepper.rules.journal.expiries and step in self._calls:
+                self._watch_sleeps([step])
             self._calls.pop(step, None)  # a body may have used the name twice
             self._note_change()
 
@@ -147,6 +154,7 @@ class Expiries:
                     await let_others_run()
                 for step, task in self._calls.items():
                     self._watch(step, timers.above(task, self._body_task))
+                self._watch_sleeps(self._calls)
                 await asyncio.sleep(REST_SECONDS * len(self._calls) * len(_searchers))
 
                 with suppress(TimeoutError):
@@ -156,6 +164,17 @@ class Expiries:
         finally:
             _searchers.discard(self)
             self._searcher = None
+
+    def _watch_sleeps(self, steps: Iterable[str]) -> None:
+        """Watch the body's sleeps as timeouts around the first of these calls that they race."""
+        if not (found := self._sleeps.running()):
+            return
+        raced = (step for step in steps if self._sleeps.can_outrun(self._calls[step]))
+        if (step := next(raced, None)) is not None:
+            self._watch(step, found)
+            for name, sleep in found.items():
+                if (watched := self._watched.get(sleep)) is not None:
+                    watched.names[step] = name  # which changes when another sleep ends
 
     def _watch(self, step: str, found: timers.Named) -> None:
         for name, timer in found.items():
@@ -316,6 +335,7 @@ class Expiries:
         while not (self._stepper.has_ended or (step, expiry.timer) in self._missed):
             if (task := self._calls.get(step)) is not None:
                 self._watch(step, timers.above(task, self._body_task))
+                self._watch_sleeps([step])
             self._look_at_due()
             watched = self._by_name.get((step, expiry.timer))
             if watched is not None and self._can_stand_for_expiry(watched):

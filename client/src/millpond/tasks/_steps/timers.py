@@ -20,7 +20,7 @@ from millpond.tasks._steps.branches import anyio_scopes_of, waiters_of
 
 Task = asyncio.Task[Any]
 
-_CALL_OF_STEP: Final = "StepCall.outcome"
+CALL_OF_STEP: Final = "StepCall.outcome"
 """The timeouts within this coroutine are those of the step's function."""
 _AS_COMPLETED: Final = getattr(asyncio.tasks, "_AsCompletedIterator", None)
 _WANTED: Final = frozenset({asyncio.Timeout, asyncio.TaskGroup, GeneratorType, _AS_COMPLETED})
@@ -211,7 +211,7 @@ def _coroutines_of(task: Task) -> list[_Coroutine]:
             inner = itself.ag_await
         if not frame.f_globals.get("__name__", "").startswith("millpond."):
             found.append(_Coroutine(itself, frame))
-        elif frame.f_code.co_qualname == _CALL_OF_STEP:
+        elif frame.f_code.co_qualname == CALL_OF_STEP:
             break
     return found
 
@@ -276,16 +276,27 @@ def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:
             yield _Wait(future, task, handle.when(), frame.f_locals.get("fut"))
 
 
-def _timer_of_as_completed(task: Task, held: Any) -> Timer | None:
-    """`as_completed` returns an iterator since Python 3.13, and a generator before."""
-    if type(held) is GeneratorType and held.gi_code is asyncio.as_completed.__code__ and held.gi_frame:
-        variables = held.gi_frame.f_locals
-        handle, unfinished, on_timeout = map(variables.get, ("timeout_handle", "todo", "_on_timeout"))
-    elif type(held) is _AS_COMPLETED:
-        names = "_timeout_handle", "_todo", "_handle_timeout"
-        handle, unfinished, on_timeout = (getattr(held, name, None) for name in names)
-    else:
-        return None
+def _timer_of_as_completed(task: Task, held: object) -> Timer | None:
+    handle, unfinished, on_timeout = _parts_of_as_completed(held)
     if handle is None or unfinished is None or on_timeout is None:
         return None
     return _AsCompleted(id(handle), task, handle, unfinished, on_timeout)
+
+
+def unfinished_in_as_completed(task: Task) -> Iterator[object]:
+    """Yield the futures for which the `as_completed` loops of a task still wait."""
+    for coroutine in _coroutines_of(task):
+        for held in _held_by(coroutine.itself):
+            _, unfinished, _ = _parts_of_as_completed(held)
+            yield from unfinished or ()
+
+
+def _parts_of_as_completed(held: Any) -> tuple[Any, ...]:
+    """Return its timer, its unfinished futures, and what the timer calls. It is an iterator since Python
+    3.13, and a generator before.
+    """
+    if type(held) is GeneratorType and held.gi_code is asyncio.as_completed.__code__ and held.gi_frame:
+        return tuple(map(held.gi_frame.f_locals.get, ("timeout_handle", "todo", "_on_timeout")))
+    if type(held) is _AS_COMPLETED:
+        return tuple(getattr(held, name, None) for name in ("_timeout_handle", "_todo", "_handle_timeout"))
+    return None, None, None
