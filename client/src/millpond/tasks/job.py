@@ -122,8 +122,10 @@ class Job(Generic[R]):
         """Cancel the job, and return the state that resulted.
 
         That is `cancelled`, or the final state that the job already had. It is `running` if the body has not
-        stopped within two seconds; the job is then cancelled when it does. A job with `graceful_cancel` that
-        has begun stays unfinished until it has undone its steps, unless `force` is given.
+        stopped within two seconds; the job is then cancelled when it does.
+
+        A job with `graceful_cancel` that has begun can be in any unfinished state until it has undone its
+        steps, unless `force` is given. It ends as `done` if its last step was running already.
         """
         return self._app.session.call(self._cancelling(force))
 
