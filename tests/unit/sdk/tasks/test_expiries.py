@@ -43,17 +43,6 @@ async def by_wait(branch, seconds):
     return bool(done)
 
 
-async def by_sleep(branch, seconds):
-    await asyncio.sleep(seconds)
-    return branch.done()
-
-
-async def by_rival(branch, seconds):
-    for ending in asyncio.as_completed([branch, asyncio.sleep(seconds, "late")]):
-        return await ending != "late"
-    raise AssertionError
-
-
 async def by_shield(branch, seconds):
     try:
         await asyncio.wait_for(asyncio.shield(branch), seconds)
@@ -113,18 +102,7 @@ async def by_late_wait(branch, seconds):
     return await by_wait(branch, seconds)
 
 
-WAYS = (
-    by_wait,
-    by_shield,
-    by_as_completed,
-    by_anyio,
-    by_manager,
-    by_generator,
-    by_second_waiter,
-    by_late_wait,
-    by_sleep,
-    by_rival,
-)
+WAYS = by_wait, by_shield, by_as_completed, by_anyio, by_manager, by_generator, by_second_waiter, by_late_wait
 
 
 @pytest.mark.parametrize("is_in_time", WAYS)
@@ -239,3 +217,70 @@ def test_a_timeout_that_the_body_has_not_caught_does_not_fail_the_next_attempt(a
     with closing(VirtualLoop()) as loop:
         loop.run_until_complete(order.enqueue().aresult())
     assert ran == [1]
+
+
+async def after(seconds, word):
+    return await asyncio.sleep(seconds, word)
+
+
+async def race_with_sleeps(branch):
+    rivals = [branch, after(0.3, "slow"), after(1.5, "late"), after(2.5, "lost")]
+    return [await ending for ending in asyncio.as_completed(rivals)]
+
+
+async def poll(branch):
+    looks = 0
+    while not branch.done():
+        await asyncio.sleep(0.3)
+        looks += 1
+    return looks
+
+
+async def poll_until_late(branch):
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0.7):
+            return await poll(branch)
+    return "late", await branch
+
+
+async def look_at_once(branch):
+    return bool((await asyncio.wait([branch], timeout=0))[0]), await branch
+
+
+@pytest.mark.parametrize(
+    ("way", "expected"),
+    [
+        (race_with_sleeps, ["slow", "answer", "late", "lost"]),
+        (poll, 4),
+        (poll_until_late, ("late", "answer")),
+        (look_at_once, (False, "answer")),
+    ],
+)
+def test_a_sleep_that_races_a_step_ends_at_the_same_place_in_each_pass(app, way, expected):
+    seen = []
+
+    @app.task
+    async def body() -> None:
+        seen.append(await way(asyncio.create_task(current().astep("ask", after, 1, "answer"))))
+        for number in range(6):
+            await current().asleep(f"pass {number}", 60)
+
+    finish(body.enqueue())
+    assert seen == [expected] * 7
+
+
+def test_a_deploy_may_remove_a_pause_that_decides_nothing_and_add_a_step(app):
+    passes = []
+
+    @app.task
+    async def body() -> None:
+        passes.append(is_first := not passes)
+        branches = []
+        for number in range(3):
+            branches.append(asyncio.create_task(current().astep(f"{number}", after, 1, "answer")))
+            await (asyncio.sleep(0.2) if is_first else current().astep(f"new {number}", int))
+        await asyncio.gather(*branches)
+        await current().asleep("deploy", 60)
+
+    finish(body.enqueue())
+    assert len(passes) == 2

@@ -1015,3 +1015,41 @@ def test_a_refund_in_a_child_is_not_cancelled_in_silence(app, millpond_tasks):
             current().call("refund", refund.later())
 
     assert cancelled_while_waiting(order, millpond_tasks) == "failed"
+
+
+def test_a_branch_does_not_go_forward_because_the_body_awaits_it_in_an_except_block(app):
+    events = []
+
+    @app.task(graceful_cancel=True, retries=0)
+    async def order() -> None:
+        job, has_failed = current(), asyncio.Event()
+
+        async def branch() -> None:
+            await has_failed.wait()
+            await job.astep("charge", cancel_own_job, app)
+            await job.astep("ship", events.append, "ship")
+
+        shipping = asyncio.create_task(branch())
+        try:
+            await job.astep("mail", int, "no number")
+        except ValueError:
+            has_failed.set()
+            await shipping
+
+    with pytest.raises(JobFailed, match="is cancelled"):
+        order.enqueue().result()
+    assert events == []
+
+
+def test_a_refund_in_a_thread_whose_error_the_body_drops_is_not_skipped_in_silence(app):
+    @app.task(graceful_cancel=True, retries=0)
+    async def order() -> None:
+        job = current()
+        await job.astep("charge", cancel_own_job, app)
+        try:
+            await asyncio.gather(job.astep("ship", int))
+        except JobCancelled:
+            await asyncio.gather(asyncio.to_thread(job.step, "refund", int), return_exceptions=True)
+
+    with pytest.raises(JobFailed, match="'refund' has raised JobCancelled in a thread"):
+        order.enqueue().result()

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -25,10 +25,10 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised, result_of
 from millpond._core.typed_json import Json
 from millpond._runner.variables import free_variables
-from millpond.tasks._raised import JobCancelled, RunningStep, Snooze, is_failure
+from millpond.tasks._raised import JobCancelled, RunningStep, Snooze, has_cancellation
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
-from millpond.tasks._steps.undoing import Parent, handled_by
+from millpond.tasks._steps.undoing import Parent
 from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
 from millpond.wire.errors import RecordTooLarge
 
@@ -76,9 +76,7 @@ class Branch(Protocol):
         """Return the job's other asyncio tasks."""
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
-        """Return those that wait for this task or the given one, the nearest first. Only a job with
-        `graceful_cancel` needs them.
-        """
+        """Return those that wait for this task or the given one, the nearest first."""
 
     def offset_ms(self) -> int:
         """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
@@ -167,11 +165,7 @@ class StepCall:
         `check` compares the call with the loaded journal.
         """
         stepper, branch = self.stepper, self.branch
-        with (
-            stepper.activity.calling(),
-            stepper.undoing.calling(branch.task, branch.parents(), self._handled),
-            branch.watching_timeouts(self.name),
-        ):
+        with stepper.activity.calling(), self._noting_branch(), branch.watching_timeouts(self.name):
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
                 await branch.ask(self._rules.load)
@@ -187,6 +181,11 @@ class StepCall:
             finally:
                 stepper.order.skip(self._turn)
                 self._rules.waits.pop(self.name, None)
+
+    def _noting_branch(self) -> AbstractContextManager[None]:
+        if not self.stepper.may_undo:
+            return nullcontext()
+        return self.stepper.undoing.calling(self.branch.task, self.branch.parents(), self._handled)
 
     # --- outcomes of earlier passes ---------------------------------------------------------------------
 
@@ -303,16 +302,7 @@ class StepCall:
     def _must_raise_job_cancelled(self) -> bool:
         undoing = self.stepper.undoing
         is_job_cancelled = self._rules.is_undoing or undoing.has_told
-        if not is_job_cancelled or undoing.undoes(self._handled):
-            return False
-        may_be_refund = self._kind == "step" and self._follows_failure
-        return not may_be_refund
-
-    @property
-    def _follows_failure(self) -> bool:
-        """Whether the call is in an `except` block, also that of a task which waits for its own."""
-        above = (error for it in self.branch.parents() if it.is_waiting for error in handled_by(it.task))
-        return any(is_failure(error) for error in (self._handled, *above))
+        return is_job_cancelled and undoing.must_refuse(self._kind, self._handled)
 
     async def _raise_job_cancelled(self) -> Outcome:
         # Any branch may end the body, which then undoes the work of the other branches' children too.
@@ -330,7 +320,8 @@ class StepCall:
         undoing = self.stepper.undoing
         was_refused = known is not None and _is_repeated(known)
         is_cancelled = self._rules.is_undoing or undoing.has_told or was_refused
-        if not is_cancelled or (undoing.has_told and undoing.undoes(self._handled)):
+        is_undoing = undoing.has_told and (undoing.undoes or has_cancellation(self._handled))
+        if not is_cancelled or is_undoing:
             return None
         return await self.outcome(lambda _: self._raise_job_cancelled())
 

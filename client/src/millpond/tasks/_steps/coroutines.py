@@ -105,8 +105,6 @@ class TaskBranch:
         return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
-        if not (self._stepper.surroundings.is_graceful or self._stepper.rules.is_undoing):
-            return ()
         waiters = branches.waiters_of(task or self.task, self._stepper.surroundings.body_task)
         return [Parent(it.task, is_waiting=it.group is None) for it in waiters]
 

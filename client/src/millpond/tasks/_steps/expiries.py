@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -30,7 +30,7 @@ from millpond._core.tasks.journal import Entry, Expiry
 from millpond.tasks._steps import timers
 from millpond.tasks._steps.branches import has_unseen_error
 from millpond.tasks._steps.order import rank_of
-from millpond.tasks._steps.sleeps import Sleeps
+from millpond.tasks._steps.sleeps import PREFIX, Sleeps
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.timers import Timer
 from millpond.tasks._steps.turns import POLL_SECONDS, StartHelper, Turns, let_others_run, loop_time
@@ -83,6 +83,8 @@ class Expiries:
         self._loop = asyncio.get_running_loop()
         self._calls: dict[str, asyncio.Task[Any]] = {}
         """The calls that are under way, by the names of their steps."""
+        self._raced: dict[str, None] = {}
+        """Those of them that a sleep can outrun."""
         self._unsearched: list[str] = []
         self._changed_at = loop_time()
         """When a call has last ended, or a timeout has last expired."""
@@ -93,6 +95,8 @@ class Expiries:
         """The latest timeout with each name, for the steps that have stored expiries."""
         self._missed: set[tuple[str, str]] = set()
         """The names of the timeouts for which a repeat has waited in vain."""
+        self._missed_sleeps: set[str] = set()
+        """Those of them that are sleeps. The repeats beside other steps do not wait for them again."""
         self._expired_early: set[int] = set()
         """The numbers of the entries whose first timeout was made to expire together with an earlier one."""
         self._expired_at = -math.inf
@@ -116,7 +120,8 @@ class Expiries:
         is_branch = task is not self._body_task
         self._look_at_due()
         self._calls[step] = task
-        self._sleeps.note_call(task)
+        if self._sleeps.note_call(task):
+            self._raced[step] = None
         self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
         self._search_soon(step)
         if is_branch and self._searcher is None:
@@ -126,8 +131,9 @@ class Expiries:
         finally:
             if is_branch:
                 self._watch(step, timers.above(task, self._body_task))
-            if step in self._stepper.rules.journal.expiries and step in self._calls:
-                self._watch_sleeps([step])
+            if step in self._stepper.rules.journal.expiries:
+                self._watch_sleeps(step)
+            self._raced.pop(step, None)
             self._calls.pop(step, None)  # a body may have used the name twice
             self._note_change()
 
@@ -154,7 +160,8 @@ class Expiries:
                     await let_others_run()
                 for step, task in self._calls.items():
                     self._watch(step, timers.above(task, self._body_task))
-                self._watch_sleeps(self._calls)
+                if self._raced:
+                    self._watch_sleeps(next(iter(self._raced)))
                 await asyncio.sleep(REST_SECONDS * len(self._calls) * len(_searchers))
 
                 with suppress(TimeoutError):
@@ -165,16 +172,14 @@ class Expiries:
             _searchers.discard(self)
             self._searcher = None
 
-    def _watch_sleeps(self, steps: Iterable[str]) -> None:
-        """Watch the body's sleeps as timeouts around the first of these calls that they race."""
-        if not (found := self._sleeps.running()):
-            return
-        raced = (step for step in steps if self._sleeps.can_outrun(self._calls[step]))
-        if (step := next(raced, None)) is not None:
-            self._watch(step, found)
-            for name, sleep in found.items():
-                if (watched := self._watched.get(sleep)) is not None:
-                    watched.names[step] = name  # which changes when another sleep ends
+    def _watch_sleeps(self, step: str) -> None:
+        """Watch the sleeps that count as timeouts around this step."""
+        found = self._sleeps.running()
+        self._watch(step, found)
+        for name, timer in found.items():
+            watched = self._watched.get(timer)
+            if watched is not None and watched.names[step].startswith(PREFIX):
+                watched.names[step] = name  # which changes when another sleep ends
 
     def _watch(self, step: str, found: timers.Named) -> None:
         for name, timer in found.items():
@@ -335,13 +340,16 @@ class Expiries:
         while not (self._stepper.has_ended or (step, expiry.timer) in self._missed):
             if (task := self._calls.get(step)) is not None:
                 self._watch(step, timers.above(task, self._body_task))
-                self._watch_sleeps([step])
+                self._watch_sleeps(step)
             self._look_at_due()
             watched = self._by_name.get((step, expiry.timer))
             if watched is not None and self._can_stand_for_expiry(watched):
                 return watched
-            if task is None or loop_time() >= until:
+            is_gone = expiry.timer in self._missed_sleeps
+            if task is None or loop_time() >= until or is_gone:
                 self._missed.add((step, expiry.timer))
+                if task is not None and expiry.timer.startswith(PREFIX):
+                    self._missed_sleeps.add(expiry.timer)
             else:
                 await asyncio.sleep(POLL_SECONDS)
         return None

@@ -4,9 +4,10 @@
 not go unnoticed, so such a job fails and names the step. There are three signs of one:
 
 - The JobCancelled of a new branch has come out in an `except` block, where that branch has probably begun.
+  So has a new thread, if the body was undoing steps at its first call.
 - A branch has gone on from the JobCancelled of another branch outside an `except` block, as after
   `gather(return_exceptions=True)`, and has got a second one.
-- Children that were called in the `except` block of a failure are cancelled.
+- The `except` block of a failure is cut off at a wait or at its children.
 
 The last two are no signs if the body catches that JobCancelled and undoes steps.
 """
@@ -19,7 +20,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from millpond._core.tasks.journal import Entry
-from millpond.tasks._raised import has_cancellation, is_failure, leaves_of
+from millpond.tasks._raised import SignalTimeout, has_cancellation, is_failure, leaves_of
 
 
 class _Refusal(NamedTuple):
@@ -39,7 +40,10 @@ class Refusals:
         self._unawaited: list[Any] = []
         """The asyncio tasks that got it while no task was waiting for them."""
         self._of_new_branches: list[_Refusal] = []
-        self._of_children: list[_Refusal] = []
+        self._of_waits: list[_Refusal] = []
+        self._new_threads: set[int] = set()
+        """The threads whose latest calls may be refunds."""
+        self._of_new_threads: list[_Refusal] = []
         self._repeated: list[_Refusal] = []
         """The refusals in branches that may have known of the cancellation already."""
 
@@ -48,10 +52,13 @@ class Refusals:
         return task or (self._body if threading.get_ident() == self._body_thread else None)
 
     @contextmanager
-    def calling(self, task: object) -> Iterator[None]:
+    def calling(self, task: object, *, may_be_refund: bool) -> Iterator[None]:
         """Surround a call. While the body is in one, it waits for no other thread."""
         is_body = self._branch(task) == self._body
         self._is_body_in_call |= is_body
+        self._new_threads.discard(threading.get_ident())
+        if may_be_refund and not is_body:
+            self._new_threads.add(threading.get_ident())
         try:
             yield
         finally:
@@ -72,8 +79,10 @@ class Refusals:
         branch, refusal = self._branch(task), _Refusal(entry, error)
         if is_new and branch != self._body:
             self._of_new_branches.append(refusal)
-        if entry.kind == "jobs":
-            self._of_children.append(refusal)
+        if threading.get_ident() in self._new_threads:
+            self._of_new_threads.append(refusal)
+        if entry.kind != "step":
+            self._of_waits.append(refusal)
         starters = parents if is_new else []
         if is_late and branch is not None and self._may_know(branch, *starters):
             self._repeated.append(refusal)
@@ -97,25 +106,29 @@ class Refusals:
         leaves = {id(leaf) for error in caught for leaf in leaves_of(error)}
         if any(id(it.error) in leaves for it in self._repeated):
             self._repeated.clear()
-        self._of_children = [it for it in self._of_children if id(it.error) not in leaves]
+        self._of_waits = [it for it in self._of_waits if id(it.error) not in leaves]
 
     def why_in_doubt(self) -> str | None:
         """Return why the job must not end as cancelled, if there is a reason."""
-        advice = "If it undoes another step, call it or start its branch within `with current().undoing()`"
+        advice = "If it undoes another step, put its call into `with current().undoing()`"
         for entry, error in self._of_new_branches:
             context = error.__context__
             if has_cancellation(context) or (is_failure(context) and entry.kind == "step"):
                 return f"the step {entry.name!r} has raised JobCancelled into an `except` block. {advice}"
+        if self._of_new_threads:
+            name = self._of_new_threads[0].entry.name
+            return f"the step {name!r} has raised JobCancelled in a thread that may undo steps. {advice}"
         if self._repeated:
             return (
                 f"the step {self._repeated[0].entry.name!r} has not run, since the body had dropped the "
                 f"JobCancelled of another branch. {advice}. Otherwise raise that JobCancelled again"
             )
-        for entry, error in self._of_children:
-            if is_failure(error.__context__):
+        for entry, error in self._of_waits:
+            is_reminder = entry.kind != "jobs" and isinstance(error.__context__, SignalTimeout)
+            if is_failure(error.__context__) and not is_reminder:
                 return (
-                    f"the children of step {entry.name!r} were cancelled in the `except` block of a failure. "
-                    "If they undo another step, catch JobCancelled and call them again"
+                    f"the step {entry.name!r} was cancelled in the `except` block of a failure. "
+                    "If that block undoes another step, catch JobCancelled there and go on"
                 )
         return None
 

@@ -39,6 +39,8 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
 
 
 def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
+    if call.stepper.may_undo and not isinstance(error, JobCancelled):
+        call.stepper.undoing.note_failure(call.branch.others(), call.branch.parents)
     call.stepper.failures.note(entry, error, call.branch.task)
     raise error
 

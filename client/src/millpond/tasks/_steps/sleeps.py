@@ -2,8 +2,8 @@
 
 A body can wait for the first of a step and an `asyncio.sleep`, or sleep and then ask `Task.done()`. A later
 pass gets the step's outcome at once, so `expiries` has to end those sleeps before that, as it does timeouts.
-A sleep counts if its task calls steps or is the body's, or if such a task has waited for it. So that of a
-heartbeat in the background does not.
+A sleep counts if its task is a rival in `asyncio.wait` or `as_completed`, or if its code calls `done`.
+Other sleeps, such as those of a rate limiter, decide nothing, and a later pass may well do without them.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ from millpond.tasks._steps.branches import (
     package_of,
     waiters_of,
 )
-from millpond.tasks._steps.timers import CALL_OF_STEP, Named, Task, unfinished_in_as_completed
+from millpond.tasks._steps.timers import CALL_OF_STEP, Named, Task, around, unfinished_in_as_completed
 
+PREFIX: Final = "sleep/"
+"""How the name of each sleep begins."""
 _RACES: Final = {"_wait", *AS_COMPLETED}
 """Where a task may go on as soon as one of several others has ended."""
 
@@ -66,51 +68,67 @@ class Sleeps:
         if isinstance(body_task, asyncio.Task) and body_task.get_loop() is asyncio.get_running_loop():
             self._branches.add(body_task)
 
-    def note_call(self, task: Task) -> None:
-        """Note that this task calls a step."""
-        if task not in self._branches:
-            self._branches.update([task, *(it.task for it in waiters_of(task, self._body_task))])
-
-    def can_outrun(self, task: Task) -> bool:
-        """Whether the body can go on before this task has ended, and so can see how long the task takes."""
+    def note_call(self, task: Task) -> bool:
+        """Note that this task calls a step. Returns whether the body can go on before that call has ended,
+        and so can see how long it takes.
+        """
         waiters = waiters_of(task, self._body_task)
-        is_awaited_by_body = self._body_task in (task, *(it.task for it in waiters))
+        branches = [task, *(it.task for it in waiters)]
+        self._branches.update(branches)
+        is_awaited_by_body = self._body_task in branches
         return not is_awaited_by_body or any(it.group is not None or _is_in_race(it.task) for it in waiters)
 
     def running(self) -> Named:
-        """Return the sleeps under way. A name has the function that has called the sleep, and the place of
-        its task among those in that function.
+        """Return the sleeps that count. A name has the function that has called the sleep, its seconds, and
+        the place of its task among those with the same two. The timeouts around a loop that polls count too.
         """
         found: Named = {}
         counts = Counter[str]()
-        for task, frames in sorted(self._sleepers(), key=lambda it: _number_of(it[0])):
+        for task, frames in sorted(self._sleepers().items(), key=lambda it: _number_of(it[0])):
             callers = [it for it in frames if package_of(it) not in ("asyncio", "anyio")]
             if callers and not is_of_program(callers[-1], self._package):
                 continue
             variables = frames[-1].f_locals
             if (handle := variables.get("h")) is not None:  # a sleep of no time has none
                 function = callers[-1].f_code.co_qualname if callers else ""
-                counts[function] += 1
+                name = f"{PREFIX}{function}/{variables['delay']}"
+                counts[name] += 1
                 sleep = _Sleep(variables["future"], task, handle.when(), variables["result"])
-                found[f"sleep/{function}/{counts[function]}"] = sleep
+                found[f"{name}/{counts[name]}"] = sleep
+                timeouts = around(task, self._body_task) if _polls(frames) else {}
+                found |= {f"{name}/{counts[name]}/{its_name}": it for its_name, it in timeouts.items()}
         return found
 
-    def _sleepers(self) -> Iterator[tuple[Task, list[FrameType]]]:
-        """Yield the branches that sleep outside steps. The tasks that a branch waits for become branches."""
-        tasks = list(self._branches)
-        for task in tasks:  # which grows meanwhile
+    def _sleepers(self) -> dict[Task, list[FrameType]]:
+        """Return the tasks whose sleeps count, with their frames. It looks at the branches, and at all tasks
+        that those wait for.
+        """
+        found: dict[Task, list[FrameType]] = {}
+        left = [(task, False) for task in self._branches if not task.done()]
+        seen = set(left)
+        while left:
+            task, is_rival = left.pop()
             frames = frames_of(task)
-            if task.done():
-                self._branches.discard(task)
-            if not frames or any(frame.f_code.co_qualname == CALL_OF_STEP for frame in frames):
+            places = {frame.f_code.co_qualname for frame in frames}
+            if not frames or CALL_OF_STEP in places:
                 continue
             if frames[-1].f_code is asyncio.sleep.__code__:
-                yield task, frames
+                if is_rival or _polls(frames):
+                    found[task] = frames
                 continue
-            for awaited in _awaited_by(task, frames):
-                if isinstance(awaited, asyncio.Task) and not awaited.done() and awaited not in self._branches:
-                    self._branches.add(awaited)
-                    tasks.append(awaited)
+            awaited = [
+                it for it in _awaited_by(task, frames) if isinstance(it, asyncio.Task) and not it.done()
+            ]
+            self._branches.update(awaited)
+            below = {(it, is_rival or bool(places & _RACES)) for it in awaited} - seen
+            seen |= below
+            left += below
+        return found
+
+
+def _polls(frames: list[FrameType]) -> bool:
+    """Whether the code that has called a sleep calls `done` somewhere."""
+    return any("done" in frame.f_code.co_names for frame in frames[:-1])
 
 
 def _is_in_race(task: Task) -> bool:

@@ -125,6 +125,11 @@ class Stepper:
             self._order = self._order or Order(self.rules.journal)
             return self._order
 
+    @property
+    def may_undo(self) -> bool:
+        """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
+        return self.surroundings.is_graceful or self.rules.is_undoing or self.undoing.has_told
+
     def now_ms(self) -> int:
         """Return the time by which waits go."""
         return self.session.now_ms() + self.rules.skew_ms

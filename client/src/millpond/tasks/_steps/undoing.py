@@ -6,6 +6,8 @@ Every call raises it, unless the call *undoes* steps. A call does that
 - in an `except` block for JobCancelled, also in an asyncio task that was started there,
 - in a branch whose own call has raised JobCancelled before, and in the branches that it starts afterwards.
 
+The function of a step runs in the `except` block of any failure too, since it may be a refund already.
+
 A branch that is not known to undo steps never goes forward. If one of its refused calls may have been a
 refund all the same, `Refusals` says so, and the job fails instead of ending as cancelled.
 """
@@ -13,18 +15,24 @@ refund all the same, `Refusals` says so, and the job fails instead of ending as 
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
-from millpond._core.tasks.journal import Entry
-from millpond.tasks._raised import has_cancellation, running_job
+from millpond._core.tasks.journal import Entry, Kind
+from millpond.tasks._raised import has_cancellation, is_failure, running_job
 from millpond.tasks._steps.refusals import Refusals
 
 _undoing_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing", default=None)
 """The mark of the pass whose steps this context undoes. New tasks and copied contexts inherit it."""
+_fallback_pass: Final[ContextVar[object]] = ContextVar("millpond_fallback", default=None)
+"""The same for an asyncio task that was started in the `except` block of a failure."""
+_calling_pass: Final[ContextVar[object]] = ContextVar("millpond_calling", default=None)
+"""The same for a thread that has made a call."""
 
 
 class Parent(NamedTuple):
@@ -41,8 +49,9 @@ ParentsOf = Callable[[Any], Sequence[Parent]]
 class Undoing:
     """Which branches of one pass undo steps. A `task` of None stands for the calling thread."""
 
-    def __init__(self, body_task: object, body_thread: int) -> None:
+    def __init__(self, body_task: Any, body_thread: int) -> None:
         self._body_task = body_task
+        self._body_thread = body_thread
         self._mark = object()
         self.refusals = Refusals(body_task, body_thread)
         self._told_turn: int | None = None
@@ -50,7 +59,10 @@ class Undoing:
         self._callers = WeakSet[Any]()
         """The asyncio tasks beside the body's own that have made a call, or have waited for one that has."""
         self._forward = WeakSet[Any]()
-        """The asyncio tasks that were not started in order to undo steps."""
+        """The asyncio tasks that are known not to have been started in an `except` block."""
+        self._starters: list[Any] = [] if body_task is None else [body_task]
+        """The branches that were running when a call last raised an exception."""
+        self._open_blocks = 0
         self._informed = WeakSet[Any]()
         """The asyncio tasks whose contexts have the mark for good."""
         self._told: dict[Any, str] = {}
@@ -80,9 +92,11 @@ class Undoing:
     def block(self) -> Iterator[None]:
         """Let the calls within undo steps."""
         token = _undoing_pass.set(self._mark)
+        self._open_blocks += 1
         try:
             yield
         finally:
+            self._open_blocks -= 1
             _undoing_pass.reset(token)
 
     @contextmanager
@@ -90,22 +104,38 @@ class Undoing:
         self, task: object, parents: Sequence[Parent], handled: BaseException | None
     ) -> Iterator[None]:
         """Surround a call. `handled`: the exception in whose `except` block it is made."""
+        caught = self._caught_by_starter(task, parents)
+        if any(map(is_failure, caught)):
+            _fallback_pass.set(self._mark)
         if task is not None:
-            branches = (task, *(it.task for it in parents))
+            branches = [task, *(it.task for it in parents)]
             self._callers.update(it for it in branches if it is not self._body_task)
+            if not (caught or self.has_told):
+                self._forward.update(branches)
         if self.has_told:
-            self._note_late_call(task, parents, handled)
-        with self.refusals.calling(task):
+            self._note_late_call(task, [it for it in (handled, *caught) if has_cancellation(it)])
+        may_be_refund = task is None and self._is_new_thread_beside_undoing()
+        with self.refusals.calling(task, may_be_refund=may_be_refund):
             yield
 
-    def _note_late_call(self, task: object, parents: Sequence[Parent], handled: BaseException | None) -> None:
+    def _note_late_call(self, task: object, caught: list[BaseException]) -> None:
         if task in self._told:
             self._undoers[task] = self._told[task]
-        caught = [handled] if has_cancellation(handled) else self._caught_by_starter(task, parents)
         if caught:
             self._mark_branch(task)
             self.refusals.note_caught(caught)
-        self.has_undone |= self.undoes(handled)
+        self.has_undone |= self.undoes
+
+    def _is_new_thread_beside_undoing(self) -> bool:
+        """Nobody can tell where a thread was started, so this decides only whether a refusal is a doubt."""
+        is_new = _calling_pass.get() is not self._mark
+        if running_job.get() is not None:
+            _calling_pass.set(self._mark)
+        if self._body_task is not None:
+            is_body_handling = bool(_errors_handled_by(self._body_task))
+        else:  # with a JobCancelled, it may only be at the end of a pool's block, which waits for its items
+            is_body_handling = is_failure(_error_handled_in(self._body_thread))
+        return is_new and (self._open_blocks > 0 or is_body_handling)
 
     def _mark_branch(self, task: object) -> None:
         # The thread of a pool keeps its own context for the next item, which has not been told.
@@ -115,9 +145,23 @@ class Undoing:
         if task is not None:
             self._informed.add(task)
 
-    def undoes(self, handled: BaseException | None) -> bool:
-        """Whether the current call undoes steps. `handled` is as for `calling`."""
-        return _undoing_pass.get() is self._mark or has_cancellation(handled)
+    @property
+    def undoes(self) -> bool:
+        """Whether the current context undoes steps."""
+        return _undoing_pass.get() is self._mark
+
+    def must_refuse(self, kind: Kind, handled: BaseException | None) -> bool:
+        """Whether the current call of a cancelled job raises JobCancelled. `handled` is as for `calling`."""
+        is_after_failure = is_failure(handled) or _fallback_pass.get() is self._mark
+        may_be_refund = kind == "step" and is_after_failure
+        return not (self.undoes or has_cancellation(handled) or may_be_refund)
+
+    def note_failure(self, others: Iterable[object], parents_of: ParentsOf) -> None:
+        """Note that a call raises an exception. The job's `others` have not begun in its `except` block."""
+        known = {*others, *self._callers, self._body_task} - {None}
+        new = [it for it in known if it not in self._forward]
+        self._forward.update([it for it in new if not self._caught_by_starter(it, parents_of(it))])
+        self._starters = [it for it in (self._body_task, *self._callers) if it is not None and not it.done()]
 
     def note_told(
         self,
@@ -129,42 +173,49 @@ class Undoing:
     ) -> None:
         """Note that a call raises JobCancelled. `others`: the job's other asyncio tasks."""
         is_late = self._told_turn is not None and entry.after >= self._told_turn
+        is_new = task not in self._forward
         parents = [it.task for it in parents_of(task)]
-        self.refusals.note(entry, error, task, parents, is_late=is_late, is_new=task not in self._forward)
+        self.refusals.note(entry, error, task, parents, is_late=is_late, is_new=is_new)
 
-        known = (*others, *self._callers, self._body_task)
-        new = [it for it in known if it is not None and it not in self._forward]
-        self._forward.update([it for it in new if not self._caught_by_starter(it, parents_of(it))])
+        self.note_failure(others, parents_of)
         self._told_turn = min(entry.turn, self._told_turn or entry.turn)
         self._mark_branch(task)
         if task is not None and task is not self._body_task:
             self._told[task] = entry.name
 
     def _caught_by_starter(self, task: object, parents: Sequence[Parent]) -> list[BaseException]:
-        """Return the JobCancelled in whose `except` block an asyncio task was started, if that is certain."""
-        if task is None or task in self._forward or not self.has_told:
+        """Return the exceptions in whose `except` blocks an asyncio task was started, if that is certain."""
+        if task is None or task is self._body_task or task in self._forward:
             return []
-        for parent in parents:
-            caught = _cancellations_handled_by(parent.task)
+        for parent in takewhile(lambda it: it.is_waiting, parents):
+            caught = _errors_handled_by(parent.task)
             if caught or parent.task in self._forward:
                 return caught
 
         # No older task waits for this one, so each branch that may have started it has to be in such a block.
-        branches = (self._body_task, *self._callers)
-        starters = [it for it in branches if it in self._forward and it not in self._informed]
-        caught_by_each = [_cancellations_handled_by(it) for it in starters if not it.done()]
+        starters = [it for it in self._starters if it not in self._informed and not _has_failed(it)]
+        caught_by_each = [_errors_handled_by(it) for it in starters]
         return [error for caught in caught_by_each for error in caught] if all(caught_by_each) else []
 
 
-def handled_by(task: Any) -> Iterator[BaseException]:
-    """Yield the exceptions in whose `except` blocks an asyncio task waits."""
+def _errors_handled_by(task: Any) -> list[BaseException]:
+    """Return the exceptions in whose `except` blocks an asyncio task waits."""
+    found: list[BaseException] = []
     coroutine = task.get_coro()
     while getattr(coroutine, "cr_await", None) is not None:
         last = gc.get_referents(coroutine)[-1]  # CPython visits that exception after the coroutine's frame
-        if isinstance(last, BaseException):
-            yield last
+        if isinstance(last, Exception):
+            found.append(last)
         coroutine = coroutine.cr_await
+    return found
 
 
-def _cancellations_handled_by(task: Any) -> list[BaseException]:
-    return [error for error in handled_by(task) if has_cancellation(error)]
+def _error_handled_in(thread: int) -> BaseException | None:
+    handled: Any = sys._current_exceptions().get(thread)  # noqa: SLF001 - documented
+    error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled  # one in Python 3.11
+    return error
+
+
+def _has_failed(task: Any) -> bool:
+    """`Task.exception` would count as a look at the exception."""
+    return bool(task.cancelled()) or getattr(task, "_exception", None) is not None
