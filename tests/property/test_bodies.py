@@ -41,8 +41,8 @@ BUGS = {
     ),
     "a cancelled job does not wait for its branches": (
         coroutines.let_branches_undo,
-        "while (tasks := stepper.undoing.open_branches) and not stepper.has_ended:",
-        "while tasks := ():",
+        "while not stepper.has_ended:",
+        "while False:",
     ),
     "a late child counts as in time": (children.outcome_of, "if done.until_ms is not None:", "if False:"),
 }

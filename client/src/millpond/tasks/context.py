@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -51,6 +52,7 @@ class Current(Steps):
         "_body_thread",
         "_is_worker_stopping",
         "_lease",
+        "_outer_error",
         "_report",
         "_threads",
         "_was_last_attempt",
@@ -83,6 +85,7 @@ class Current(Steps):
         self._admission = admission
         self._body_thread = 0
         self._body_task: object = None
+        self._outer_error: BaseException | None = None
         self._is_worker_stopping: Callable[[], bool] = bool
         self._threads: Executor | None = None
         self._lease = lease
@@ -147,6 +150,7 @@ class Current(Steps):
         """Call this in the body's thread. Returns the state of the pass, if the job has steps already."""
         self._body_thread = threading.get_ident()
         self._body_task = task
+        self._outer_error = sys.exception()
         status = None if self._admission is None else self._admission.status
         return self._stepper() if self._call.is_resumed or (status is not None and status.has_steps) else None
 
@@ -163,6 +167,7 @@ class Current(Steps):
             self._body_task,
             self._threads,
             task is not None and task.settings.is_graceful,
+            self._outer_error,
         )
         admission = self._admission or Admission(Delivery(new_id(), self._call, self.attempt))
         stepper = Stepper(self._app.session, admission, self.attempt, self.delivery, surroundings)

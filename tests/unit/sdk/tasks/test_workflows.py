@@ -1053,3 +1053,63 @@ def test_a_refund_in_a_thread_whose_error_the_body_drops_is_not_skipped_in_silen
 
     with pytest.raises(JobFailed, match="'refund' has raised JobCancelled in a thread"):
         order.enqueue().result()
+
+
+@pytest.mark.parametrize("fails_in_step", [False, True])
+def test_a_retry_of_a_job_whose_undoing_has_failed_only_undoes(app, millpond_tasks, fails_in_step):
+    events, faults = [], [OSError()]
+    ship = app.task(name="ship")(lambda: events.append(current().wait("packed")))
+
+    def refund() -> None:
+        if faults:
+            raise Fail("the bank is down")
+        events.append("refund")
+
+    @app.task(graceful_cancel=True, retries=0)
+    async def order() -> None:
+        try:
+            await asyncio.gather(current().acall("ship", ship.later()), current().await_signal("paid"))
+        except JobCancelled:
+            if faults and not fails_in_step:
+                raise Fail("a bug") from None
+            await current().astep("refund", refund)
+            raise
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    job.cancel()
+    millpond_tasks.drain()
+    assert job.info().state == "failed"
+    faults.clear()
+    job.retry()
+    millpond_tasks.drain()
+    assert (events, {it.state for it in app.jobs()}) == (["refund"], {"cancelled"})
+
+
+def test_an_except_block_around_the_worker_is_none_of_the_body(app):
+    events = []
+
+    @app.task(graceful_cancel=True)
+    def order() -> None:
+        current().step("charge", lambda: app.job(current().id).cancel())
+        current().step("ship", events.append, "ship")
+
+    try:
+        int("no number")
+    except ValueError:
+        with pytest.raises(JobFailed, match="is cancelled"):
+            order.enqueue().result()
+    assert events == []
+
+
+def test_a_cancelled_job_does_not_drop_a_new_run_of_another_task_in_silence(app, millpond_tasks):
+    unwind = app.task(name="unwind")(lambda: None)
+
+    @app.task(graceful_cancel=True)
+    def order() -> None:
+        try:
+            current().wait("paid")
+        except JobCancelled:
+            current().continue_as(unwind.later())
+
+    assert cancelled_while_waiting(order, millpond_tasks) == "failed"

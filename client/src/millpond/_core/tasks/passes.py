@@ -39,6 +39,8 @@ LOOKS: Final = 3
 """After this many questions that took longer, a pass takes the backend to be that slow."""
 RIDING_BYTES_MAX: Final = 64 << 10
 """Up to this size, the last entries of a pass travel with its end, and need no command of their own."""
+_JOB_CANCELLED: Final = ("millpond.tasks._raised", "JobCancelled")
+"""How a stored error names that class."""
 
 
 class Overtaken(Exception):
@@ -96,6 +98,8 @@ class Pass:
         """The steps that the body has called, each with the latest turn that it had got by then."""
         self._new = 0
         self._stored_names = 0
+        self._has_undone_steps = False
+        """Whether an earlier pass has gone on from a JobCancelled. Then no retry goes forward."""
         self._waiting: dict[str, Entry] = {}
         """The entry that counts as the start of each wait of this pass."""
         self._taken: dict[str, int] = {}
@@ -140,7 +144,7 @@ class Pass:
     @property
     def is_undoing(self) -> bool:
         """Whether the job is known to be cancelled gracefully (rule J13)."""
-        return self._page is not None and self._page.is_undoing
+        return self._has_undone_steps or (self._page is not None and self._page.is_undoing)
 
     @property
     def _latest(self) -> Page:
@@ -199,6 +203,8 @@ class Pass:
         steps = self.journal.steps
         self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
         self._stored_names = len(steps)
+        final_errors = (it.error for it in steps.values() if it.state == "failed" and it.error is not None)
+        self._has_undone_steps = any(_JOB_CANCELLED in error.classes for error in final_errors)
         expiries = self.journal.expiries.values()
         self._latest_expiry = max((it.index for entries in expiries for it in entries), default=0)
         self.is_loaded = True

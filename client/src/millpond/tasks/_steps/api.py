@@ -22,6 +22,7 @@ from millpond.tasks._raised import running_step
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Branch, Function, Outcome, StepCall
 from millpond.tasks._steps.children import Children
+from millpond.tasks._steps.refusals import CONTINUE_AS
 from millpond.tasks._steps.stepper import Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
 from millpond.tasks._steps.values import result_converter
@@ -45,8 +46,6 @@ class _Options(NamedTuple):
 
 
 _NO_OPTIONS: Final = _Options()
-_CONTINUE_AS: Final = "millpond: continue_as"
-"""The name of the step that has the JobCancelled, if `continue_as` raises that."""
 
 
 class StepCalls:
@@ -285,21 +284,26 @@ class Steps(StepCalls):
         """End this run of the job, and begin one of `task.later(…)` without any steps. The job keeps its id,
         its unique key, its unread messages and its unused signals. `acontinue_as` is the twin for coroutines.
         """
-        call = self._in_thread(_CONTINUE_AS, "step")
+        call = self._in_thread(CONTINUE_AS, "step")
         self._continue(call, blocking(call.before_new_run()), job)
 
     async def acontinue_as(self, job: Prepared, /) -> NoReturn:
-        call = self._in_task(_CONTINUE_AS, "step")
+        call = self._in_task(CONTINUE_AS, "step")
         self._continue(call, await call.before_new_run(), job)
 
     def _continue(self, call: StepCall, cancelled: Outcome | None, job: Prepared) -> NoReturn:
         stepper = call.stepper
         if cancelled is not None:
             results.raise_if_failed(call, cancelled)
-        if stepper.undoing.has_told:
-            stepper.end(stepper.stop_after_undoing(None))
         if not _is_call_of(self._app, job):
             reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        if stepper.is_job_cancelled and job.call.task == self._call.task:
+            stepper.end(stepper.stop_after_undoing(None))
+        if stepper.is_job_cancelled:
+            reason = (
+                f"a cancelled job begins no new run. If {job.call.task} undoes its steps, `call` that task"
+            )
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))
         signals = stepper.rules.unused_signals
         if len(job.call.arguments) + len(encode(signals)) > VALUE_BYTES_MAX:

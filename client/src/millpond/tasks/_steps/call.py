@@ -75,6 +75,9 @@ class Branch(Protocol):
     def others(self) -> Iterable[object]:
         """Return the job's other asyncio tasks."""
 
+    def siblings(self) -> Iterable[object]:
+        """Return the asyncio tasks for which the tasks above this one wait."""
+
     def parents(self, task: Any = None) -> Sequence[Parent]:
         """Return those that wait for this task or the given one, the nearest first."""
 
@@ -143,7 +146,8 @@ class StepCall:
         self._job = job
         self._kind: Kind = kind
         self._rules = stepper.rules
-        self._handled = sys.exception()
+        handled = sys.exception()
+        self._handled = None if handled is stepper.surroundings.outer_error else handled
         self._after = 0
         self._started_ms = stepper.now_ms()
         self._turn = 0
@@ -300,9 +304,7 @@ class StepCall:
 
     @property
     def _must_raise_job_cancelled(self) -> bool:
-        undoing = self.stepper.undoing
-        is_job_cancelled = self._rules.is_undoing or undoing.has_told
-        return is_job_cancelled and undoing.must_refuse(self._kind, self._handled)
+        return self.stepper.is_job_cancelled and self.stepper.undoing.must_refuse(self._kind, self._handled)
 
     async def _raise_job_cancelled(self) -> Outcome:
         # Any branch may end the body, which then undoes the work of the other branches' children too.
@@ -317,11 +319,9 @@ class StepCall:
             await self.branch.ask(self._rules.load)
             self.branch.raise_cancellation()
         known = self._rules.journal.steps.get(self.name)
-        undoing = self.stepper.undoing
         was_refused = known is not None and _is_repeated(known)
-        is_cancelled = self._rules.is_undoing or undoing.has_told or was_refused
-        is_undoing = undoing.has_told and (undoing.undoes or has_cancellation(self._handled))
-        if not is_cancelled or is_undoing:
+        is_undoing = self.stepper.undoing.undoes or has_cancellation(self._handled)
+        if not (self.stepper.is_job_cancelled or was_refused) or is_undoing:
             return None
         return await self.outcome(lambda _: self._raise_job_cancelled())
 

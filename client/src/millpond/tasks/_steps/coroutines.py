@@ -60,14 +60,18 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     which fails the job unless they are idle.
     """
     activity, changes = stepper.activity, -1
-    awaited = set(stepper.undoing.open_branches)
+    undoing = stepper.undoing
+    awaited = set(undoing.open_branches)
     await let_others_run()  # a branch may not have begun yet
-    while (tasks := stepper.undoing.open_branches) and not stepper.has_ended:
+    while not stepper.has_ended:
+        tasks = {*undoing.open_branches, *(it for it in undoing.siblings if not it.done())}
+        if not tasks:
+            break
         if not activity.open and activity.changes == changes:
-            stepper.undoing.has_left_busy_branch = not all(map(branches.is_at_lock, tasks))
+            undoing.has_left_busy_branch = not all(map(branches.is_at_lock, undoing.open_branches))
             break
         changes = activity.changes
-        awaited.update(tasks)
+        awaited.update(undoing.open_branches)
         await asyncio.wait(tasks, timeout=stepper.patience_s(BRANCH_SECONDS))
         await let_others_run()
     errors = (task.exception() for task in awaited if task.done() and not task.cancelled())
@@ -103,6 +107,10 @@ class TaskBranch:
 
     def others(self) -> Iterable[object]:
         return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
+
+    def siblings(self) -> Iterable[object]:
+        awaited = (it for parent in self.parents() for it in branches.awaited_by(parent.task))
+        return [it for it in awaited if isinstance(it, asyncio.Task)]
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
         waiters = branches.waiters_of(task or self.task, self._stepper.surroundings.body_task)

@@ -301,6 +301,8 @@ class Expiries:
         """Returns whether the timeout was there to expire. One that has cancelled a plain `await` gets the
         time that it had left, so that it cancels the same one.
         """
+        if self._take_early_expiry(entry.name, expiry):
+            return True
         if (watched := await self._find(entry.name, expiry)) is None:
             return False
         if not expiry.is_beside_call:
@@ -310,11 +312,27 @@ class Expiries:
             self._look_at_due()
             if not self._can_stand_for_expiry(watched):
                 return False
-        for each in self._expired_together_with(entry, watched):
+        together = self._expired_together_with(entry, watched)
+        for each in sorted(together, key=lambda it: not it.timer.cancels):  # before another wakes the task
             self.note_explained(each.timer)
             each.timer.expire()
         self._note_change()
         return True
+
+    def _take_early_expiry(self, step: str, expiry: Expiry) -> bool:
+        """Return whether an earlier round of the same loop has expired by itself, since this pass has been
+        slow. That counts as the repeat.
+        """
+        latest = self._by_name.get((step, expiry.timer))
+        for seen in self._seen:
+            names = seen.watched.names
+            is_same = expiry.timer in (
+                names.values() if expiry.timer.startswith(PREFIX) else [names.get(step)]
+            )
+            if is_same and seen.watched is not latest:
+                self.note_explained(seen.watched.timer)
+                return True
+        return False
 
     def _expired_together_with(self, entry: Entry, first: _Watched) -> list[_Watched]:
         """Of nested timeouts with one deadline, the body must not see the inner one alone."""

@@ -7,7 +7,7 @@ not go unnoticed, so such a job fails and names the step. There are three signs 
   So has a new thread, if the body was undoing steps at its first call.
 - A branch has gone on from the JobCancelled of another branch outside an `except` block, as after
   `gather(return_exceptions=True)`, and has got a second one.
-- The `except` block of a failure is cut off at a wait or at its children.
+- The `except` block of a failure is cut off at a wait, at its children or at `continue_as`.
 
 The last two are no signs if the body catches that JobCancelled and undoes steps.
 """
@@ -17,10 +17,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from millpond._core.tasks.journal import Entry
 from millpond.tasks._raised import SignalTimeout, has_cancellation, is_failure, leaves_of
+
+CONTINUE_AS: Final = "millpond: continue_as"
+"""The name of the step that has the JobCancelled, if `continue_as` raises that."""
 
 
 class _Refusal(NamedTuple):
@@ -31,7 +34,8 @@ class _Refusal(NamedTuple):
 class Refusals:
     """The calls of one pass that have raised JobCancelled. A `task` of None stands for the calling thread."""
 
-    def __init__(self, body_task: object, body_thread: int) -> None:
+    def __init__(self, body_task: object, body_thread: int, outer_error: BaseException | None) -> None:
+        self._outer_error = outer_error
         self._body = body_task or body_thread
         self._body_thread = body_thread
         self._is_body_in_call = False
@@ -81,7 +85,7 @@ class Refusals:
             self._of_new_branches.append(refusal)
         if threading.get_ident() in self._new_threads:
             self._of_new_threads.append(refusal)
-        if entry.kind != "step":
+        if entry.kind != "step" or entry.name == CONTINUE_AS:
             self._of_waits.append(refusal)
         starters = parents if is_new else []
         if is_late and branch is not None and self._may_know(branch, *starters):
@@ -108,11 +112,15 @@ class Refusals:
             self._repeated.clear()
         self._of_waits = [it for it in self._of_waits if id(it.error) not in leaves]
 
+    def _context_of(self, error: BaseException) -> BaseException | None:
+        """Return the exception in whose `except` block of the body this one has come out."""
+        return None if error.__context__ is self._outer_error else error.__context__
+
     def why_in_doubt(self) -> str | None:
         """Return why the job must not end as cancelled, if there is a reason."""
         advice = "If it undoes another step, put its call into `with current().undoing()`"
         for entry, error in self._of_new_branches:
-            context = error.__context__
+            context = self._context_of(error)
             if has_cancellation(context) or (is_failure(context) and entry.kind == "step"):
                 return f"the step {entry.name!r} has raised JobCancelled into an `except` block. {advice}"
         if self._of_new_threads:
@@ -124,8 +132,8 @@ class Refusals:
                 f"JobCancelled of another branch. {advice}. Otherwise raise that JobCancelled again"
             )
         for entry, error in self._of_waits:
-            is_reminder = entry.kind != "jobs" and isinstance(error.__context__, SignalTimeout)
-            if is_failure(error.__context__) and not is_reminder:
+            is_reminder = entry.kind != "jobs" and isinstance(self._context_of(error), SignalTimeout)
+            if is_failure(self._context_of(error)) and not is_reminder:
                 return (
                     f"the step {entry.name!r} was cancelled in the `except` block of a failure. "
                     "If that block undoes another step, catch JobCancelled there and go on"

@@ -33,6 +33,7 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
     if isinstance(error, JobCancelled):
         branch = call.branch
         stepper.undoing.note_told(entry, error, branch.task, branch.others(), branch.parents)
+        stepper.undoing.siblings.update(branch.siblings())
     elif entry.kind == "jobs":  # its timeout stays over, however often the job is attempted
         stepper.failures.fails_at_once(error)
     _raise(call, entry, error)

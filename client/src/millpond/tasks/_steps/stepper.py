@@ -78,6 +78,8 @@ class Surroundings(NamedTuple):
     """Where `astep` runs plain functions. None: in the default executor of its event loop."""
     is_graceful: bool
     """Whether the task has `graceful_cancel`."""
+    outer_error: BaseException | None
+    """The exception that was being handled when the body began, as if an `except` block runs the worker."""
 
 
 class Stepper:
@@ -93,7 +95,7 @@ class Stepper:
         self.surroundings = surroundings
         self.activity = Activity()
         self.failures = Failures(self.rules, self.call.task)
-        self.undoing = Undoing(surroundings.body_task, surroundings.body_thread)
+        self.undoing = Undoing(surroundings.body_task, surroundings.body_thread, surroundings.outer_error)
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
         self.stop: Stop | None = None
@@ -128,7 +130,12 @@ class Stepper:
     @property
     def may_undo(self) -> bool:
         """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
-        return self.surroundings.is_graceful or self.rules.is_undoing or self.undoing.has_told
+        return self.surroundings.is_graceful or self.is_job_cancelled
+
+    @property
+    def is_job_cancelled(self) -> bool:
+        """Whether the job is known to be cancelled gracefully (rule J13)."""
+        return self.rules.is_undoing or self.undoing.has_told
 
     def now_ms(self) -> int:
         """Return the time by which waits go."""

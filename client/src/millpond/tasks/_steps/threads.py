@@ -67,6 +67,9 @@ class ThreadBranch:
     def others(self) -> Iterable[object]:
         return ()
 
+    def siblings(self) -> Iterable[object]:
+        return ()
+
     def parents(self, _task: object = None) -> Sequence[Parent]:
         return ()
 

@@ -29,6 +29,8 @@ from millpond.tasks._steps.refusals import Refusals
 
 _undoing_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing", default=None)
 """The mark of the pass whose steps this context undoes. New tasks and copied contexts inherit it."""
+_block_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing_block", default=None)
+"""The same for a block of `undoing()`."""
 _fallback_pass: Final[ContextVar[object]] = ContextVar("millpond_fallback", default=None)
 """The same for an asyncio task that was started in the `except` block of a failure."""
 _calling_pass: Final[ContextVar[object]] = ContextVar("millpond_calling", default=None)
@@ -49,11 +51,13 @@ ParentsOf = Callable[[Any], Sequence[Parent]]
 class Undoing:
     """Which branches of one pass undo steps. A `task` of None stands for the calling thread."""
 
-    def __init__(self, body_task: Any, body_thread: int) -> None:
+    def __init__(self, body_task: Any, body_thread: int, outer_error: BaseException | None) -> None:
+        """`outer_error` is as in `Surroundings`."""
+        self._outer_error = outer_error
         self._body_task = body_task
         self._body_thread = body_thread
         self._mark = object()
-        self.refusals = Refusals(body_task, body_thread)
+        self.refusals = Refusals(body_task, body_thread, outer_error)
         self._told_turn: int | None = None
         """The turn of the first JobCancelled."""
         self._callers = WeakSet[Any]()
@@ -69,6 +73,8 @@ class Undoing:
         """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
         self._undoers: dict[Any, str] = {}
         """Those of them that have made another call since."""
+        self.siblings = WeakSet[Any]()
+        """The asyncio tasks beside a branch that has got JobCancelled. They may be about to call steps."""
         self.has_undone = False
         """Whether a call that undoes steps has begun after the first JobCancelled."""
         self.has_left_busy_branch = False
@@ -91,13 +97,13 @@ class Undoing:
     @contextmanager
     def block(self) -> Iterator[None]:
         """Let the calls within undo steps."""
-        token = _undoing_pass.set(self._mark)
+        token = _block_pass.set(self._mark)
         self._open_blocks += 1
         try:
             yield
         finally:
             self._open_blocks -= 1
-            _undoing_pass.reset(token)
+            _block_pass.reset(token)
 
     @contextmanager
     def calling(
@@ -134,7 +140,8 @@ class Undoing:
         if self._body_task is not None:
             is_body_handling = bool(_errors_handled_by(self._body_task))
         else:  # with a JobCancelled, it may only be at the end of a pool's block, which waits for its items
-            is_body_handling = is_failure(_error_handled_in(self._body_thread))
+            handled = _error_handled_in(self._body_thread)
+            is_body_handling = is_failure(handled) and handled is not self._outer_error
         return is_new and (self._open_blocks > 0 or is_body_handling)
 
     def _mark_branch(self, task: object) -> None:
@@ -148,7 +155,7 @@ class Undoing:
     @property
     def undoes(self) -> bool:
         """Whether the current context undoes steps."""
-        return _undoing_pass.get() is self._mark
+        return self._mark in (_undoing_pass.get(), _block_pass.get())
 
     def must_refuse(self, kind: Kind, handled: BaseException | None) -> bool:
         """Whether the current call of a cancelled job raises JobCancelled. `handled` is as for `calling`."""

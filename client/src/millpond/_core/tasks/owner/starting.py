@@ -427,6 +427,7 @@ def retry(change: Change, command: Retry) -> Answer:
         steps.drop(drop.names)
         steps.append([drop.entry])
         steps.save()
+        status = with_owned(status, undoing="")
     elif status.attempts and status.has_released_message:  # a released worker may have stored steps unseen
         status = with_owned(status, has_released_steps=True)
     apply_again(change, status, "retry", request)
@@ -447,7 +448,10 @@ def _start_again(
     change: Change, ended: Status, purpose: Literal["retry", "redrive"], request: Request
 ) -> None:
     if ended.owned is not None:
-        ended = with_owned(ended, retries=ended.owned.retries + 1, undoing="")
+        stays_cancelled = ended.phase == "failed" and ended.owned.undoing
+        ended = with_owned(
+            ended, retries=ended.owned.retries + 1, undoing="resumed" if stays_cancelled else ""
+        )
     call, attempts = replace(ended.call, expires_ms=None, failures=0), ended.attempts
     status = Status(
         call,
