@@ -76,7 +76,7 @@ class Branch(Protocol):
         """Return the job's other asyncio tasks."""
 
     def siblings(self) -> Iterable[object]:
-        """Return the asyncio tasks for which the tasks above this one wait."""
+        """Return the asyncio tasks for which the tasks above this one wait, or have waited."""
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
         """Return those that wait for this task or the given one, the nearest first."""

@@ -110,7 +110,9 @@ class TaskBranch:
 
     def siblings(self) -> Iterable[object]:
         awaited = (it for parent in self.parents() for it in branches.awaited_by(parent.task))
-        return [it for it in awaited if isinstance(it, asyncio.Task)]
+        tasks = (*awaited, *self._on_loop.expiries.sleeps.branches)
+        body_task = self._stepper.surroundings.body_task
+        return [it for it in tasks if isinstance(it, asyncio.Task) and it is not body_task]
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
         waiters = branches.waiters_of(task or self.task, self._stepper.surroundings.body_task)

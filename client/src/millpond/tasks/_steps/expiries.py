@@ -77,7 +77,7 @@ class Expiries:
     def __init__(self, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
         self._stepper = stepper
         self._body_task = stepper.surroundings.body_task
-        self._sleeps = Sleeps(self._body_task, stepper.surroundings.package)
+        self.sleeps = Sleeps(self._body_task, stepper.surroundings.package)
         self._turns = turns
         self._start = start
         self._loop = asyncio.get_running_loop()
@@ -120,7 +120,7 @@ class Expiries:
         is_branch = task is not self._body_task
         self._look_at_due()
         self._calls[step] = task
-        if self._sleeps.note_call(task):
+        if self.sleeps.note_call(task):
             self._raced[step] = None
         self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
         self._search_soon(step)
@@ -174,7 +174,7 @@ class Expiries:
 
     def _watch_sleeps(self, step: str) -> None:
         """Watch the sleeps that count as timeouts around this step."""
-        found = self._sleeps.running()
+        found = self.sleeps.running()
         self._watch(step, found)
         for name, timer in found.items():
             watched = self._watched.get(timer)

@@ -64,9 +64,10 @@ class Sleeps:
         """`package`: that of the program."""
         self._body_task = body_task
         self._package = package
-        self._branches = WeakSet[Task]()
+        self.branches = WeakSet[Task]()
+        """The body's task, those that have called steps, and those for which any of them has waited."""
         if isinstance(body_task, asyncio.Task) and body_task.get_loop() is asyncio.get_running_loop():
-            self._branches.add(body_task)
+            self.branches.add(body_task)
 
     def note_call(self, task: Task) -> bool:
         """Note that this task calls a step. Returns whether the body can go on before that call has ended,
@@ -74,7 +75,7 @@ class Sleeps:
         """
         waiters = waiters_of(task, self._body_task)
         branches = [task, *(it.task for it in waiters)]
-        self._branches.update(branches)
+        self.branches.update(branches)
         is_awaited_by_body = self._body_task in branches
         return not is_awaited_by_body or any(it.group is not None or _is_in_race(it.task) for it in waiters)
 
@@ -104,7 +105,7 @@ class Sleeps:
         that those wait for.
         """
         found: dict[Task, list[FrameType]] = {}
-        left = [(task, False) for task in self._branches if not task.done()]
+        left = [(task, False) for task in self.branches if not task.done()]
         seen = set(left)
         while left:
             task, is_rival = left.pop()
@@ -119,7 +120,7 @@ class Sleeps:
             awaited = [
                 it for it in _awaited_by(task, frames) if isinstance(it, asyncio.Task) and not it.done()
             ]
-            self._branches.update(awaited)
+            self.branches.update(awaited)
             below = {(it, is_rival or bool(places & _RACES)) for it in awaited} - seen
             seen |= below
             left += below
