@@ -52,12 +52,24 @@ with ExitStack() as stack:
         except SignalTimeout:
             pass
 
+    @app.task(name="parent")
+    def parent() -> None:
+        try:
+            current().using(timeout=4).call("child", sleeps.later(True))
+        except TimeoutError:
+            pass
+
+    @app.task(name="flaky", retries=[4])
+    def flaky() -> None:
+        if current().attempt == 1:
+            raise ConnectionError
+
     rightly_late = [plain.using(at=date + timedelta(hours=1), id=id).enqueue() for id in (None, "named")]
     with working(app):
         clocks.set_wrong(timedelta(days=30))
         until(lambda: ticks and ticks[-1] > date.timestamp() - 60)
-        jobs = [sleeps.enqueue(), waits.enqueue(), sleeps.enqueue(True)]
-        until(lambda: all(job.info().state in ("scheduled", "done") for job in jobs))
+        jobs = [sleeps.enqueue(), waits.enqueue(), parent.enqueue(), flaky.enqueue(), sleeps.enqueue(True)]
+        until(lambda: all(job.info().state in ("scheduled", "retrying", "done") for job in jobs))
         rightly_late.append(jobs.pop())
     jobs += [plain.using(delay=4, id=id).enqueue() for id in (None, "delayed")]
     app.close()

@@ -62,7 +62,7 @@ class QueueCoordinator:
         """`exists`: whether a topic with that id exists or may exist. `release`: releases the name of a group
         if no topic uses it any more.
         """
-        self._machine = QueueMachine(exists)
+        self._machine = QueueMachine(exists, feature_level)
         self.host: Final = MachineHost(
             partition,
             self._machine,

@@ -31,6 +31,7 @@ from millpond_broker.core.metadata.commands import (
     SCHEDULES_LEVEL,
     SINGLE_MESSAGES_LEVEL,
     STAGED_SCHEDULES_LEVEL,
+    WAITS_LEVEL,
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of, instant, target_of
@@ -311,9 +312,10 @@ class ScheduleCoordinator:
                 topic = topic_of(self._metadata, new.topic_id)
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
-                stored.append(
-                    self._with_owner(validated_message(new, topic, now_ms, limits.batch_bytes_max), guard)
-                )
+                message = validated_message(new, topic, now_ms, limits.batch_bytes_max)
+                if new.delay_ms and not new.cron and self._metadata.image.feature_level >= WAITS_LEVEL:
+                    message = message._replace(delayed_at_ms=now_ms)
+                stored.append(self._with_owner(message, guard))
                 check_supported_by_all_brokers(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None

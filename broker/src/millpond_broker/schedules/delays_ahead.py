@@ -1,31 +1,31 @@
-"""Posts the delayed jobs that a clock has stored while it was ahead, once they have waited (rule S5)."""
+"""Posts the delayed messages that a clock has stored while it was ahead, once they have waited (rule S5)."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from millpond._core.tasks.delays import is_job_delayed_by_clock_ahead
-from millpond.wire.clocks import ClockAhead
+from millpond.wire.clocks import ClockAhead, is_ahead
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import Call
-from millpond_broker.core.schedules.machine import Schedule
-from millpond_broker.core.schedules.messages import NEW, decode_message
+from millpond_broker.core.schedules.machine import Replace
+from millpond_broker.core.schedules.messages import NEW, Message, decode_message
 from millpond_broker.schedules.log import ScheduledLog
 from millpond_broker.system import Clock
 
 POLL_SECONDS: Final = 2.0
 SEARCH_MS: Final = 3_600_000
-"""One search through the log finds the jobs that are due within this time."""
+"""One search through the log finds the messages that are due within this time."""
 
 
 class _Delayed(NamedTuple):
     due_ms: int
     number: int
     topic_id: bytes
-    id: str
 
 
 class DelaysAhead:
@@ -61,22 +61,30 @@ class DelaysAhead:
             messages, offset = await self._log.waiting(offset)
             now_ms = self._clock.now_ms()
             for number, message in messages.items():
-                may_be_job = message.id and not message.cron and now_ms < message.due_ms <= until_ms
-                if may_be_job and is_job_delayed_by_clock_ahead(message.value, message.due_ms, now_ms):
-                    found.append(_Delayed(message.due_ms, number, message.topic_id, message.id))
+                if now_ms < message.due_ms <= until_ms and _was_delayed_ahead(message, now_ms):
+                    found.append(_Delayed(message.due_ms, number, message.topic_id))
             await asyncio.sleep(0)
         self._found, self._searched_to_ms = sorted(found, reverse=True), until_ms
 
     async def _make_due(self, delayed: _Delayed) -> None:
-        """Replace a message by its id, unless it was posted, cancelled or replaced meanwhile."""
-        log, machine = self._log, self._log.messages
-        if (entry := machine.find_by_id(delayed.topic_id, delayed.id)) is None:
+        """Replace a message by one that is due now, unless it was posted, cancelled or replaced meanwhile."""
+        log = self._log
+        find = partial(log.messages.find_by_number, delayed.topic_id, delayed.due_ms, delayed.number)
+        if (entry := find()) is None:
             return
         await log.partition.warmth.wait(entry.offset)
-        entry = machine.find_by_id(delayed.topic_id, delayed.id)
-        if entry is None or entry.number != delayed.number or machine.pending.find(*entry[:2]) is None:
+        if (entry := find()) is None:
             return
-        message, now_ms = decode_message(log.records([entry.offset])[entry.offset]), self._clock.now_ms()
-        log.serve([Call(None, Schedule([message._replace(due_ms=now_ms, number=NEW)]))])
+        data, now_ms = log.records([entry.offset])[entry.offset], self._clock.now_ms()
+        due = decode_message(data)._replace(due_ms=now_ms, number=NEW, delayed_at_ms=0)
+        log.serve([Call(None, Replace(entry, len(data), due))])
         self._on_due(now_ms)
         await asyncio.sleep(0)
+
+
+def _was_delayed_ahead(message: Message, now_ms: int) -> bool:
+    """A job tells that by its own times too, which is all that older brokers have stored."""
+    if is_ahead(message.delayed_at_ms, now_ms):
+        return True
+    may_be_job = bool(message.id) and not message.cron
+    return may_be_job and is_job_delayed_by_clock_ahead(message.value, message.due_ms, now_ms)

@@ -32,10 +32,10 @@ from millpond.embedded._places import TOPIC, Places, place_of
 from millpond.embedded.columns import BATCH_BYTES_MAX
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.embedded.sending import CRON, DUE, GIVEN, ID
+from millpond.embedded.sending import CRON, DELAYED_AT, DUE, GIVEN, ID
 from millpond.wire import companions
 from millpond.wire.batch import Batch, Producer, encode_batch
-from millpond.wire.clocks import ClockAhead
+from millpond.wire.clocks import ClockAhead, is_ahead
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
@@ -89,7 +89,7 @@ class Scheduler:
         """The latest timestamp in the log."""
         self._clock_ahead = ClockAhead()
         self._due_ahead: list[tuple[int, int]] | None = None
-        """While that timestamp is ahead: a heap like `_due`, of the jobs that were delayed by its clock."""
+        """While that timestamp is ahead: a heap like `_due`, of the messages that its clock has delayed."""
         self._waiting: dict[int, _WaitingMessage] = {}
         """By number, in the order of their offsets."""
         self._due: list[tuple[int, int]] = []
@@ -204,16 +204,17 @@ class Scheduler:
             heapq.heappush(self._due, (now_ms, heapq.heappop(self._due_ahead)[1]))
 
     def _review(self, log: Partition, now_ms: int) -> list[tuple[int, int]]:
-        """Correct the next runs of recurring messages, and return the jobs whose delays end too late."""
+        """Correct the next runs of recurring messages, and return the messages whose delays end too late."""
         from millpond._core.tasks.delays import is_job_delayed_by_clock_ahead  # noqa: PLC0415 - it loads msgspec
 
         delayed, corrected = list[tuple[int, int]](), list[Batch]()
         for number, waiting in self._waiting.items():
-            if waiting.name is None or waiting.due_ms <= now_ms:
+            if waiting.due_ms <= now_ms:
                 continue
             record = self._read_message(log, number)
             if CRON not in record.headers:
-                if is_job_delayed_by_clock_ahead(record.value, waiting.due_ms, now_ms):
+                began_ahead = is_ahead(int(record.headers.get(DELAYED_AT, 0)), now_ms)
+                if began_ahead or is_job_delayed_by_clock_ahead(record.value, waiting.due_ms, now_ms):
                     delayed.append((waiting.due_ms, number))
             elif (headers := _corrected_run(record, number, now_ms)) is not None:
                 corrected.append(encode_batch([record.value], now_ms, keys=[record.key], headers=[headers]))
@@ -346,7 +347,7 @@ class Scheduler:
 
 def _posted_headers(record: RawRecord) -> Headers:
     """Return the headers with which a scheduled message enters the queue."""
-    stored = _headers_without(record, DUE, _NUMBER, ID, CRON)
+    stored = _headers_without(record, DUE, _NUMBER, ID, CRON, DELAYED_AT)
     items = [(name.removeprefix(GIVEN), value) for name, value in stored]
     if CRON in record.headers:
         due_ms, (_, _, ttl_ms) = int(record.headers[DUE].split()[0]), json.loads(record.headers[CRON])

@@ -20,6 +20,8 @@ ID: Final = "id"
 """The header of a scheduled message with the id that its sender chose."""
 CRON: Final = "cron"
 """The header of a recurring message, as JSON: the expression, the time zone, and each run's time to live."""
+DELAYED_AT: Final = "delayed-at"
+"""Header of a message with a delay: when it has begun to wait (rule S5)."""
 GIVEN: Final = "+"
 """The prefix of the names of the sender's headers in a scheduled message."""
 
@@ -65,6 +67,8 @@ def later(when: When, name: str | None, priority: str | None, headers: HeadersLi
         due_ms = max(when.at_ms or 0, now_ms + (when.delay_ms or 0))
     if due_ms > now_ms + AHEAD_MS_MAX:
         raise ValueError("the message would be due more than ten years ahead")
+    if when.delay_ms and not when.at_ms:
+        items.append((DELAYED_AT, b"%d" % now_ms))
     if (expires_ms := when.expires_ms(now_ms)) is not None:
         items.append((EXPIRES, b"%d" % expires_ms))
     if name is not None:

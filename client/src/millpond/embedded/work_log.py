@@ -14,6 +14,7 @@ from millpond.wire.batch import DecodedBatch, parse_batch
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import Event, is_snapshot_due, load, slices
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.queues.events import ProgressLoaded
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress
@@ -34,7 +35,7 @@ class WorkLog:
         self._load()
 
     def _load(self) -> None:
-        self._machine = QueueMachine()
+        self._machine = QueueMachine(level=lambda: FEATURE_LEVEL)
         offset, _ = self._partition.bounds()
         state, is_empty = StoredState(offset), True
         while records := self._partition.read(offset, _READ_BYTES):

@@ -14,6 +14,7 @@ from millpond_broker.core.metadata.commands import (
     RECEIPTS_LEVEL,
     SHELF_LEVEL,
     SINGLE_MESSAGES_LEVEL,
+    WAITS_LEVEL,
 )
 from millpond_broker.core.queues.settings import TIME_LIMIT_LEVEL
 
@@ -138,6 +139,17 @@ class HoldersListed(NamedTuple):
     gone: tuple[int, ...] = ()
 
 
+class ClockRead(NamedTuple):
+    """The time at which a queue's latest wait has begun. If the stored one is far ahead of this one, the
+    clock has been set back, and the waits move with it (rule S5).
+    """
+
+    group: str
+    topic_id: str
+    partition: int
+    now_ms: int
+
+
 class ProgressDeleted(NamedTuple):
     """A queue's progress was deleted, together with its group or topic."""
 
@@ -160,6 +172,7 @@ CODEC: Final = EventCodec(
         "progress-moved": ProgressMoved,
         "page-stored": PageStored,
         "holders-listed": HoldersListed,
+        "clock-read": ClockRead,
         "progress-deleted": ProgressDeleted,
         "load-reached": LoadReached,
     },
@@ -169,6 +182,7 @@ CODEC: Final = EventCodec(
         "progress-moved": SHELF_LEVEL,
         "page-stored": SHELF_LEVEL,
         "holders-listed": HOLDERS_LEVEL,
+        "clock-read": WAITS_LEVEL,
     },
     level_of_fields=lambda event: (
         max(SHELF_LEVEL * bool(event.limit_rates), TIME_LIMIT_LEVEL * bool(event.first_ms))

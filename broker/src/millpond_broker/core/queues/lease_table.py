@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from millpond.wire.clocks import is_ahead
 from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
@@ -21,7 +22,7 @@ from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD, Death
 from millpond_broker.core.queues.pending_dead_letters import Letters
-from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress
+from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, move_waits
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.queues.sieve import AHEAD_MAX, Sieve
@@ -87,6 +88,7 @@ class LeaseTable(Supply):
         """Ordered workers that must reconnect, because records were taken from them or the order changed."""
         self._origin_ms = now_ms - 1000 * now
         """The time since 1970 at which the monotonic clock showed 0."""
+        self._tick_ms = now_ms
         self._look_at = now
         """The earliest time at which a worker may have been silent or disconnected for too long."""
 
@@ -514,7 +516,9 @@ class LeaseTable(Supply):
 
     def tick(self, now: float, now_ms: int) -> None:
         """Expire lost or silent workers, overdue receipts, and the wait for an earlier leader's workers."""
-        self._origin_ms = now_ms - 1000 * now
+        if is_ahead(self._tick_ms, now_ms):
+            self._follow_clock_back(self._wall_ms(now), now_ms)
+        self._origin_ms, self._tick_ms = now_ms - 1000 * now, now_ms
         if now >= self._look_at:
             self._expire_workers(now, now_ms)
         for offset in self.receipts.pop_expired(now):
@@ -541,6 +545,13 @@ class LeaseTable(Supply):
         self.parked.tick(now, may_claim=self._may_claim)
         if self.workers:  # cancellations and retention move `next_offset` too
             self.look_ahead(now)
+
+    def _follow_clock_back(self, wrong_ms: int, right_ms: int) -> None:
+        """Let each wait keep the time that it has left. The coordinator moves its own copy (rule S5)."""
+        self._progress.set_clock_back(wrong_ms, right_ms)
+        for step in self.changes.unstored_steps():
+            move_waits(step.again, wrong_ms, right_ms)
+        self.placement.plan_visits()
 
     @property
     def _may_end_doubt(self) -> bool:

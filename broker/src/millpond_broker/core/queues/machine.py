@@ -12,17 +12,27 @@ from dataclasses import dataclass, field, replace
 from itertools import repeat
 from typing import Any, ClassVar, Final, NamedTuple
 
+from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
+from millpond_broker.core.metadata.commands import WAITS_LEVEL
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.cuts import Cut, with_cut
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD
 from millpond_broker.core.queues.pending_dead_letters import posting_after_load
-from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
+from millpond_broker.core.queues.progress import (
+    AT_ONCE_MS,
+    Change,
+    Limit,
+    Move,
+    Posting,
+    Progress,
+    Redelivery,
+)
 from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.leader_epochs import History, LeaderEpochs
@@ -42,6 +52,9 @@ LOAD_MARGIN_SECONDS: Final = 60
 """A new coordinator begins so far ahead of its clock, since that of the last one may have been ahead."""
 LOAD_BY_CLOCK_MAX: Final = 7 << 28
 """The highest load that a clock can give, reached in 2083. Loads can count on from there within 31 bits."""
+
+CLOCK_STEP_MS: Final = 10_000
+"""The time at which a wait begins is stored only if the stored one is older than this."""
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
 """How many fields of a redelivery are stored without a `ProgressMarked`."""
@@ -122,6 +135,8 @@ class _StoredProgress:
     progress: Progress = field(default_factory=Progress)
     holders: frozenset[int] = frozenset((ANYBODY,))
     cuts: tuple[Cut, ...] = ()
+    clock_ms: int = 0
+    """See `events.ClockRead`."""
 
 
 class QueueMachine:
@@ -129,8 +144,13 @@ class QueueMachine:
 
     codec = e.CODEC
 
-    def __init__(self, exists: Callable[[str], bool] = lambda _topic_id: True) -> None:
-        """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots."""
+    def __init__(
+        self, exists: Callable[[str], bool] = lambda _topic_id: True, level: Callable[[], int] = int
+    ) -> None:
+        """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots. `level`:
+        returns the cluster's feature level.
+        """
+        self._level = level
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
         self._deleted_load = 0  # at least the last load of any deleted queue
@@ -171,6 +191,9 @@ class QueueMachine:
         events: list[Event] = [
             e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
         ]
+        if is_ahead(stored.clock_ms, self._now_ms):
+            events.append(e.ClockRead(*request.key, self._now_ms))
+            progress.set_clock_back(stored.clock_ms, self._now_ms)
         progress.posting = posting_after_load(stored.progress, progress, load * TICKETS_OF_LOAD)
         if progress.posting != stored.progress.posting:
             events += changed(request.key, 0, Change(posting=progress.posting))
@@ -203,7 +226,17 @@ class QueueMachine:
         events = changed(request.key, request.step, request.change)
         if request.holders is not None:
             events.append(e.HoldersListed(*request.key, *request.holders))
+        if self._must_store_clock(stored, request.change):
+            events.insert(0, e.ClockRead(*request.key, self._now_ms))
         return self._decide_claims(request, stored.progress, events) if claims else Decision(events)
+
+    def _must_store_clock(self, stored: _StoredProgress, change: Change) -> bool:
+        if is_ahead(stored.clock_ms, self._now_ms):
+            return True
+        if self._now_ms < stored.clock_ms + CLOCK_STEP_MS or not (change.again or change.moves):
+            return False
+        due_times = (*(entry.due_ms for _, entry in change.again), *(move.due_ms for move in change.moves))
+        return max(due_times) > AT_ONCE_MS and self._level() >= WAITS_LEVEL
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
         """Grant the slots that are free in the whole group once the step's change is applied."""
@@ -312,6 +345,12 @@ class QueueMachine:
         stored = self._stored[event[:3]]
         stored.holders = stored.holders.difference(event.gone).union(event.holders)
 
+    def _apply_clock(self, event: e.ClockRead) -> None:
+        stored = self._stored[event[:3]]
+        if is_ahead(stored.clock_ms, event.now_ms):
+            stored.progress.set_clock_back(stored.clock_ms, event.now_ms)
+        stored.clock_ms = event.now_ms
+
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
             self._deleted_load = max(self._deleted_load, self._stored[key].load)
@@ -330,6 +369,7 @@ class QueueMachine:
         e.ProgressMoved: _apply_moved,
         e.PageStored: _apply_page,
         e.HoldersListed: _apply_listed,
+        e.ClockRead: _apply_clock,
         e.ProgressDeleted: _apply_deleted,
         e.LoadReached: _apply_load_reached,
     }
@@ -375,6 +415,8 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
         yield e.ProgressLoaded(*key, stored.load, -1, epochs, starts)
         if ANYBODY not in stored.holders:
             yield e.HoldersListed(*key, tuple(sorted(stored.holders)), gone=(ANYBODY,))
+        if stored.clock_ms:
+            yield e.ClockRead(*key, stored.clock_ms)
         whole = stored.progress.whole()
         yield from changed(key, stored.step, whole._replace(settled=(), again=(), reopened=(), finished=()))
         for at in range(0, len(whole.settled), RANGES_MAX):

@@ -279,6 +279,11 @@ class Progress:
         # At 0 the group would count as new, and its next worker might begin at the end (rule Q11).
         self.leased_to = min(self.leased_to, max(end, 1))
 
+    def set_clock_back(self, wrong_ms: int, right_ms: int) -> None:
+        """Do what `move_waits` does, also on the shelf."""
+        move_waits(self.again, wrong_ms, right_ms)
+        self.shelf.advance_dues((wrong_ms + right_ms) // 2, wrong_ms - right_ms)
+
     def reaches(self, offset: int) -> bool:
         """Whether the state says anything about a record from this offset on."""
         if offset < max(self.head, self.leased_to) or any(at >= offset for at in self.again):
@@ -400,3 +405,12 @@ def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
         limit=limit,
         first_ms=note.first_ms,
     )
+
+
+def move_waits(again: dict[int, Redelivery], wrong_ms: int, right_ms: int) -> None:
+    """Move the waits that a clock has stored while it was ahead. A wait counts as one of them if its end is
+    nearer to that clock's time than to the right one (rule S5).
+    """
+    for offset, entry in again.items():
+        if entry.due_ms > (wrong_ms + right_ms) // 2:
+            again[offset] = entry._replace(due_ms=max(AT_ONCE_MS, entry.due_ms - wrong_ms + right_ms))

@@ -69,6 +69,14 @@ class Remove(NamedTuple):
     sizes: Sequence[int]
 
 
+class Replace(NamedTuple):
+    """Store a message in place of a pending one, whose record has this size."""
+
+    entry: Entry
+    size: int
+    message: Message
+
+
 class Post(NamedTuple):
     """Close the batches that have reached their topics, and open new ones. `again`: messages to schedule
     anew, such as the next runs of recurring ones.
@@ -283,6 +291,11 @@ class ScheduleMachine:
             events.append(e.Removed(topic_id.hex(), priority, due_ms, numbers, sizes))
         return Decision(events, reply=sum(map(len, found.values())))
 
+    def _decide_replace(self, request: Replace) -> Decision:
+        """A message with an id replaces the other by that."""
+        removal = Remove([], []) if request.message.id else Remove([request.entry], [request.size])
+        return Decision([*self._decide_remove(removal).events, e.Scheduled(encode_message(request.message))])
+
     def _decide_post(self, request: Post) -> Decision:
         closed = [e.Closed(*place) for place in request.closed]
         again = [e.Scheduled(encode_message(message)) for message in request.again]
@@ -311,6 +324,7 @@ class ScheduleMachine:
     _deciders: ClassVar[Mapping[type, Callable[[ScheduleMachine, Any], Decision]]] = {
         Schedule: _decide_schedule,
         Remove: _decide_remove,
+        Replace: _decide_replace,
         Post: _decide_post,
         Release: _decide_release,
         Rewrite: _decide_rewrite,

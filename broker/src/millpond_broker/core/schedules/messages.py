@@ -35,6 +35,11 @@ NEW: Final = -1
 TIME_DIGITS_MAX: Final = 16
 RUN_TTL: Final = "millpond-run-ttl"
 """A header of a stored cron schedule: each run's time to live, in ms. A posted run has `EXPIRES` instead."""
+_DELAYED_AT: Final = b"\xff"
+"""The name under which `delayed_at_ms` is stored as the first header. It is no UTF-8, so no user's has it."""
+_DELAY_HEAD: Final = _LONG.pack(len(_DELAYED_AT)) + _DELAYED_AT + _LONG.pack(_NUMBER.size)
+_ONLY_DELAY: Final = _LONG.pack(1) + _DELAY_HEAD
+"""How the headers of a delayed message begin if it has no others."""
 
 
 class Message(NamedTuple):
@@ -54,6 +59,8 @@ class Message(NamedTuple):
     """The offset at which the message was first written, or NEW if this record is the first copy."""
     owner: str = ""
     """The principal that scheduled the message. Empty if unknown, and then any writer may cancel it."""
+    delayed_at_ms: int = 0
+    """When a message with a delay has begun to wait; otherwise 0. It needs `WAITS_LEVEL` (rule S5)."""
 
     @property
     def size_bytes(self) -> int:
@@ -125,9 +132,11 @@ def encode_message(message: Message) -> bytes:
     if message.key is not None:
         flags |= _HAS_KEY
         parts += _length_prefixed(_LONG, message.key)
-    if message.headers:
+    if message.headers or message.delayed_at_ms:
         flags |= _HAS_HEADERS
-        parts.append(_LONG.pack(len(message.headers)))
+        parts.append(_LONG.pack(len(message.headers) + bool(message.delayed_at_ms)))
+        if message.delayed_at_ms:
+            parts.append(_DELAY_HEAD + _NUMBER.pack(message.delayed_at_ms))
         for name, value in message.headers:
             parts += _length_prefixed(_LONG, name.encode())
             parts += _length_prefixed(_LONG, value)
@@ -179,8 +188,12 @@ def decode_head(data: bytes) -> Head:
 def decode_message(data: bytes) -> Message:
     """Decode the result of `encode_message`."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
-    if flags == _HAS_VALUE:  # the common case
+    if flags == _HAS_VALUE:  # this and the next are the common cases
         return Message(due_ms, topic_id, data[_HEAD.size :])
+    if flags == _HAS_VALUE | _HAS_HEADERS and data.startswith(_ONLY_DELAY, _HEAD.size):
+        at = _HEAD.size + len(_ONLY_DELAY)
+        (delayed_at_ms,) = _NUMBER.unpack_from(data, at)
+        return Message(due_ms, topic_id, data[at + _NUMBER.size :], delayed_at_ms=delayed_at_ms)
     reader = _Reader(data, flags)
     number, chosen, priority = reader.number(), reader.id(), reader.priority()
     has_cron = flags & _HAS_CRON
@@ -188,13 +201,26 @@ def decode_message(data: bytes) -> Message:
     timezone = reader.length_prefixed(_SHORT).decode() if has_cron else ""
     key = reader.length_prefixed(_LONG) if flags & _HAS_KEY else None
     count = reader.integer(_LONG) if flags & _HAS_HEADERS else 0
+    delayed_at_ms = reader.delayed_at_ms() if count else 0
     headers = tuple(
-        (reader.length_prefixed(_LONG).decode(), reader.length_prefixed(_LONG)) for _ in range(count)
+        (reader.length_prefixed(_LONG).decode(), reader.length_prefixed(_LONG))
+        for _ in range(count - bool(delayed_at_ms))
     )
     owner = reader.length_prefixed(_SHORT).decode() if flags & _HAS_OWNER else ""
     value = data[reader.at :] if flags & _HAS_VALUE else None
     return Message(
-        due_ms, topic_id, value, key, headers, chosen.decode(), priority, cron, timezone, number, owner
+        due_ms,
+        topic_id,
+        value,
+        key,
+        headers,
+        chosen.decode(),
+        priority,
+        cron,
+        timezone,
+        number,
+        owner,
+        delayed_at_ms,
     )
 
 
@@ -211,6 +237,12 @@ class _Reader:
 
     def id(self) -> bytes:
         return self.length_prefixed(_SHORT) if self._flags & _HAS_ID else b""
+
+    def delayed_at_ms(self) -> int:
+        if not self._data.startswith(_DELAY_HEAD, self.at):
+            return 0
+        self.at += len(_DELAY_HEAD)
+        return self.integer(_NUMBER)
 
     def priority(self) -> int:
         if not self._flags & _HAS_PRIORITY:

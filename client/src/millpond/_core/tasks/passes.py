@@ -387,7 +387,7 @@ class Pass:
         """
         reached_ms = self._call.due_ms or 0
         is_wrong = is_ahead(wait.at_ms, now_ms) and reached_ms >= wait.at_ms
-        if not is_wrong or wait.until_ms is None or wait.name in self.dates or wait.kind == "jobs":
+        if not is_wrong or wait.until_ms is None or wait.name in self.dates:
             return None
         return replace(
             wait, at_ms=now_ms, started_ms=now_ms, until_ms=now_ms + max(0, wait.until_ms - reached_ms)
@@ -484,6 +484,8 @@ class Pass:
             self.pending += children.entries_of_calls(name, digests)
             wanted = Entry(name, "waiting", 0, "jobs", batch=f"step-{self.step_id(name)}", index=len(calls))
             entry = self._begin_round(jobs, wanted, timeout_ms)
+        else:
+            entry = self._begin_wait(replace(entry, at_ms=self._now_ms(jobs)))  # for rule S5
         self._waiting[name] = entry
         if entry.index and self.journal.takes(entry):  # before any child, so that a cancellation finds all
             await self.flush(jobs)

@@ -52,6 +52,9 @@ class Placement:
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
         """Wake the records that are needed soon. `held`: how many open ones do not await a lease."""
 
+    def plan_visits(self) -> None:
+        """Note that the due times on the shelf have changed."""
+
     def share_among(self, partitions: int) -> None:
         """Note how many partitions the topic has."""
 

@@ -49,9 +49,9 @@ class Shelving(Placement):
         self._index: Final = self._shelf.index
         self._waiting_max: Final = WAITING_MAX
         self._wanted: Final[dict[int, dict[int, None]]] = {kind: {} for kind in self._by_key}
-        self._visit_ms = {first: page.first_due_ms for first, page in self._shelf.pages.items()}
+        self._visit_ms: dict[int, int] = {}
         """For each page, the earliest due time that no visit has dealt with. Only a first visit has 0."""
-        self._first_visit_ms = min(self._visit_ms.values(), default=OFFSET_MAX)
+        self._first_visit_ms = OFFSET_MAX
         self._pause = range(0)
         """The times at which no page is visited."""
         self._soon_ms = SOON_MS
@@ -61,6 +61,11 @@ class Shelving(Placement):
         self._waking_from: dict[int, int] = {}
         """The first waking record of each key."""
         self._note_waking()
+        self.plan_visits()
+
+    def plan_visits(self) -> None:
+        self._visit_ms = {first: page.first_due_ms for first, page in self._shelf.pages.items()}
+        self._first_visit_ms = min(self._visit_ms.values(), default=OFFSET_MAX)
 
     # --- to the shelf ---------------------------------------------------------------------------------
 

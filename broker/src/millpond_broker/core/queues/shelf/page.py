@@ -167,6 +167,12 @@ class Page:
             del column[rows.start : rows.stop]
         self._packed, self._due, self._summary = b"", (0, 0, 0), None
 
+    def advance_dues(self, from_ms: int, by_ms: int) -> None:
+        """Let the rows that are due after `from_ms` be due so much sooner."""
+        dues = self.dues
+        self.dues = array(dues.typecode, [max(1, due - by_ms) if due > from_ms else due for due in dues])
+        self._packed, self._due, self._summary = b"", (0, 0, 0), None
+
     def _number_of(self, note: Note) -> int:
         if note not in self._recent:
             if len(self._recent) == BLOCK_NOTES:

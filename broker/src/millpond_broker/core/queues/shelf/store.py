@@ -160,6 +160,12 @@ class Shelf:
                 del self.pages[first], self._firsts[bisect_left(self._firsts, first)]
                 self._own.discard(first)
 
+    def advance_dues(self, from_ms: int, by_ms: int) -> None:
+        """Let the records that are due after `from_ms` be due so much sooner."""
+        for first in self._firsts:
+            if max(self.pages[first].dues) > from_ms:
+                self._to_change(first).advance_dues(from_ms, by_ms)
+
     def _to_change(self, first: int) -> Page:
         if first not in self._own:
             self._own.add(first)
