@@ -3,6 +3,7 @@
 
 Each job enqueues a second one while it runs, and some have an id, and so an owner (rule 73).
 With `--fan-out`, a running job fills the disks, and so takes most of the reserve. Its jobs enqueue nothing.
+With `--failing`, all jobs fail for good and so need twice their space, until their dead letters are purged.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from itertools import count
 from pathlib import Path
 
 from millpond.errors import MillpondError, StorageFull
-from millpond.tasks import App
+from millpond.tasks import App, Fail
 from millpond.tasks._raised import running_job
 from millpond.testing import LocalCluster
 from millpond_broker.storage.reserve import default_reserve_bytes
@@ -49,8 +50,8 @@ def small_disk(path, size_mb):
 class Shop:
     """An app whose jobs are large."""
 
-    def __init__(self, *, fans_out, **where):
-        self._fans_out = fans_out
+    def __init__(self, *, fans_out, fails, **where):
+        self._fans_out, self._fails = fans_out, fails
         self.app = App("shop", timeout=3, **where)
         self.accepted, self.begun, self.done = set(), set(), set()
         self._numbers = count()
@@ -61,8 +62,10 @@ class Shop:
 
         @self.app.task(name="order", keep=1, retries=[1] * 100)
         def order(number: int, text: str) -> None:
-            self.done.add(number) if fans_out else receipt.enqueue(number)
+            self.done.add(number) if fans_out or fails else receipt.enqueue(number)
             self.begun.add(number)
+            if fails:
+                raise Fail("a bad deploy")
 
         self._order = order
 
@@ -98,8 +101,13 @@ class Shop:
             for expiries in range(EXPIRIES_MAX):
                 if falls_to_zero(left, QUIET_SECONDS):
                     return expiries
-                clocks.sleep(EXPIRY)
+                self.app.session.call(purge_failed) if self._fails else clocks.sleep(EXPIRY)
         raise AssertionError(f"{len(self.accepted - self.done)} jobs are not done")
+
+
+async def purge_failed(jobs):
+    for lane in await jobs.port.lanes():
+        await jobs.port.purge(lane)
 
 
 def falls_to_zero(left, seconds):
@@ -119,7 +127,7 @@ def count_short(disks):
     return sum(it.free < 1.9 * default_reserve_bytes(it.total) for it in map(shutil.disk_usage, disks))
 
 
-def run(directory, clocks, *, brokers, disk_mb, rounds, fan_out):
+def run(directory, clocks, *, brokers, disk_mb, rounds, fan_out=False, failing=False):
     """`brokers` is 0 for an app's directory. Yields a line about each round."""
     with ExitStack() as stack:
         homes = [directory / f"broker-{number + 1}" / "data" for number in range(brokers)]
@@ -127,10 +135,11 @@ def run(directory, clocks, *, brokers, disk_mb, rounds, fan_out):
         if brokers:
             shop = Shop(
                 fans_out=fan_out,
+                fails=failing,
                 bootstrap=stack.enter_context(LocalCluster(brokers, data_dir=directory)).bootstrap,
             )
         else:
-            shop = Shop(fans_out=fan_out, directory=disks[0] / "shop")
+            shop = Shop(fans_out=fan_out, fails=failing, directory=disks[0] / "shop")
         stack.enter_context(closing(shop.app))
         with working(shop.app):  # so that its queue exists
             pass
@@ -138,6 +147,9 @@ def run(directory, clocks, *, brokers, disk_mb, rounds, fan_out):
             before = len(shop.accepted)
             refusal = shop.fill()
             expiries = shop.work_off(clocks)
+            if failing:  # their statuses take as much as the backlog did, for 30 days
+                yield f"{len(shop.accepted)} jobs have run, after {expiries} purges"
+                return
             clocks.sleep(EXPIRY)
             assert falls_to_zero(lambda: count_short(disks), FREEING_SECONDS), "a disk stays short"
             yield f"{len(shop.accepted) - before} jobs done, {expiries} expiries; refusal: {refusal}"
@@ -149,6 +161,7 @@ def main():
     parser.add_argument("--disk-mb", type=int, default=200)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--fan-out", action="store_true", help="a running job fills the disks")
+    parser.add_argument("--failing", action="store_true", help="all jobs fail; one round")
     options = vars(parser.parse_args())
     if (directory := os.environ.get(DIRECTORY)) is None:  # the clocks of a process move only from its start
         with tempfile.TemporaryDirectory() as directory:

@@ -208,16 +208,15 @@ class Backlogs:
         bounds = partition.stable_bounds()
         if not old_ms or not await _is_older(partition, bounds.log_start, old_ms):
             return False
-        # All queues of a topic share its dead letters, and each knows which of its own it has finished.
-        finished = OffsetSet()
-        source_id = image.topic_ids[partition.name.topic.removesuffix(DEAD_LETTERS)]
-        for group, _ in self.groups_of(source_id):
-            async with asyncio.timeout(READ_SECONDS):
-                table = await self._dispatchers.view(group, *partition.key)
-            for part in table.changes.progress.finished:
-                finished.add(*part)
-        first = next(iter(finished.missing(bounds.log_start, bounds.high_watermark)), None)
-        return first is not None and await _is_older(partition, first.start, old_ms)
+        async with asyncio.timeout(READ_SECONDS):
+            states = [await self._dispatchers.view(it, *partition.key) for it in self._senders_to(partition)]
+        first = _first_unfinished(partition, states)
+        return first < bounds.high_watermark and await _is_older(partition, first, old_ms)
+
+    def _senders_to(self, letters: Partition) -> list[str]:
+        """Return the queue groups that share a topic of dead letters."""
+        source_id = self._metadata.image.topic_ids[letters.name.topic.removesuffix(DEAD_LETTERS)]
+        return [group for group, _ in self.groups_of(source_id)]
 
     def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> LeaseTable | None:
         """Return a group's state in a partition, or None if it is not known yet. A state older than `age_s`
@@ -306,8 +305,11 @@ class Backlogs:
 
     def settled_end(self, partition: Partition) -> int | None:
         """Return the offset before which all queues have settled everything. None if there is no queue, or
-        the state of one is not known yet.
+        the state of one is not known yet. A dead letter counts once it is purged, or redriven and handled.
         """
+        if is_dead_letter_topic(self._metadata.image, partition.topic_id):
+            known = (self.state(group, partition) for group in self._senders_to(partition))
+            return _first_unfinished(partition, [state for state in known if state is not None])
         states = [self.state(group, partition) for group, _ in self.groups_of(partition.topic_id)]
         heads = [state.changes.progress.head for state in states if state is not None]
         return min(heads) if heads and len(heads) == len(states) else None
@@ -379,6 +381,14 @@ class Backlogs:
         for gap in state.gaps().within(start, end):
             settled += sum(part.end - part.start for part in progress.passed.missing(*gap))
         return max(0, end - start - settled)
+
+
+def _first_unfinished(letters: Partition, states: list[LeaseTable]) -> int:
+    """Return the offset of the first dead letter that no queue has finished. Each knows only of its own."""
+    finished = OffsetSet(part for state in states for part in state.changes.progress.finished)
+    bounds = letters.stable_bounds()
+    unfinished = finished.missing(bounds.log_start, bounds.high_watermark)
+    return next((part.start for part in unfinished), bounds.high_watermark)
 
 
 async def _is_older(partition: Partition, offset: int, time_ms: int) -> bool:

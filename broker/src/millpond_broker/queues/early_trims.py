@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond_broker.observe.logs import event
@@ -32,7 +33,7 @@ class EarlyTrims:
         self._clock = clock
 
     def tend(self) -> None:
-        """Trim each queue of an app that this broker leads up to its first unsettled message."""
+        """Trim each queue of an app that is led here, and its dead letters, as far as they are settled."""
         for partition in self._partitions:
             if self._may_trim(partition) and (end := self._backlogs.settled_end(partition)) is not None:
                 try:
@@ -49,5 +50,7 @@ class EarlyTrims:
 
     def _has_jobs(self, partition: Partition) -> bool:
         topic = partition.name.topic
+        if is_queue_of_app(topic.removesuffix(DEAD_LETTERS)):
+            return True
         groups = [group for group, _ in self._backlogs.groups_of(partition.topic_id)]
-        return is_queue_of_app(topic) or celery_group_of(topic) in groups
+        return celery_group_of(topic) in groups
