@@ -9,7 +9,7 @@ import pytest
 from millpond.errors import MillpondError
 from millpond.receipts import Outcome
 from tests.sim.cluster.process import RESERVE_BYTES
-from tests.sim.cluster.script import leaders, play
+from tests.sim.cluster.script import leaders, play, values_of
 
 
 def test_a_send_names_the_followers_whose_full_disks_hold_it_up():
@@ -139,5 +139,25 @@ def test_only_settled_jobs_that_no_group_reads_go_before_their_retention():
         await leave_free(world, 1.5)
         await asyncio.sleep(5)
         assert starts() == [4, 0, 0, 0, 4, 0]
+
+    play(story)
+
+
+def test_dead_letters_of_an_app_go_before_their_retention_only_once_they_are_purged():
+    async def story(world, client):
+        queue = "tasks.shop.queue-default"
+        await client.admin.create_topic(queue, partitions=1)
+        await client.admin.create_topic(f"{queue}.dlq", partitions=1, config={"segment_bytes": 4096})
+        async with client.producer() as producer:
+            for _ in range(6):
+                await producer.send(queue, os.urandom(5000))
+                (message,) = await client.receipts.receive(queue, queue, wait=20)
+                await client.receipts.settle([Outcome(receipt=message.receipt, outcome="reject")])
+        await leave_free(world, 1.5)
+        await asyncio.sleep(40)
+        assert len(await values_of(client, f"{queue}.dlq")) == 6
+        assert await client.admin.purge(queue, queue, state="dead") == 6
+        await asyncio.sleep(20)
+        assert len(await values_of(client, f"{queue}.dlq")) <= 1
 
     play(story)

@@ -1,24 +1,30 @@
 """Random months of uptime, sleep, outages and wrong clocks on whole simulated brokers (rules Q12 and S5).
 
 Whatever the order, a queue whose worker comes within 30 days of uptime loses nothing, and no retry or delay
-that began under a clock that was ahead lasts much longer than its own time.
+that began under a clock that was ahead lasts much longer than its own time. In the end, the argument of
+a finished job has left all disks within the time that the manual states.
 """
 
 import asyncio
 import os
 from collections import Counter
+from contextlib import closing
 from itertools import count
 from random import Random
 
 import pytest
+from msgspec import Raw
+from msgspec.structs import replace
 
 from tests.property.test_year import (
     DAY,
+    Shop,
     _frequent_chores,  # noqa: F401 - a fixture
     make_queue,
     run_for,
     switch_off,
 )
+from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import play
 
 SEEDS = int(os.environ.get("YEAR_SEEDS", "3"))
@@ -26,6 +32,8 @@ EVENTS = 7
 WAIT_SECONDS = 40
 UPTIME_DAYS_MAX = 30
 """Within this uptime, the worker comes."""
+ERASURE_DAYS = 15
+SECRET = b"q7Zk1vRw9XbT3mLp"
 
 
 class Year:
@@ -94,6 +102,16 @@ class Year:
         assert not self.open, "a wait has not ended"
 
 
+def files_with_secret(world):
+    found = []
+    for host in world.hosts.values():
+        for log in host.disk.list(DATA_DIR / "partitions"):
+            for name, size in host.disk.list(folder := DATA_DIR / "partitions" / log).items():
+                with closing(host.disk.open(folder / name)) as file:
+                    found += [f"{log}/{name}"] * (SECRET in bytes(file.read_at(0, size)))
+    return found
+
+
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_rare_worker_gets_every_message_and_no_wait_goes_by_a_wrong_clock(seed):
     random, seen = Random(seed), Counter()
@@ -102,11 +120,19 @@ def test_a_rare_worker_gets_every_message_and_no_wait_goes_by_a_wrong_clock(seed
         await make_queue(client, "jobs")
         year = Year(world, client, random)
         kinds = [year.uptime, year.outage, year.sleep, year.wrong_clock]
+        shop = Shop(client)
+        await shop.jobs.enqueue(
+            replace(shop.call("plain"), arguments=Raw(b'{"key":"%s"}' % SECRET)), is_named=False
+        )
+        await shop.work()
+        assert files_with_secret(world)
         for event in random.sample(kinds * 2, EVENTS):
             seen[event.__name__] += 1
             await event()
         await year.work()
         assert not year.open, f"messages are gone after {dict(seen)}"
+        await run_for(world, ERASURE_DAYS)
+        assert not files_with_secret(world)
 
     brokers = 1 if seed % 4 else 3
     play(story, brokers=brokers, voters=brokers)
