@@ -65,6 +65,12 @@ class Year:
                         message.ack()
                         self.open.discard(message.value)
 
+    async def run_job(self, key):
+        shop = Shop(self.client)
+        call = replace(shop.call("plain"), arguments=Raw(b'{"key":"%s"}' % key))
+        await shop.jobs.enqueue(call, is_named=False)
+        await shop.work()
+
     async def set_clocks(self, days):
         for host in self.world.hosts.values():
             host.clock.wrong_ms += days * DAY * 1000
@@ -90,10 +96,11 @@ class Year:
 
     async def wrong_clock(self):
         """Hundreds of retries are shelved, and a few stay in memory."""
-        days = self.random.choice([1, 30])
+        days = self.random.choice([1, 30, 365])
         await self.set_clocks(days)
         await self.send(self.random.choice([2, 700]))
         await self.work(fails=True)
+        await self.run_job(b"ahead")
         await self.send(2, delay=WAIT_SECONDS)
         await self.set_clocks(-days)
         if self.random.random() < 0.5:
@@ -120,17 +127,13 @@ def test_a_rare_worker_gets_every_message_and_no_wait_goes_by_a_wrong_clock(seed
         await make_queue(client, "jobs")
         year = Year(world, client, random)
         kinds = [year.uptime, year.outage, year.sleep, year.wrong_clock]
-        shop = Shop(client)
-        await shop.jobs.enqueue(
-            replace(shop.call("plain"), arguments=Raw(b'{"key":"%s"}' % SECRET)), is_named=False
-        )
-        await shop.work()
-        assert files_with_secret(world)
         for event in random.sample(kinds * 2, EVENTS):
             seen[event.__name__] += 1
             await event()
         await year.work()
         assert not year.open, f"messages are gone after {dict(seen)}"
+        await year.run_job(SECRET)
+        assert files_with_secret(world)
         await run_for(world, ERASURE_DAYS)
         assert not files_with_secret(world)
 

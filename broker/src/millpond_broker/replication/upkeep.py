@@ -80,6 +80,7 @@ class Upkeep:
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
                 if behind is not None:
                     self._correct_file_times(partition, partition.log, behind)
+                self._seal_if_ahead(partition, partition.log)
                 partition.log.note_high_watermark(partition.high_watermark)
                 if self._clock.monotonic() < checkpoints_until:
                     self._checkpoint(partition, partition.log)
@@ -118,6 +119,12 @@ class Upkeep:
             log.redate(behind, self._clock.now_ms())
         except OSError as error:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
+
+    def _seal_if_ahead(self, partition: Partition, log: Log) -> None:
+        try:
+            log.seal_if_ahead(self._clock.now_ms())
+        except MillpondError as error:  # the log has failed, which its next write reports
+            event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
 
     def _apply_retention(self, partition: Partition, is_needed: IsNeeded) -> None:
         try:

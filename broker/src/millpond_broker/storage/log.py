@@ -20,7 +20,7 @@ from contextlib import suppress
 
 from millpond.wire.errors import UnsupportedFormat
 from millpond_broker.core.storage.producer_state import Producers
-from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
+from millpond_broker.core.storage.retention import IsNeeded, is_far_ahead, nothing_needed
 from millpond_broker.storage.checkpoint import CleanClose
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.compacting import CompactingLog
@@ -327,6 +327,14 @@ class Log(CompactingLog):
             if self._files.written_ms(segment.path) in wrong_ms:
                 self._files.set_written_ms(segment.path, now_ms)
 
+    def seal_if_ahead(self, now_ms: int) -> None:
+        """Seal the last segment if a clock that was far ahead has begun it. Its age would never seal it, and
+        so it would keep later records too (rule 35). Raises StorageFailed.
+        """
+        last, is_sound = self._segments.last, self.failure is None and self.corruption is None
+        if is_sound and last.knows_first_timestamp and is_far_ahead(last.first_timestamp(), now_ms):
+            self._seal_last_segment()
+
     def retain(self, now_ms: int, below: int, is_needed: IsNeeded = nothing_needed) -> None:
         """Apply the retention below offset `below`, the high watermark (rule 35). Raises as `trim`."""
         options = self.options
@@ -352,7 +360,7 @@ class Log(CompactingLog):
             return False
         first = next(each for each in self._segments.as_list() if each.next_offset > self.log_start)
         with self.safely():
-            began_ms = self._segments.first_timestamp(first)
+            began_ms = self._segments.plausible_ms(first, self._segments.first_timestamp, now_ms)
         return began_ms is not None and now_ms - began_ms > span_ms
 
     # --- close ----------------------------------------------------------------------------------------

@@ -17,7 +17,12 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond_broker.core.storage.retention import IsNeeded, RetentionSegment, log_start_after_retention
+from millpond_broker.core.storage.retention import (
+    IsNeeded,
+    RetentionSegment,
+    is_far_ahead,
+    log_start_after_retention,
+)
 from millpond_broker.storage import replacing
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
@@ -234,9 +239,10 @@ class Segments:
     ) -> int:
         """Return the log start according to the retention (rule 35). Raises LogDamaged, OSError."""
         old_ms = None if options.retention_ms is None else now_ms - options.retention_ms
+        newest_ms = partial(self.newest_ms, old_ms=old_ms)
         return log_start_after_retention(
             (
-                RetentionSegment(at.next_offset, at.size_bytes, self.newest_ms(at, old_ms))
+                RetentionSegment(at.next_offset, at.size_bytes, self.plausible_ms(at, newest_ms, now_ms))
                 for at in self.as_list()
             ),
             log_start,
@@ -247,6 +253,18 @@ class Segments:
             below=below,
             is_needed=is_needed,
         )
+
+    def plausible_ms(
+        self, segment: Segment, time_of: Callable[[Segment], int | None], now_ms: int
+    ) -> int | None:
+        """Return a time of a segment. If a clock that was far ahead has given it, the next plausible time of
+        a later segment stands for it, since that one is younger (rule 35). Raises as `time_of`.
+        """
+        own_ms = time_of(segment)
+        if not is_far_ahead(own_ms, now_ms):
+            return own_ms
+        later = (time_of(it) for it in self.as_list() if it.base_offset > segment.base_offset)
+        return next((it for it in later if it is not None and not is_far_ahead(it, now_ms)), own_ms)
 
     def newest_ms(self, segment: Segment, old_ms: int | None) -> int | None:
         """Return the greatest timestamp in a segment or the time of the last write to it, whichever is later,

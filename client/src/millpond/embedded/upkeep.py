@@ -179,6 +179,7 @@ class Upkeep:
                 start = log.log_start
                 if log.failure is None and log.corruption is None:
                     try:
+                        log.seal_if_ahead(_now_ms())
                         log.retain(_now_ms(), partition.readable_end, needs.is_needed)
                         if self._reserve.is_near and (settled_end := needs.settled_end) is not None:
                             log.trim_segments(min(settled_end, partition.readable_end, log.durable_end))

@@ -5,7 +5,10 @@ first.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+FAR_AHEAD_MS: Final = 86_400_000
+"""Only a wrong clock gives a record a time that is so far in the future."""
 
 IsNeeded = Callable[[int, bool], bool]
 """Whether a record before this offset has yet to be processed (rule Q12). If the second argument is True, the
@@ -16,6 +19,11 @@ record is deleted regardless, and the queue that needs it records the loss.
 def nothing_needed(_next_offset: int, _is_cut: bool) -> bool:
     """An `IsNeeded` for logs without queues."""
     return False
+
+
+def is_far_ahead(time_ms: int | None, now_ms: int) -> bool:
+    """Whether the time of a segment must not count as its age."""
+    return time_ms is not None and time_ms > now_ms + FAR_AHEAD_MS
 
 
 class RetentionSegment(NamedTuple):
