@@ -53,9 +53,9 @@ async def is_taken(write):
 @pytest.mark.parametrize(
     ("share", "taken"),
     [
-        (1.5, "record scheduled key result follow-up tombstone"),
-        (0.9, "result follow-up tombstone"),
-        (0.4, "result follow-up tombstone"),
+        (1.5, "record scheduled key result follow-up session tombstone"),
+        (0.9, "result follow-up session tombstone"),
+        (0.4, "result follow-up session tombstone"),
         (0.2, "result tombstone"),
         (0.1, "tombstone"),
     ],
@@ -65,6 +65,7 @@ def test_the_reserve_is_for_what_finishes_work_or_frees_space(share, taken):
         queue, keyed = "tasks.shop.queue-default", {"cleanup_policy": "compact", "key_index": "true"}
         await client.admin.create_topic(queue, partitions=1)
         await client.admin.create_topic("compacted", partitions=1, config={"cleanup_policy": "compact"})
+        await client.admin.create_topic("mqtt.sessions", partitions=1, config={"cleanup_policy": "compact"})
         for name in ("prices", "celery.results"):
             await client.admin.create_topic(name, partitions=1, config=keyed)
         async with client.producer(delivery_timeout=20) as producer:
@@ -76,6 +77,7 @@ def test_the_reserve_is_for_what_finishes_work_or_frees_space(share, taken):
                 "key": lambda: client.table("prices", lazy=True).set(b"tea", b"1"),
                 "result": lambda: client.table("celery.results", lazy=True).set(b"job", b"1"),
                 "follow-up": lambda: producer.send(queue, b'{"id":"1","is_follow_up":true}'),
+                "session": lambda: producer.send("mqtt.sessions", b"{}", key=b"client"),
                 "tombstone": lambda: producer.send("compacted", None, key=b"tea"),
             }
             assert [name for name, write in writes.items() if await is_taken(write())] == taken.split()
@@ -148,6 +150,7 @@ def test_dead_letters_of_an_app_go_before_their_retention_only_once_they_are_pur
         queue = "tasks.shop.queue-default"
         await client.admin.create_topic(queue, partitions=1)
         await client.admin.create_topic(f"{queue}.dlq", partitions=1, config={"segment_bytes": 4096})
+        await client.admin.alter_queue(f"{queue}.dlq", "archive")
         async with client.producer() as producer:
             for _ in range(6):
                 await producer.send(queue, os.urandom(5000))
@@ -157,6 +160,10 @@ def test_dead_letters_of_an_app_go_before_their_retention_only_once_they_are_pur
         await asyncio.sleep(40)
         assert len(await values_of(client, f"{queue}.dlq")) == 6
         assert await client.admin.purge(queue, queue, state="dead") == 6
+        await asyncio.sleep(20)
+        for _ in range(6):  # another queue still needs them
+            (letter,) = await client.receipts.receive(f"{queue}.dlq", "archive", wait=20)
+            await client.receipts.settle([Outcome(receipt=letter.receipt, outcome="ack")])
         await asyncio.sleep(20)
         assert len(await values_of(client, f"{queue}.dlq")) <= 1
 

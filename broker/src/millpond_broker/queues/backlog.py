@@ -307,12 +307,17 @@ class Backlogs:
         """Return the offset before which all queues have settled everything. None if there is no queue, or
         the state of one is not known yet. A dead letter counts once it is purged, or redriven and handled.
         """
-        if is_dead_letter_topic(self._metadata.image, partition.topic_id):
+        image, ends = self._metadata.image, list[int]()
+        groups = [group for group, _ in self.groups_of(partition.topic_id)]
+        if is_dead_letter_topic(image, partition.topic_id):
             known = (self.state(group, partition) for group in self._senders_to(partition))
-            return _first_unfinished(partition, [state for state in known if state is not None])
-        states = [self.state(group, partition) for group, _ in self.groups_of(partition.topic_id)]
-        heads = [state.changes.progress.head for state in states if state is not None]
-        return min(heads) if heads and len(heads) == len(states) else None
+            ends.append(_first_unfinished(partition, [state for state in known if state is not None]))
+            groups = list(image.topics[partition.topic_id].queues)  # which read the letters as any topic
+        for group in groups:
+            if (state := self.state(group, partition)) is None:
+                return None
+            ends.append(state.changes.progress.head)
+        return min(ends, default=None)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
         """Yield the queue groups of a topic with their settings; none for a dead-letter topic."""

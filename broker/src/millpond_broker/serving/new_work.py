@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.jobs import has_jobs, is_follow_up
+from millpond.wire.mqtt_rights import SESSIONS
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.reserve import Reserve
 
@@ -25,4 +26,5 @@ def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch
     if is_compacted and all(value is None for value in values):
         return
     has_follow_up = is_queue and any(map(is_follow_up, values))
-    partition.check_space(len(data), "follow-ups" if has_follow_up else "new work")
+    continues_work = has_follow_up or partition.name.topic == SESSIONS  # MQTT clients have to come back
+    partition.check_space(len(data), "follow-ups" if continues_work else "new work")
