@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from millpond.wire.clocks import is_ahead
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, Settled, Settlement, Verdict
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
@@ -162,6 +163,8 @@ class Outcomes:
             return 0, math.inf
         known = self._changes.latest_redelivery(offset)
         first_ms = (known.first_ms if known else 0) or tried.delivered_ms or now_ms
+        if is_ahead(first_ms, now_ms):  # rule S5
+            first_ms = now_ms
         return first_ms, (first_ms + self.settings.give_up_after_ms - now_ms) / 1000
 
     def is_last(self, entry: Redelivery, tried: AttemptHistory, now_ms: int) -> bool:
