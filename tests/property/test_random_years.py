@@ -25,7 +25,7 @@ from tests.property.test_year import (
     switch_off,
 )
 from tests.sim.cluster.process import DATA_DIR
-from tests.sim.cluster.script import play
+from tests.sim.cluster.script import play, values_of
 
 SEEDS = int(os.environ.get("YEAR_SEEDS", "3"))
 EVENTS = 7
@@ -139,3 +139,18 @@ def test_a_rare_worker_gets_every_message_and_no_wait_goes_by_a_wrong_clock(seed
 
     brokers = 1 if seed % 4 else 3
     play(story, brokers=brokers, voters=brokers)
+
+
+def test_a_clock_that_is_behind_deletes_no_fresh_record():
+    async def story(world, client):
+        year = Year(world, client, Random(0))
+        await client.admin.create_topic("jobs", partitions=1)
+        await year.send(2)
+        for days in (-30, 20):
+            await year.set_clocks(days)
+            await run_for(world, 1)  # retention waits for an hour after a jump
+            await year.send(1)
+        await run_for(world, 1)
+        assert len(await values_of(client, "jobs")) == 4
+
+    play(story, brokers=1, voters=1)

@@ -71,6 +71,8 @@ with ExitStack() as stack:
         jobs = [sleeps.enqueue(), waits.enqueue(), parent.enqueue(), flaky.enqueue(), sleeps.enqueue(True)]
         until(lambda: all(job.info().state in ("scheduled", "retrying", "done") for job in jobs))
         rightly_late.append(jobs.pop())
+    soon = datetime.fromtimestamp(time.time() + 3, UTC)
+    dated = [plain.using(at=soon, id=id).enqueue() for id in (None, "dated")]
     jobs += [plain.using(delay=4, id=id).enqueue() for id in (None, "delayed")]
     app.close()
     clocks.set_wrong(timedelta())
@@ -83,6 +85,7 @@ with ExitStack() as stack:
             job.result(60)
         until(lambda: len([at for at in ticks if at < date.timestamp() - 86400]) > 2)
         assert [job.info().state for job in rightly_late] == ["scheduled"] * 3
+        assert "done" not in [job.info().state for job in dated]
 """
 
 

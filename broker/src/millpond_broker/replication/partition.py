@@ -56,6 +56,7 @@ from millpond_broker.core.replication.messages import (
 from millpond_broker.core.storage.batch_changes import AS_SENT, BatchSettings, changed
 from millpond_broker.core.storage.batch_checks import AdmissionLimits, admit, check_record_size
 from millpond_broker.core.storage.leader_epochs import History
+from millpond_broker.core.storage.retention import FAR_AHEAD_MS
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -914,9 +915,15 @@ class Partition:
             return
         below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
         start, now_ms = log.log_start, self._clock.retention_ms()
-        log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about))
+        uptime = None if self.takes_times_far_ahead else self._clock.uptime
+        log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about), uptime)
         self._log_deletion(log, start, "retention")
         self.advance()
+
+    @property
+    def takes_times_far_ahead(self) -> bool:
+        """Whether producers may give records such times, which then tell of no wrong clock (rule 35)."""
+        return self.options.limits.timestamp_ahead_ms_max >= FAR_AHEAD_MS
 
     def trim_settled(self, end: int) -> None:
         """Delete the segments before an offset, to make room (rule 73). Raises as `retain`."""

@@ -121,6 +121,8 @@ class Upkeep:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
     def _seal_if_ahead(self, partition: Partition, log: Log) -> None:
+        if partition.takes_times_far_ahead:
+            return
         try:
             log.seal_if_ahead(self._clock.now_ms())
         except MillpondError as error:  # the log has failed, which its next write reports

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.delays import is_job_delayed_by_clock_ahead
-from millpond.wire.clocks import ClockAhead, is_ahead
+from millpond._core.tasks.delays import is_message_delayed_by_clock_ahead
+from millpond.wire.clocks import ClockAhead
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.schedules.machine import Replace
@@ -83,8 +83,7 @@ class DelaysAhead:
 
 
 def _was_delayed_ahead(message: Message, now_ms: int) -> bool:
-    """A job tells that by its own times too, which is all that older brokers have stored."""
-    if is_ahead(message.delayed_at_ms, now_ms):
-        return True
-    may_be_job = bool(message.id) and not message.cron
-    return may_be_job and is_job_delayed_by_clock_ahead(message.value, message.due_ms, now_ms)
+    may_have_delay = not message.cron and bool(message.id or message.delayed_at_ms)
+    return may_have_delay and is_message_delayed_by_clock_ahead(
+        message.value, message.delayed_at_ms, message.due_ms, now_ms
+    )

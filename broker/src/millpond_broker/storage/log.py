@@ -19,6 +19,7 @@ import errno
 from contextlib import suppress
 
 from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.uptime import Uptime
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, is_far_ahead, nothing_needed
 from millpond_broker.storage.checkpoint import CleanClose
@@ -335,8 +336,12 @@ class Log(CompactingLog):
         if is_sound and last.knows_first_timestamp and is_far_ahead(last.first_timestamp(), now_ms):
             self._seal_last_segment()
 
-    def retain(self, now_ms: int, below: int, is_needed: IsNeeded = nothing_needed) -> None:
-        """Apply the retention below offset `below`, the high watermark (rule 35). Raises as `trim`."""
+    def retain(
+        self, now_ms: int, below: int, is_needed: IsNeeded = nothing_needed, uptime: Uptime | None = None
+    ) -> None:
+        """Apply the retention below offset `below`, the high watermark (rule 35). Without `uptime`, a segment
+        that is dated ahead stays until its date. Raises as `trim`.
+        """
         options = self.options
         if options.retention_ms is None and options.retention_bytes is None:
             if self.failure is None and self.corruption is None:
@@ -345,7 +350,7 @@ class Log(CompactingLog):
         self.check_writable()
         with self.safely():
             start = self._segments.log_start_after_retention(
-                self.log_start, options, now_ms, below, is_needed
+                self.log_start, options, now_ms, below, is_needed, uptime=uptime
             )
         self.trim(start)
 

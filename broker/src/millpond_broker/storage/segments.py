@@ -17,6 +17,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from millpond.wire.uptime import Uptime
 from millpond_broker.core.storage.retention import (
     IsNeeded,
     RetentionSegment,
@@ -235,16 +236,29 @@ class Segments:
             self._note_read(segment)
 
     def log_start_after_retention(
-        self, log_start: int, options: LogOptions, now_ms: int, below: int, is_needed: IsNeeded
+        self,
+        log_start: int,
+        options: LogOptions,
+        now_ms: int,
+        below: int,
+        is_needed: IsNeeded,
+        *,
+        uptime: Uptime | None,
     ) -> int:
         """Return the log start according to the retention (rule 35). Raises LogDamaged, OSError."""
-        old_ms = None if options.retention_ms is None else now_ms - options.retention_ms
-        newest_ms = partial(self.newest_ms, old_ms=old_ms)
+        retention_ms = options.retention_ms
+        old_ms = None if retention_ms is None else now_ms - retention_ms
+
+        def newest_ms(segment: Segment) -> int | None:
+            own_ms = self.newest_ms(segment, old_ms)
+            if uptime is None or retention_ms is None or not is_far_ahead(own_ms, now_ms):
+                return own_ms
+            # The later segment may be the one with the wrong time, so only uptime counts for its age.
+            later_ms = self.plausible_ms(segment, partial(self.newest_ms, old_ms=old_ms), now_ms)
+            return later_ms if later_ms is not None and uptime.since_ms(later_ms) > retention_ms else own_ms
+
         return log_start_after_retention(
-            (
-                RetentionSegment(at.next_offset, at.size_bytes, self.plausible_ms(at, newest_ms, now_ms))
-                for at in self.as_list()
-            ),
+            (RetentionSegment(at.next_offset, at.size_bytes, newest_ms(at)) for at in self.as_list()),
             log_start,
             size_bytes=self.size_bytes,
             now_ms=now_ms,

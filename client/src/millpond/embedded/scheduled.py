@@ -35,7 +35,7 @@ from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.embedded.sending import CRON, DELAYED_AT, DUE, GIVEN, ID
 from millpond.wire import companions
 from millpond.wire.batch import Batch, Producer, encode_batch
-from millpond.wire.clocks import ClockAhead, is_ahead
+from millpond.wire.clocks import ClockAhead
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
@@ -205,7 +205,7 @@ class Scheduler:
 
     def _review(self, log: Partition, now_ms: int) -> list[tuple[int, int]]:
         """Correct the next runs of recurring messages, and return the messages whose delays end too late."""
-        from millpond._core.tasks.delays import is_job_delayed_by_clock_ahead  # noqa: PLC0415 - it loads msgspec
+        from millpond._core.tasks.delays import is_message_delayed_by_clock_ahead  # noqa: PLC0415 - msgspec
 
         delayed, corrected = list[tuple[int, int]](), list[Batch]()
         for number, waiting in self._waiting.items():
@@ -213,8 +213,8 @@ class Scheduler:
                 continue
             record = self._read_message(log, number)
             if CRON not in record.headers:
-                began_ahead = is_ahead(int(record.headers.get(DELAYED_AT, 0)), now_ms)
-                if began_ahead or is_job_delayed_by_clock_ahead(record.value, waiting.due_ms, now_ms):
+                delayed_at_ms = int(record.headers.get(DELAYED_AT, 0))
+                if is_message_delayed_by_clock_ahead(record.value, delayed_at_ms, waiting.due_ms, now_ms):
                     delayed.append((waiting.due_ms, number))
             elif (headers := _corrected_run(record, number, now_ms)) is not None:
                 corrected.append(encode_batch([record.value], now_ms, keys=[record.key], headers=[headers]))

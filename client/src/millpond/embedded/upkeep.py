@@ -18,6 +18,7 @@ from millpond.embedded.keys import Keys
 from millpond.embedded.partition import Partition
 from millpond.embedded.retention import Needs
 from millpond.wire.errors import MillpondError
+from millpond.wire.uptime import Uptime
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
@@ -80,6 +81,8 @@ class Upkeep:
         self._keys = keys
         self._erasers = erasers
         self._has_limit = config.retention_ms is not None or config.retention_bytes is not None
+        self._uptime = Uptime()
+        """For how long this process has had the logs."""
         self._retention_due = 0.0
         self._stopping = threading.Event()
         self._is_paced = True
@@ -172,6 +175,7 @@ class Upkeep:
         """Delete the records that are past the retention limits, in all logs of messages."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
         self._reserve.look()
+        self._uptime.note(_now_ms(), round(1000 * time.monotonic()), is_serving=True)
         for place, partition in self._places.messages.items():
             needs = self._needs(place) if self._has_limit else Needs({}, 0)
             with partition.lock:
@@ -180,7 +184,7 @@ class Upkeep:
                 if log.failure is None and log.corruption is None:
                     try:
                         log.seal_if_ahead(_now_ms())
-                        log.retain(_now_ms(), partition.readable_end, needs.is_needed)
+                        log.retain(_now_ms(), partition.readable_end, needs.is_needed, self._uptime)
                         if self._reserve.is_near and (settled_end := needs.settled_end) is not None:
                             log.trim_segments(min(settled_end, partition.readable_end, log.durable_end))
                     except MillpondError as error:

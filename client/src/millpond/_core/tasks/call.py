@@ -139,6 +139,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """Those of the job's latest pause. Its queue counts only the attempts of this message."""
     retries: tuple[float, ...] | None = None
     """For a child: the seconds before each retry, if its parent has chosen them in place of the task's."""
+    is_for_date: bool = False
+    """Whether `due_ms` is a date that the caller has named, and not the end of a delay."""
     is_follow_up: bool = False
     """Whether a running job has enqueued it, so that it may use a disk's reserve. Brokers look for it at the
     end of a message, so it has to stay the last field.
@@ -321,6 +323,7 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
         now_ms,
         round(task.keep * 1000),
         due_ms=due_ms,
+        is_for_date=options.at is not None,
         expires_ms=None if options.ttl is None else max(due_ms or 0, now_ms) + ttl_ms(options.ttl),
         priority=options.priority or task.priority,
         key=keys[0] if keys else "",
