@@ -16,14 +16,7 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tests.property.test_year import (
-    DAY,
-    Shop,
-    _frequent_chores,  # noqa: F401 - a fixture
-    make_queue,
-    run_for,
-    switch_off,
-)
+from tests.sim.cluster.days import DAY, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import play, values_of
 
@@ -34,6 +27,11 @@ UPTIME_DAYS_MAX = 30
 """Within this uptime, the worker comes."""
 ERASURE_DAYS = 15
 SECRET = b"q7Zk1vRw9XbT3mLp"
+
+
+@pytest.fixture(autouse=True)
+def _frequent_chores(monkeypatch):
+    hurry_chores(monkeypatch)
 
 
 class Year:

@@ -1,71 +1,32 @@
-"""Whole simulated brokers through months of uptime, sleep and outages (rules 45, Q12, G9 and S3).
-
-A day takes a few virtual seconds: `World.skip` moves the clocks, and the brokers get time to look around.
-"""
+"""Whole simulated brokers through months of uptime, sleep and outages (rules 45, Q12, G9 and S3)."""
 
 import asyncio
 import gc
 from collections import deque
-from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import Attempts, Ending
-from millpond._core.tasks.call import Options, call_of, decode_call
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.attempts import Ending
 from millpond._core.tasks.ticks import enqueue_run
-from millpond.tasks.backends.cluster import ClusterPort
-from millpond.tasks.handling import attempt
-from millpond_broker.groups import coordinator as groups
 from millpond_broker.groups import lag
-from millpond_broker.queues import backlog
-from millpond_broker.replication import cleaner
-from millpond_broker.transactions import coordinator as transactions
+from tests.sim.cluster.days import DAY, LOOK_SECONDS, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
-from tests.sim.cluster.script import play, troubles, values_of, within
-from tests.sim.tasks.steps import the_app
+from tests.sim.cluster.script import play, troubles, values_of
 
-DAY = 86_400
 CONTAINERS = (dict, list, set, tuple, deque)
 CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "TopicSummary", "Uptime", "Log")
 """These fill up to bounds of their own. A log also has objects for its segments, which are counted apart."""
-LOOK_SECONDS = 2.2
-"""For two notes of the uptime, and a round of each chore."""
 
 
 @pytest.fixture(autouse=True)
 def _frequent_chores(monkeypatch):
-    monkeypatch.setattr(backlog, "SEEN_SECONDS", 1.0)
-    monkeypatch.setattr(groups, "EXPIRE_SECONDS_MAX", 2.0)
-    monkeypatch.setattr(transactions, "FORGET_SECONDS", 2.0)
-    monkeypatch.setattr(cleaner, "POLL_SECONDS", 2.0)
-
-
-async def run_for(world, days):
-    for _ in range(days):
-        world.skip(DAY, is_awake=True)
-        await asyncio.sleep(LOOK_SECONDS)
-
-
-async def switch_off(world, days):
-    for host in world.hosts.values():
-        host.kill(power=True)
-    world.skip(days * DAY, is_awake=False)
-    for host in world.hosts.values():
-        host.start()
-    await within(60, world.is_whole)
-    await asyncio.sleep(2 * LOOK_SECONDS)
+    hurry_chores(monkeypatch)
 
 
 async def send(client, topic, value):
     async with client.producer() as producer:
         await producer.send(topic, value)
-
-
-async def make_queue(client, topic):
-    await client.admin.create_topic(topic, partitions=1)
-    await client.admin.alter_queue(topic, topic)
 
 
 async def work(client, topic):
@@ -247,32 +208,6 @@ def test_machines_that_sleep_report_no_trouble_with_their_clocks():
         assert not troubles(world, "clock")
 
     play(story)
-
-
-class Shop:
-    """An app, with a worker that runs only when it is told to."""
-
-    def __init__(self, client):
-        self.client = client
-        self.jobs = Jobs(ClusterPort(client, "shop"))
-        self.ran = 0
-
-    def call(self, task):
-        port = self.jobs.port
-        return call_of(the_app().find_task(task).info, b'{"key":1}', Options(), port.new_id(), port.now_ms())
-
-    async def work(self, ending=Ending("done", b"1")):  # noqa: B008 - it is a tuple
-        async def run(*_):
-            self.ran += 1
-            return ending
-
-        attempts, queue = Attempts(self.jobs, "worker"), "tasks.shop.queue-default"
-        handle = partial(attempt, the_app(), attempts, run=run, report=print, now_ms=self.jobs.port.now_ms)
-        async with self.client.worker(queue, group=queue) as worker:
-            while messages := await worker.poll(timeout=0.3):
-                for message in messages:
-                    ended = await handle(decode_call(message.value), message)
-                    await attempts.finish([] if ended is None else [ended])
 
 
 def test_a_failed_job_outlasts_an_outage_and_goes_after_its_uptime():
