@@ -154,6 +154,14 @@ class Run(steps.Run):
 
     # --- the verdict ------------------------------------------------------------------------------------
 
+    def _has_lost_its_key(self, job):
+        """A caller that stalled can enqueue a further job while this one has failed. That job gets no
+        messages, so it calls children for ever, and each retry of this one is rightly refused.
+        """
+        own = self.statuses[job]
+        further = (it for it in self.statuses.values() if it.call.id not in self.jobs and not it.is_final)
+        return own.phase == "failed" and any(it.call.key == own.call.key for it in further)
+
     async def check(self):
         for job in self.jobs:
             status = self.statuses[job]
@@ -163,11 +171,11 @@ class Run(steps.Run):
             heard = json.decode(status.result if status.phase == "done" else status.call.arguments)
             heard = heard if status.phase == "done" else heard.get("heard", [])
             require(heard == [*range(len(heard))], MESSAGES, job, heard)
-            require(status.phase == "done" or (job in self.cancelled and status.is_final), ENDS, job, status)
+            may_lack_result = job in self.cancelled or self._has_lost_its_key(job)
+            require(status.phase == "done" or (may_lack_result and status.is_final), ENDS, job, status)
             has_charged = "charge" in journal.steps or journal.generation > 0
             if status.phase == "cancelled" and has_charged:
                 require("refund" in journal.steps, UNDONE, job)
-        # A caller that stalled can enqueue a further job, which gets no messages and calls children for ever.
         old_ms = self.world.clock.now_ms - 60_000
         children = [it for it in self.statuses.values() if it.call.task == "child"]
         require(all(it.is_final for it in children if it.call.enqueued_ms < old_ms), ORPHANS)
