@@ -30,6 +30,7 @@ MESSAGES = st.builds(
     timezone=st.just(""),
     number=st.just(NEW) | st.integers(0, 1 << 62),
     owner=st.text(max_size=50),
+    delayed_at_ms=st.integers(0, 1 << 44),
 )
 
 
