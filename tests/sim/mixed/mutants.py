@@ -743,6 +743,7 @@ WHOLENESS: Final = (
         ("wrong-sum",),
         ((EndSearch, "extend", _nothing),),
         _bank(
+            seconds=8,
             falls_behind=0,
             auditor_rests=0.02,
             teller_hesitates=0,
