@@ -922,7 +922,7 @@ class Partition:
 
     @property
     def takes_times_far_ahead(self) -> bool:
-        """Whether producers may give records such times, which then tell of no wrong clock (rule 35)."""
+        """Whether producers may date records a day ahead. Such a date then shows no wrong clock (rule 35)."""
         return self.options.limits.timestamp_ahead_ms_max >= FAR_AHEAD_MS
 
     def trim_settled(self, end: int) -> None:

@@ -17,8 +17,8 @@ class ClockAhead:
     """Goes on from the latest stored time, for as long as that is ahead of the clock (rule S5).
 
     Nobody can tell whether the clock was wrong then or is wrong now. Either way, a wait that began by the
-    earlier clock has lasted its time when this one reaches its end. If the clock has been
-    ahead several times, this one goes on from the last of those, as far as it has seen them.
+    earlier clock has lasted its time when this one reaches its end. If the clock was ahead several times,
+    this one goes on from the last error that it has seen corrected.
     """
 
     def __init__(self) -> None:

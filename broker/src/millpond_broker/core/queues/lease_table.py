@@ -89,6 +89,7 @@ class LeaseTable(Supply):
         self._origin_ms = now_ms - 1000 * now
         """The time since 1970 at which the monotonic clock showed 0."""
         self._tick_ms = now_ms
+        """The time of day at the last tick."""
         self._look_at = now
         """The earliest time at which a worker may have been silent or disconnected for too long."""
 

@@ -145,7 +145,7 @@ class QueueMachine:
     codec = e.CODEC
 
     def __init__(
-        self, exists: Callable[[str], bool] = lambda _topic_id: True, level: Callable[[], int] = int
+        self, exists: Callable[[str], bool] = lambda _topic_id: True, level: Callable[[], int] = lambda: 0
     ) -> None:
         """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots. `level`:
         returns the cluster's feature level.

@@ -163,11 +163,10 @@ class Outcomes:
             return 0, math.inf
         known = self._changes.latest_redelivery(offset)
         first_ms = (known.first_ms if known else 0) or tried.delivered_ms or now_ms
+        elapsed_ms: float = now_ms - first_ms
         if is_ahead(first_ms, now_ms):  # one of the two clocks is wrong, so the waits tell the time (rule S5)
-            return first_ms, self.settings.give_up_after_ms / 1000 - sum(
-                self._retries_s(tried)[: tried.failures]
-            )
-        return first_ms, (first_ms + self.settings.give_up_after_ms - now_ms) / 1000
+            elapsed_ms = 1000 * sum(self._retries_s(tried)[: tried.failures])
+        return first_ms, (self.settings.give_up_after_ms - elapsed_ms) / 1000
 
     def is_last(self, entry: Redelivery, tried: AttemptHistory, now_ms: int) -> bool:
         """Whether a failure of the attempt that is delivered now is certain to be final."""

@@ -292,7 +292,7 @@ class ScheduleMachine:
         return Decision(events, reply=sum(map(len, found.values())))
 
     def _decide_replace(self, request: Replace) -> Decision:
-        """A message with an id replaces the other by that."""
+        """A message with an id needs no removal, since storing it replaces the message with the same id."""
         removal = Remove([], []) if request.message.id else Remove([request.entry], [request.size])
         return Decision([*self._decide_remove(removal).events, e.Scheduled(encode_message(request.message))])
 

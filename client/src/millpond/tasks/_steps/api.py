@@ -298,13 +298,12 @@ class Steps(StepCalls):
         if not _is_call_of(self._app, job):
             reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))
-        if stepper.is_job_cancelled and job.call.task == self._call.task:
-            stepper.end(stepper.stop_after_undoing(None))
-        if stepper.is_job_cancelled:
-            reason = (
-                f"a cancelled job begins no new run. If {job.call.task} undoes its steps, `call` that task"
-            )
-            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        # If a cancellation has only just come, the owner gives the old run another pass (rule J14).
+        if call.undoes_steps and stepper.is_job_cancelled:
+            if job.call.task == self._call.task:
+                stepper.end(stepper.stop_after_undoing(None))
+            advice = f"If {job.call.task} undoes its steps, `call` that task"
+            stepper.end(Stop("fail", InvalidRequest(reason=f"a cancelled job begins no new run. {advice}")))
         signals = stepper.rules.unused_signals
         if len(job.call.arguments) + len(encode(signals)) > VALUE_BYTES_MAX:
             reason = (

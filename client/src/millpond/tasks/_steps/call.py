@@ -303,8 +303,16 @@ class StepCall:
         return await self._deliver(Outcome(entry, error))
 
     @property
+    def undoes_steps(self) -> bool:
+        """Whether the call is known to be part of undoing steps (rule J13)."""
+        return self.stepper.undoing.undoes or has_cancellation(self._handled)
+
+    @property
     def _must_raise_job_cancelled(self) -> bool:
-        return self.stepper.is_job_cancelled and self.stepper.undoing.must_refuse(self._kind, self._handled)
+        if not self.stepper.is_job_cancelled or self.undoes_steps:
+            return False
+        may_be_refund = self._kind == "step" and self.stepper.undoing.follows_failure(self._handled)
+        return not may_be_refund
 
     async def _raise_job_cancelled(self) -> Outcome:
         # Any branch may end the body, which then undoes the work of the other branches' children too.
@@ -320,8 +328,7 @@ class StepCall:
             self.branch.raise_cancellation()
         known = self._rules.journal.steps.get(self.name)
         was_refused = known is not None and _is_repeated(known)
-        is_undoing = self.stepper.undoing.undoes or has_cancellation(self._handled)
-        if not (self.stepper.is_job_cancelled or was_refused) or is_undoing:
+        if self.undoes_steps or not (self.stepper.is_job_cancelled or was_refused):
             return None
         return await self.outcome(lambda _: self._raise_job_cancelled())
 

@@ -203,7 +203,9 @@ class TaskBranch:
     # --- turns and waits --------------------------------------------------------------------------------
 
     def _needs_no_queue(self, *, overlaps: bool) -> bool:
-        """In no pass does a branch end at once, since the body can see that with `timeout=0`."""
+        """Whether an outcome may skip the queue of turns. That of a branch never does: the branch would end
+        at once in a later pass, and the body can see that with `timeout=0`.
+        """
         is_body = self.task is self._stepper.surroundings.body_task
         return is_body and not overlaps and self._on_loop.turns.is_free
 

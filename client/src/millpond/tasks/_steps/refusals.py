@@ -4,7 +4,7 @@
 not go unnoticed, so such a job fails and names the step. There are three signs of one:
 
 - The JobCancelled of a new branch has come out in an `except` block, where that branch has probably begun.
-  So has a new thread, if the body was undoing steps at its first call.
+  For a new thread, it is enough that the body was undoing steps at the thread's first call.
 - A branch has gone on from the JobCancelled of another branch outside an `except` block, as after
   `gather(return_exceptions=True)`, and has got a second one.
 - The `except` block of a failure is cut off at a wait, at its children or at `continue_as`.
@@ -45,6 +45,7 @@ class Refusals:
         """The asyncio tasks that got it while no task was waiting for them."""
         self._of_new_branches: list[_Refusal] = []
         self._of_waits: list[_Refusal] = []
+        """The refusals of waits, children and `continue_as` for which the body has undone nothing."""
         self._new_threads: set[int] = set()
         """The threads whose latest calls may be refunds."""
         self._of_new_threads: list[_Refusal] = []

@@ -79,7 +79,7 @@ class Surroundings(NamedTuple):
     is_graceful: bool
     """Whether the task has `graceful_cancel`."""
     outer_error: BaseException | None
-    """The exception that was being handled when the body began, as if an `except` block runs the worker."""
+    """The exception in whose `except` block the program runs its worker, if any. It is not the body's."""
 
 
 class Stepper:

@@ -23,7 +23,7 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
-from millpond._core.tasks.journal import Entry, Kind
+from millpond._core.tasks.journal import Entry
 from millpond.tasks._raised import has_cancellation, is_failure, running_job
 from millpond.tasks._steps.refusals import Refusals
 
@@ -157,11 +157,9 @@ class Undoing:
         """Whether the current context undoes steps."""
         return self._mark in (_undoing_pass.get(), _block_pass.get())
 
-    def must_refuse(self, kind: Kind, handled: BaseException | None) -> bool:
-        """Whether the current call of a cancelled job raises JobCancelled. `handled` is as for `calling`."""
-        is_after_failure = is_failure(handled) or _fallback_pass.get() is self._mark
-        may_be_refund = kind == "step" and is_after_failure
-        return not (self.undoes or has_cancellation(handled) or may_be_refund)
+    def follows_failure(self, handled: BaseException | None) -> bool:
+        """Whether the current call, or its task, began in the `except` block of a failure."""
+        return is_failure(handled) or _fallback_pass.get() is self._mark
 
     def note_failure(self, others: Iterable[object], parents_of: ParentsOf) -> None:
         """Note that a call raises an exception. The job's `others` have not begun in its `except` block."""
