@@ -16,9 +16,12 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
+from millpond._core.tasks.call import Options
+from millpond.backup import back_up, restore
 from tests.sim.cluster.days import DAY, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import play, values_of
+from tests.sim.mixed.keepers import Shelf
 
 SEEDS = int(os.environ.get("YEAR_SEEDS", "3"))
 EVENTS = 7
@@ -43,6 +46,8 @@ class Year:
         self.open = set()
         """The messages that were accepted, and are not handled."""
         self.days_without_worker = 0
+        self.shop = Shop(client)
+        self.prompt_jobs = self.delayed_jobs = 0
 
     async def send(self, number, **options):
         async with self.client.producer() as producer:
@@ -50,21 +55,31 @@ class Year:
             send = producer.schedule if options else producer.send
             await asyncio.gather(*[send("jobs", value, **options) for value in values])
         self.open.update(values)
+        return set(values)
 
-    async def work(self, *, fails=False, seconds=15.0):
-        """Handle messages until none has come for this time. A new leader first waits for earlier workers."""
+    def worker(self):
         self.days_without_worker = 0
-        async with self.client.worker("jobs", group="jobs", retries=[WAIT_SECONDS] * 10) as worker:
+        return self.client.worker("jobs", group="jobs", retries=[WAIT_SECONDS] * 10)
+
+    async def work(self, *, seconds=15.0):
+        """Handle messages until none has come for this time. A new leader first waits for earlier workers."""
+        async with self.worker() as worker:
             while self.open and (messages := await worker.poll(timeout=seconds)):
                 for message in messages:
-                    if fails:
-                        message.nack()
-                    else:
-                        message.ack()
-                        self.open.discard(message.value)
+                    message.ack()
+                    self.open.discard(message.value)
+
+    async def fail(self, values):
+        """Fail all messages that come, until these were among them."""
+        async with self.worker() as worker:
+            while values:
+                for message in await worker.poll(timeout=15):
+                    message.nack()
+                    values.discard(message.value)
 
     async def run_job(self, key):
-        shop = Shop(self.client)
+        shop = self.shop
+        self.prompt_jobs += 1
         call = replace(shop.call("plain"), arguments=Raw(b'{"key":"%s"}' % key))
         await shop.jobs.enqueue(call, is_named=False)
         await shop.work()
@@ -92,19 +107,43 @@ class Year:
         self.world.skip(self.random.choice([1, 100]) * DAY, is_awake=False)
         await asyncio.sleep(5)
 
-    async def wrong_clock(self):
-        """Hundreds of retries are shelved, and a few stay in memory."""
-        days = self.random.choice([1, 30, 365])
+    async def begin_waits(self, days):
+        """Begin waits of each kind, by a clock that is so far ahead. Hundreds of retries are shelved, and a
+        few stay in memory.
+        """
         await self.set_clocks(days)
-        await self.send(self.random.choice([2, 700]))
-        await self.work(fails=True)
+        await self.fail(await self.send(self.random.choice([2, 700])))
         await self.run_job(b"ahead")
         await self.send(2, delay=WAIT_SECONDS)
-        await self.set_clocks(-days)
-        if self.random.random() < 0.5:
+        for is_named in (False, True):
+            call = self.shop.call("plain", Options(delay=WAIT_SECONDS))
+            await self.shop.jobs.enqueue(call, is_named=is_named)
+            self.delayed_jobs += 1
+
+    async def restore(self, backup):
+        for topic in [topic for topic in self.world.image.topic_ids if not topic.startswith("_")]:
+            if topic in self.world.image.topic_ids:  # otherwise it went with its main topic
+                await self.client.admin.delete_topic(topic)
+        await restore(self.client, backup)
+
+    async def wrong_clock(self, errors=None, then=None):
+        errors = errors or self.random.sample([1, 30, 365], self.random.choice([1, 2]))
+        then = then or self.random.choice(["goes on", "restarts", "is restored"])
+        backup = Shelf()
+        for days in errors:
+            await self.begin_waits(days)
+            if then == "is restored" and days == errors[-1]:
+                await back_up(self.client, backup)
+            await self.set_clocks(-days)
+        if then == "restarts":
             await switch_off(self.world, 0)
+        if then == "is restored":
+            await self.restore(backup)
         await self.work(seconds=2 * WAIT_SECONDS)
         assert not self.open, "a wait has not ended"
+        await asyncio.sleep(WAIT_SECONDS)
+        await self.shop.work()
+        assert self.shop.ran == self.delayed_jobs + self.prompt_jobs, "a delayed job has not run"
 
 
 def files_with_secret(world):
@@ -139,6 +178,35 @@ def test_a_rare_worker_gets_every_message_and_no_wait_goes_by_a_wrong_clock(seed
     play(story, brokers=brokers, voters=brokers)
 
 
+@pytest.mark.parametrize(
+    ("errors", "then"), [([365, 1], "goes on"), ([1, 365], "restarts"), ([365, 30], "is restored")]
+)
+def test_the_waits_of_two_wrong_clocks_end(errors, then):
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        await Year(world, client, Random(0)).wrong_clock(errors, then)
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_wait_of_the_second_wrong_clock_does_not_end_early_after_a_restart():
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        year = Year(world, client, Random(0))
+        for days in (365, 1):
+            await year.set_clocks(days)
+            await year.send(1, delay=600)
+            call = year.shop.call("plain", Options(delay=600))
+            await year.shop.jobs.enqueue(call, is_named=True)
+            await year.set_clocks(-days)
+        await switch_off(world, 0)
+        await year.work(seconds=30)
+        await year.shop.work()
+        assert (len(year.open), year.shop.ran) == (2, 0)
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_clock_that_is_behind_deletes_no_fresh_record():
     async def story(world, client):
         year = Year(world, client, Random(0))
@@ -150,5 +218,20 @@ def test_a_clock_that_is_behind_deletes_no_fresh_record():
             await year.send(1)
         await run_for(world, 1)
         assert len(await values_of(client, "jobs")) == 4
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_clock_that_was_behind_makes_no_queue_give_up_on_a_message():
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        await client.admin.alter_queue("jobs", "jobs", retries=[WAIT_SECONDS] * 10, give_up_after=1800)
+        year = Year(world, client, Random(0))
+        values = await year.send(1)
+        for days in (-1, 1, 0):
+            await year.fail(set(values))
+            await year.set_clocks(days)
+        await year.work(seconds=2 * WAIT_SECONDS)
+        assert not year.open
 
     play(story, brokers=1, voters=1)

@@ -539,7 +539,7 @@ def test_a_restore_stops_waiting_for_a_write_that_hangs():
         await asyncio.sleep(1)
         Hung(partitions.bookkeeper)
         with pytest.raises(OperationTimeout, match="restored records"):
-            await Restoring(partitions, None, None).begin(*replica(world, 1, "t").key, 5)
+            await Restoring(partitions, None, None, None).begin(*replica(world, 1, "t").key, 5)
 
     play(story, brokers=1, voters=1)
 

@@ -93,3 +93,31 @@ with ExitStack() as stack:
 def test_waits_end_after_their_own_time(moved_clocks, tmp_path, backend):
     command = [sys.executable, "-c", PROGRAM, moved_clocks.folder, backend, tmp_path / "shop"]
     subprocess.run(command, check=True, timeout=200)
+
+
+PLAIN_MESSAGES = """
+import sys
+from datetime import timedelta
+from pathlib import Path
+from millpond import embedded
+from tests.support.moved_clocks import MovedClocks
+
+folder, home = sys.argv[1:]
+clocks = MovedClocks(Path(folder))
+for days in (365, 1):
+    clocks.set_wrong(timedelta(days=days))
+    with embedded.open(home) as queue:
+        queue.schedule(None, b"soon", delay=1)
+        queue.schedule(None, b"later", delay=3600)
+clocks.set_wrong(timedelta())
+with embedded.open(home) as queue, queue.worker("group") as worker:
+    values = []
+    while messages := worker.poll(timeout=0.5 if len(values) == 2 else 30):
+        values += [message.value for message in messages]
+    assert values == [b"soon"] * 2, values
+"""
+
+
+def test_the_delays_of_an_embedded_queue_end_after_two_wrong_clocks(moved_clocks, tmp_path):
+    command = [sys.executable, "-c", PLAIN_MESSAGES, moved_clocks.folder, tmp_path / "queue"]
+    subprocess.run(command, check=True, timeout=100)

@@ -59,9 +59,11 @@ class Shop:
         self.jobs = Jobs(ClusterPort(client, "shop"))
         self.ran = 0
 
-    def call(self, task):
+    def call(self, task, options=None):
         port = self.jobs.port
-        return call_of(the_app().find_task(task).info, b'{"key":1}', Options(), port.new_id(), port.now_ms())
+        return call_of(
+            the_app().find_task(task).info, b'{"key":1}', options or Options(), port.new_id(), port.now_ms()
+        )
 
     async def work(self, ending=Ending("done", b"1")):  # noqa: B008 - it is a tuple
         async def run(*_):

@@ -71,7 +71,7 @@ class Saving:
         partition = self._partitions.find(bytes.fromhex(topic_id), number)
         _, leader = partition.leading()
         rest, lines = split_part(await self._read_part(ReadProgress(key, history=partition.history()), b""))
-        progress, _ = decode_head(lines.split(b"\n"))
+        progress = decode_head(lines.split(b"\n"))[0].progress
         committed = max(leader.high_watermark, leader.epoch_start)
         return Part(lines, rest, max(progress.leased_to, progress.head), committed, leader.term.leader_epoch)
 
@@ -117,11 +117,13 @@ class Restoring:
         partitions: ReplicaManager,
         ask: Callable[[Request], Awaitable[Answer]],
         dispatchers: Dispatchers,
+        now_ms: Callable[[], int],
     ) -> None:
         """`ask`: the coordinators of work queues."""
         self._partitions = partitions
         self._ask = ask
         self._dispatchers = dispatchers
+        self._now_ms = now_ms
         self._unfinished: dict[Key, _Unfinished] = {}
 
     # --- records --------------------------------------------------------------------------------------
@@ -199,8 +201,8 @@ class Restoring:
         state = self._unfinished.pop(key, None)  # after any failure, the restore begins again
         if part == 0:
             with _checking():
-                progress, lines = decode_head(lines)
-                steps = RestoreSteps(progress, partition.bounds().log_end)
+                saved, lines = decode_head(lines)
+                steps = RestoreSteps(saved, partition.bounds().log_end, self._now_ms())
             loaded = await self._load(key, partition)
             if loaded.progress.leased_to:
                 return None

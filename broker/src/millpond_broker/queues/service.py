@@ -149,7 +149,7 @@ class WorkQueues:
         self._joined = TransactionalMessages(self._dispatchers, clock, ask_transactions)
         self._sessions: WeakKeyDictionary[WorkSession, None] = WeakKeyDictionary()
         self._single = SingleMessages(self._dispatchers, clock)
-        self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
+        self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers, clock.now_ms)
         """Restores records and queues from backups."""
         self.saving: Final = Saving(partitions, self._coordinators.read_part)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)

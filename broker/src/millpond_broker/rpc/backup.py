@@ -167,4 +167,5 @@ def _message_to_schedule(message: Message) -> schedules_pb2.MessageToSchedule:
         ],
         priority=message.priority,
         owner=message.owner,
+        delayed_at_ms=message.delayed_at_ms,
     )

@@ -175,6 +175,7 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
         is_cancellation=when == "cancel",
         ttl_ms=message.expiring_cron.ttl_ms if when == "expiring_cron" else None,
         owner=message.owner if message.HasField("owner") and not is_staged else caller,
+        delayed_at_ms=message.delayed_at_ms,
     )
 
 

@@ -49,7 +49,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.schedules.delays_ahead import DelaysAhead
+from millpond_broker.schedules.delays_ahead import DelaysAhead, with_start_of_delay
 from millpond_broker.schedules.dispatcher import Dispatcher
 from millpond_broker.schedules.log import ScheduledLog, StoredMessage
 from millpond_broker.schedules.pace import Pace
@@ -313,8 +313,8 @@ class ScheduleCoordinator:
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
                 message = validated_message(new, topic, now_ms, limits.batch_bytes_max)
-                if new.delay_ms and not new.cron and self._metadata.image.feature_level >= WAITS_LEVEL:
-                    message = message._replace(delayed_at_ms=now_ms)
+                if self._metadata.image.feature_level >= WAITS_LEVEL:
+                    message = with_start_of_delay(message, new, now_ms)
                 stored.append(self._with_owner(message, guard))
                 check_supported_by_all_brokers(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:

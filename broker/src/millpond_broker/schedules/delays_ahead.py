@@ -8,12 +8,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.delays import is_message_delayed_by_clock_ahead
-from millpond.wire.clocks import ClockAhead
+from millpond._core.tasks.delays import wait_left_ms
+from millpond.wire.clocks import LastCorrection, is_ahead
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.schedules.machine import Replace
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message
+from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.schedules.log import ScheduledLog
 from millpond_broker.system import Clock
 
@@ -23,6 +24,8 @@ SEARCH_MS: Final = 3_600_000
 
 
 class _Delayed(NamedTuple):
+    ends_after_ms: int
+    """When its wait ends, counted from the correction of the clock."""
     due_ms: int
     number: int
     topic_id: bytes
@@ -40,31 +43,35 @@ class DelaysAhead:
         self._searched_to_ms = 0
 
     async def run(self) -> None:
-        clock_ahead = ClockAhead()
+        correction = LastCorrection()
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            ahead_ms = clock_ahead.read(self._log.latest_ms, self._clock.now_ms(), self._clock.monotonic())
-            if ahead_ms is None:
+            waited_ms = correction.waited_ms(
+                self._log.latest_ms, self._clock.now_ms(), self._clock.monotonic()
+            )
+            if waited_ms is None:
                 self._found, self._searched_to_ms = [], 0
                 continue
             with suppress(MillpondError):  # the next round tries again
-                if self._searched_to_ms <= ahead_ms:
-                    await self._search(ahead_ms + SEARCH_MS)
-                while self._found and self._found[-1].due_ms <= ahead_ms:
+                if self._searched_to_ms <= waited_ms:
+                    await self._search(waited_ms)
+                while self._found and self._found[-1].ends_after_ms <= waited_ms:
                     await self._make_due(self._found[-1])
                     self._found.pop()
 
-    async def _search(self, until_ms: int) -> None:
+    async def _search(self, waited_ms: int) -> None:
         found: list[_Delayed] = []
         offset: int | None = 0
+        now_ms = self._clock.now_ms()
         while offset is not None:
             messages, offset = await self._log.waiting(offset)
-            now_ms = self._clock.now_ms()
             for number, message in messages.items():
-                if now_ms < message.due_ms <= until_ms and _was_delayed_ahead(message, now_ms):
-                    found.append(_Delayed(message.due_ms, number, message.topic_id))
+                left_ms = _wait_left_ms(message, now_ms, waited_ms)
+                if left_ms is not None and left_ms <= SEARCH_MS:
+                    found.append(_Delayed(waited_ms + left_ms, message.due_ms, number, message.topic_id))
             await asyncio.sleep(0)
-        self._found, self._searched_to_ms = sorted(found, reverse=True), until_ms
+        self._found = sorted(found, reverse=True)
+        self._searched_to_ms = waited_ms + SEARCH_MS
 
     async def _make_due(self, delayed: _Delayed) -> None:
         """Replace a message by one that is due now, unless it was posted, cancelled or replaced meanwhile."""
@@ -82,8 +89,24 @@ class DelaysAhead:
         await asyncio.sleep(0)
 
 
-def _was_delayed_ahead(message: Message, now_ms: int) -> bool:
+def with_start_of_delay(message: Message, new: NewMessage, now_ms: int) -> Message:
+    """Return the message with the time at which it began to wait, if it has a delay (rule S5)."""
+    if new.cron:
+        return message
+    if new.delay_ms:
+        return message._replace(delayed_at_ms=now_ms)
+    if not 0 < new.delayed_at_ms <= message.due_ms:
+        return message
+    if not is_ahead(new.delayed_at_ms, now_ms):
+        return message._replace(delayed_at_ms=new.delayed_at_ms)
+    left_ms = wait_left_ms(message.value, new.delayed_at_ms, message.due_ms, now_ms, waited_ms=0)
+    if left_ms is None:
+        return message
+    return message._replace(due_ms=now_ms + max(0, left_ms), delayed_at_ms=now_ms)
+
+
+def _wait_left_ms(message: Message, now_ms: int, waited_ms: int) -> int | None:
     may_have_delay = not message.cron and bool(message.id or message.delayed_at_ms)
-    return may_have_delay and is_message_delayed_by_clock_ahead(
-        message.value, message.delayed_at_ms, message.due_ms, now_ms
-    )
+    if not may_have_delay or message.due_ms <= now_ms:
+        return None
+    return wait_left_ms(message.value, message.delayed_at_ms, message.due_ms, now_ms, waited_ms)

@@ -25,7 +25,14 @@ from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.schedules.events import LossAccepted
 from millpond_broker.core.schedules.machine import Post, Schedule, ScheduleMachine
-from millpond_broker.core.schedules.messages import MESSAGE, NEW, Message, decode_head, decode_message
+from millpond_broker.core.schedules.messages import (
+    MESSAGE,
+    NEW,
+    Message,
+    decode_head,
+    decode_message,
+    latest_delay_start_ms,
+)
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.partition import Partition
@@ -81,7 +88,7 @@ class ScheduledLog(MachineHost):
         or replace messages, so none is chosen for posting meanwhile (rule S4).
         """
         self.latest_ms = 0
-        """The latest timestamp of a batch that was written or read."""
+        """The latest timestamp of a batch that was written or read, or start of a delay that was loaded."""
         self._restored_to = 0
         # The size of the records written or read so far: uncompressed, and in their compressed batches.
         self._record_bytes = self._stored_bytes = 1
@@ -299,6 +306,8 @@ class ScheduledLog(MachineHost):
                     records = _values(found.batch)
                     machine.load(records)
                     self._note_batch(records, found.batch)
+                    # A rewritten message has left the batch that was dated by its clock.
+                    self.latest_ms = max(self.latest_ms, latest_delay_start_ms(records))
                 elif header.record_count:
                     self._track_staged_batch(header, _values(found.batch))
                 elif self._markers.get(ended := Transaction(header.producer_id, header.producer_epoch)) == 0:

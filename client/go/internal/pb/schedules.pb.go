@@ -132,7 +132,10 @@ type MessageToSchedule struct {
 	Priority *uint32 `protobuf:"varint,9,opt,name=priority,proto3,oneof" json:"priority,omitempty"`
 	// The principal that may replace and cancel it, beside the topic's administrators. Absent: the caller.
 	// Empty: every writer. Only administrators of the topic may name another principal, as a restore does.
-	Owner         *string `protobuf:"bytes,12,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
+	Owner *string `protobuf:"bytes,12,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
+	// For a restore, with `at_ms`: when the message's delay began. If that lies ahead, a wrong clock has
+	// stored both times, and the delay begins again.
+	DelayedAtMs   int64 `protobuf:"varint,13,opt,name=delayed_at_ms,json=delayedAtMs,proto3" json:"delayed_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -266,6 +269,13 @@ func (x *MessageToSchedule) GetOwner() string {
 		return *x.Owner
 	}
 	return ""
+}
+
+func (x *MessageToSchedule) GetDelayedAtMs() int64 {
+	if x != nil {
+		return x.DelayedAtMs
+	}
+	return 0
 }
 
 type isMessageToSchedule_When interface {
@@ -1245,7 +1255,7 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"producerId\x12\x1a\n" +
 	"\bsequence\x18\x03 \x01(\x05R\bsequence\x12:\n" +
 	"\bmessages\x18\x04 \x03(\v2\x1e.millpond.v1.MessageToScheduleR\bmessages\x12%\n" +
-	"\x0eproducer_epoch\x18\x05 \x01(\x05R\rproducerEpoch\"\xd8\x03\n" +
+	"\x0eproducer_epoch\x18\x05 \x01(\x05R\rproducerEpoch\"\xfc\x03\n" +
 	"\x11MessageToSchedule\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x15\n" +
@@ -1259,7 +1269,8 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\x05value\x18\a \x01(\fH\x02R\x05value\x88\x01\x01\x126\n" +
 	"\aheaders\x18\b \x03(\v2\x1c.millpond.v1.ScheduledHeaderR\aheaders\x12\x1f\n" +
 	"\bpriority\x18\t \x01(\rH\x03R\bpriority\x88\x01\x01\x12\x19\n" +
-	"\x05owner\x18\f \x01(\tH\x04R\x05owner\x88\x01\x01B\x06\n" +
+	"\x05owner\x18\f \x01(\tH\x04R\x05owner\x88\x01\x01\x12\"\n" +
+	"\rdelayed_at_ms\x18\r \x01(\x03R\vdelayedAtMsB\x06\n" +
 	"\x04whenB\x06\n" +
 	"\x04_keyB\b\n" +
 	"\x06_valueB\v\n" +

@@ -8,6 +8,7 @@ the index makes them due again.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,10 +28,11 @@ from millpond._core.tasks.owner.machine import (
     checks_for,
     decide,
     effects_for,
+    wait_begun_ahead_ms,
 )
 from millpond._core.tasks.owner.performing import Surroundings, perform
 from millpond._runtime.tasks import Tasks
-from millpond.wire.clocks import ClockAhead
+from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
 from millpond.wire.errors import Outcome as Written
 from millpond.wire.jobs import NEVER_MS
@@ -358,34 +360,45 @@ class JobOwner:
         return versions
 
     async def _fire_timers_ahead(self) -> None:
-        """Go by an earlier clock too, while the log has times of it that are ahead (rule S5)."""
-        clock = ClockAhead()
-        done_ms = done_version = 0
+        """End the waits that began while the clock was ahead, once they have lasted their time (rule S5)."""
+        correction = LastCorrection()
+        waits: list[tuple[int, int]] = []  # a heap of (length, version)
+        searched_to = 0
         while True:
             await asyncio.sleep(AHEAD_SECONDS)
             if self._partition is None:
                 continue
-            index, now_ms = self._partition.index, self._host.now_ms()
-            if (ahead_ms := clock.read(index.latest_ms, now_ms, self._loop.time())) is None:
-                done_ms = done_version = 0
+            latest_ms = self._partition.index.latest_ms
+            waited_ms = correction.waited_ms(latest_ms, self._host.now_ms(), self._loop.time())
+            if waited_ms is None:
+                waits, searched_to = [], 0
                 continue
-            newest = index.newest
-            with suppress(MillpondError):  # the next round does the same again
-                await self._tick_between(range(max(now_ms, done_ms), ahead_ms), 0)
-                if done_version:
-                    await self._tick_between(range(now_ms, ahead_ms), done_version)
-                done_ms, done_version = ahead_ms, newest
+            with suppress(MillpondError):  # the next round goes on from there
+                while versions := await self._run(partial(_waiting_after, searched_to)):
+                    found = [self._run(partial(_wait_begun_ahead, version)) for version in versions]
+                    for wait in filter(None, await _side_by_side(found)):
+                        heapq.heappush(waits, wait)
+                    searched_to = versions[-1]
+                await self._end_waits(waits, waited_ms)
 
-    async def _tick_between(self, times: range, after: int) -> None:
-        while versions := await self._run(partial(_due_between, times, after)):
-            ticks = (partial(self._tick, version, ahead_ms=times.stop) for version in versions)
-            await _side_by_side([self._run(tick) for tick in ticks])
-            after = versions[-1]
+    async def _end_waits(self, waits: list[tuple[int, int]], waited_ms: int) -> None:
+        """Take the waits that have lasted their time from the heap. After an error they are still in it."""
+        while waits and waits[0][0] <= waited_ms:
+            ended: list[tuple[int, int]] = []
+            while waits and waits[0][0] <= waited_ms and len(ended) < DUE_TOGETHER:
+                ended.append(heapq.heappop(waits))
+            ticks = [partial(self._tick, version, is_by_clock_ahead=True) for _, version in ended]
+            try:
+                await _side_by_side([self._run(tick) for tick in ticks])
+            except MillpondError:
+                waits += ended
+                heapq.heapify(waits)
+                raise
 
-    def _tick(self, version: int, change: Change, ahead_ms: int | None = None) -> None:
+    def _tick(self, version: int, change: Change, *, is_by_clock_ahead: bool = False) -> None:
         with suppress(MillpondError):  # a damaged record holds up no other
             if (key := change.partition.key_at(version)) is not None:
-                decide(change, Tick(key, ahead_ms))
+                decide(change, Tick(key, is_by_clock_ahead))
                 if key not in self._next:
                     self._due_keys.append(key)
 
@@ -454,8 +467,14 @@ def _result_of(given: _Input, change: Change) -> object:
         return InvalidRequest(reason=f"the owner of this job has failed with {error!r}")
 
 
-def _due_between(times: range, after: int, change: Change) -> list[int]:
-    return change.partition.index.due_between(times, after, DUE_TOGETHER)
+def _waiting_after(after: int, change: Change) -> list[int]:
+    return change.partition.index.due_between(range(change.now_ms, NEVER_MS), after, DUE_TOGETHER)
+
+
+def _wait_begun_ahead(version: int, change: Change) -> tuple[int, int] | None:
+    key = _or_none(change.partition.key_at, version)
+    length_ms = None if key is None else _or_none(wait_begun_ahead_ms, change, key)
+    return None if length_ms is None else (length_ms, version)
 
 
 def _checked_between(after: int, last: int, limit: int, change: Change) -> list[int]:

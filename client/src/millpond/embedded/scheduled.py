@@ -35,7 +35,7 @@ from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.embedded.sending import CRON, DELAYED_AT, DUE, GIVEN, ID
 from millpond.wire import companions
 from millpond.wire.batch import Batch, Producer, encode_batch
-from millpond.wire.clocks import ClockAhead
+from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
@@ -86,10 +86,12 @@ class Scheduler:
     def _reset_state(self) -> None:
         self._read_to = 0
         self._latest_ms = 0
-        """The latest timestamp in the log."""
-        self._clock_ahead = ClockAhead()
+        """The latest timestamp, or start of a delay, in the log."""
+        self._correction = LastCorrection()
         self._due_ahead: list[tuple[int, int]] | None = None
-        """While that timestamp is ahead: a heap like `_due`, of the messages that its clock has delayed."""
+        """While that timestamp is ahead: a heap of the messages that were delayed by such a clock, as
+        (the end of the wait, counted from the correction; number).
+        """
         self._waiting: dict[int, _WaitingMessage] = {}
         """By number, in the order of their offsets."""
         self._due: list[tuple[int, int]] = []
@@ -195,17 +197,18 @@ class Scheduler:
     def _follow_clock_ahead(self, log: Partition) -> None:
         """Let nothing wait for a time that a clock has stored while it was ahead (rules S3 and S5)."""
         now_ms = _now_ms()
-        if (ahead_ms := self._clock_ahead.read(self._latest_ms, now_ms, time.monotonic())) is None:
+        waited_ms = self._correction.waited_ms(self._latest_ms, now_ms, time.monotonic())
+        if waited_ms is None:
             self._due_ahead = None
             return
         if self._due_ahead is None:
-            self._due_ahead = self._review(log, now_ms)
-        while self._due_ahead and self._due_ahead[0][0] <= ahead_ms:
+            self._due_ahead = self._review(log, now_ms, waited_ms)
+        while self._due_ahead and self._due_ahead[0][0] <= waited_ms:
             heapq.heappush(self._due, (now_ms, heapq.heappop(self._due_ahead)[1]))
 
-    def _review(self, log: Partition, now_ms: int) -> list[tuple[int, int]]:
+    def _review(self, log: Partition, now_ms: int, waited_ms: int) -> list[tuple[int, int]]:
         """Correct the next runs of recurring messages, and return the messages whose delays end too late."""
-        from millpond._core.tasks.delays import is_message_delayed_by_clock_ahead  # noqa: PLC0415 - msgspec
+        from millpond._core.tasks.delays import wait_left_ms  # noqa: PLC0415 - msgspec
 
         delayed, corrected = list[tuple[int, int]](), list[Batch]()
         for number, waiting in self._waiting.items():
@@ -214,8 +217,9 @@ class Scheduler:
             record = self._read_message(log, number)
             if CRON not in record.headers:
                 delayed_at_ms = int(record.headers.get(DELAYED_AT, 0))
-                if is_message_delayed_by_clock_ahead(record.value, delayed_at_ms, waiting.due_ms, now_ms):
-                    delayed.append((waiting.due_ms, number))
+                left_ms = wait_left_ms(record.value, delayed_at_ms, waiting.due_ms, now_ms, waited_ms)
+                if left_ms is not None:
+                    delayed.append((waited_ms + left_ms, number))
             elif (headers := _corrected_run(record, number, now_ms)) is not None:
                 corrected.append(encode_batch([record.value], now_ms, keys=[record.key], headers=[headers]))
         if corrected:
@@ -230,7 +234,7 @@ class Scheduler:
 
     def _apply(self, record: RawRecord) -> None:
         headers = record.headers
-        self._latest_ms = max(self._latest_ms, record.timestamp)
+        self._latest_ms = max(self._latest_ms, record.timestamp, int(headers.get(DELAYED_AT, 0)))
         if (due := headers.get(DUE)) is not None:
             due_ms, priority = due.decode().split()
             number = int(headers.get(_NUMBER) or record.offset)

@@ -13,36 +13,27 @@ def is_ahead(past_ms: int, now_ms: int) -> bool:
     return past_ms > now_ms + AHEAD_MS
 
 
-class ClockAhead:
-    """Goes on from the latest stored time, for as long as that is ahead of the clock (rule S5).
+class LastCorrection:
+    """Measures the time since the clock was last set back, while a stored time is ahead of it (rule S5).
 
-    Nobody can tell whether the clock was wrong then or is wrong now. Either way, a wait that began by the
-    earlier clock has lasted its time when this one reaches its end. If the clock was ahead several times,
-    this one goes on from the last error that it has seen corrected.
+    A wait whose stored start is ahead began before that correction. So it has lasted at least this time,
+    whichever clock was wrong, and however often. A new process counts from its first read.
     """
 
     def __init__(self) -> None:
-        self._lead_ms: int | None = None
-        self._is_lead_seen = False
-        """Whether the lead is that of a clock which was set back between two reads."""
-        self._clock_ms = self._monotonic_ms = 0
-        """The two times at the last read."""
+        self._since_s: float | None = None
+        """The monotonic time from which this counts."""
+        self._last_read_ms = 0
 
-    def read(self, latest_ms: int, now_ms: int, monotonic_s: float) -> int | None:
-        """Return the time by the earlier clock, or None if the latest stored time is not ahead. It also
-        returns None once after each correction, so that its caller begins anew.
+    def waited_ms(self, latest_ms: int, now_ms: int, monotonic_s: float) -> int | None:
+        """Return that time, or None if the latest stored time is not ahead. It also returns None once after
+        each correction, so that its caller begins anew.
         """
-        monotonic_ms = round(1000 * monotonic_s)
-        last_lead_ms = self._clock_ms - self._monotonic_ms
-        was_set_back = is_ahead(self._clock_ms, now_ms)
-        self._clock_ms, self._monotonic_ms = now_ms, monotonic_ms
-        if not is_ahead(latest_ms, now_ms):
-            self._lead_ms, self._is_lead_seen = None, False
+        was_set_back = is_ahead(self._last_read_ms, now_ms)
+        self._last_read_ms = now_ms
+        if was_set_back or not is_ahead(latest_ms, now_ms):
+            self._since_s = None
             return None
-        if was_set_back:
-            self._lead_ms, self._is_lead_seen = last_lead_ms, True
-            return None
-        is_behind_log = not self._is_lead_seen and monotonic_ms + (self._lead_ms or 0) < latest_ms
-        if self._lead_ms is None or is_behind_log:
-            self._lead_ms = latest_ms - monotonic_ms
-        return monotonic_ms + self._lead_ms
+        if self._since_s is None:
+            self._since_s = monotonic_s
+        return round(1000 * (monotonic_s - self._since_s))

@@ -17,7 +17,7 @@ from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
-from millpond_broker.core.metadata.commands import WAITS_LEVEL
+from millpond_broker.core.metadata.commands import SAVED_WAITS_LEVEL, WAITS_LEVEL
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.cuts import Cut, with_cut
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
@@ -83,6 +83,8 @@ class Loaded(NamedTuple):
     progress: Progress
     holders: tuple[int, ...] = (ANYBODY,)
     cuts: tuple[Cut, ...] = ()
+    clock_ms: int = 0
+    """See `events.ClockRead`. Only the reply to `ReadProgress` has it."""
 
 
 class StoreProgress(NamedTuple):
@@ -233,7 +235,11 @@ class QueueMachine:
     def _must_store_clock(self, stored: _StoredProgress, change: Change) -> bool:
         if is_ahead(stored.clock_ms, self._now_ms):
             return True
-        if self._now_ms < stored.clock_ms + CLOCK_STEP_MS or not (change.again or change.moves):
+        if self._now_ms < stored.clock_ms + CLOCK_STEP_MS:
+            return False
+        if change.pages:  # of a restore, which may have waits
+            return self._level() >= WAITS_LEVEL
+        if not (change.again or change.moves):
             return False
         due_times = (*(entry.due_ms for _, entry in change.again), *(move.due_ms for move in change.moves))
         return max(due_times) > AT_ONCE_MS and self._level() >= WAITS_LEVEL
@@ -295,7 +301,8 @@ class QueueMachine:
         progress = stored.progress.copy()
         if cut_from is not None:
             progress.cut_from(cut_from)
-        return Decision(reply=Loaded(0, progress))
+        clock_ms = stored.clock_ms if self._level() >= SAVED_WAITS_LEVEL else 0
+        return Decision(reply=Loaded(0, progress, clock_ms=clock_ms))
 
     def _decide_delete(self, request: DeleteProgress) -> Decision:
         if any(key[:2] == request for key in self._stored):

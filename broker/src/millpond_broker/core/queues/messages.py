@@ -68,6 +68,7 @@ class _Loaded(NamedTuple):
     holders: tuple[int, ...] = (ANYBODY,)
     cut_offsets: tuple[int, ...] = ()
     cut_loads: tuple[int, ...] = ()
+    clock_ms: int = 0
 
 
 class _Done(NamedTuple):
@@ -173,7 +174,9 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
         yield _CODEC.encode(reply or _Done())
         return
     key = "", "", 0
-    first = _Loaded(reply.load, reply.holders, *zip(*reply.cuts, strict=True))
+    cut_offsets = tuple(offset for offset, _ in reply.cuts)
+    cut_loads = tuple(load for _, load in reply.cuts)
+    first = _Loaded(reply.load, reply.holders, cut_offsets, cut_loads, reply.clock_ms)
     yield _encode_events(first, *changed(key, 0, reply.progress.whole()))
     for piece in reply.progress.shelf.pieces():
         yield _CODEC.encode(e.PageStored._make(key + piece))
@@ -191,14 +194,14 @@ def decode_piece(line: bytes) -> Piece:
     return Piece(*event[3:])
 
 
-def decode_head(lines: list[bytes]) -> tuple[Progress, list[bytes]]:
+def decode_head(lines: list[bytes]) -> tuple[Loaded, list[bytes]]:
     """Return a state without its shelf, and the remaining lines. Raises ValueError and UnsupportedFormat."""
     events = [*takewhile(lambda each: not isinstance(each, e.PageStored), map(_CODEC.decode, lines))]
     if not (events and isinstance(events[0], _Loaded)):
         raise ValueError("it does not begin as a state does")
     progress = Progress()
     progress.apply(_change_from_events(events[1:]))
-    return progress, lines[len(events) :]
+    return Loaded(0, progress, clock_ms=events[0].clock_ms), lines[len(events) :]
 
 
 def decode_reply(data: bytes) -> Answer:
@@ -211,7 +214,8 @@ def decode_reply(data: bytes) -> Answer:
     assert isinstance(first, _Loaded), "there are four kinds of replies"
     progress = Progress()
     progress.apply(_change_from_events(others))
-    return Loaded(first.load, progress, first.holders, tuple(map(Cut, first.cut_offsets, first.cut_loads)))
+    cuts = tuple(map(Cut, first.cut_offsets, first.cut_loads))
+    return Loaded(first.load, progress, first.holders, cuts, first.clock_ms)
 
 
 def _encode_events(*parts: Event) -> bytes:

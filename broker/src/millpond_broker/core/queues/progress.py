@@ -282,7 +282,7 @@ class Progress:
     def set_clock_back(self, wrong_ms: int, right_ms: int) -> None:
         """Do what `move_waits` does, also on the shelf."""
         move_waits(self.again, wrong_ms, right_ms)
-        self.shelf.advance_dues((wrong_ms + right_ms) // 2, wrong_ms - right_ms)
+        self.shelf.set_clock_back(wrong_ms, right_ms)
 
     def reaches(self, offset: int) -> bool:
         """Whether the state says anything about a record from this offset on."""
@@ -408,9 +408,9 @@ def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
 
 
 def move_waits(again: dict[int, Redelivery], wrong_ms: int, right_ms: int) -> None:
-    """Move the waits that a clock has stored while it was ahead. A wait counts as one of them if its end is
-    nearer to that clock's time than to the right one (rule S5).
+    """Let each wait keep the time that it had left by a clock that was ahead. One that had ended by that
+    clock stays due (rule S5).
     """
     for offset, entry in again.items():
-        if entry.due_ms > (wrong_ms + right_ms) // 2:
+        if entry.due_ms > right_ms:
             again[offset] = entry._replace(due_ms=max(AT_ONCE_MS, entry.due_ms - wrong_ms + right_ms))

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
+from millpond.wire.clocks import is_ahead
 from millpond.wire.ranges import OFFSET_MAX, Range
-from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX
-from millpond_broker.core.queues.progress import Change, Progress
+from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX, Loaded
+from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.shelf.store import Piece, Shelf
 
 T = TypeVar("T")
@@ -21,7 +22,12 @@ class RestoreSteps:
     and the counters, so a state without them is not completely restored.
     """
 
-    def __init__(self, progress: Progress, log_end: int) -> None:
+    def __init__(self, saved: Loaded, log_end: int, now_ms: int) -> None:
+        progress = saved.progress
+        self._set_back = (saved.clock_ms, now_ms) if is_ahead(saved.clock_ms, now_ms) else None
+        """The wrong time and the right one, if the waits were stored by a clock that was ahead (rule S5)."""
+        if self._set_back is not None:
+            progress.set_clock_back(*self._set_back)
         progress.cut_from(log_end)
         progress.apply(
             Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled])
@@ -70,6 +76,8 @@ class RestoreSteps:
         open_parts = self._progress.passed.missing(max(first, self._progress.head), end)
         if any(shelf.count_in(*part) for part in open_parts):
             raise ValueError("a page has messages that are open")
+        if self._set_back is not None:
+            shelf.set_clock_back(*self._set_back)
         return [Change(pages=[each]) for each in shelf.pieces()]
 
     def last(self) -> Change:

@@ -6,6 +6,7 @@ Loading reads only the head, and the id if there is one.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from millpond.wire.companions import DUE, EXPIRES, LAST_RUN, PRIORITIES
@@ -173,6 +174,16 @@ def plain_head(data: bytes) -> tuple[int, bytes] | None:
         return None
     _, _, due_ms, topic_id = _HEAD.unpack_from(data)
     return due_ms, topic_id
+
+
+def latest_delay_start_ms(records: Iterable[bytes]) -> int:
+    """Return a time that no `delayed_at_ms` of these records exceeds, without decoding them."""
+    latest_ms = 0
+    for data in records:
+        start = data.find(_DELAY_HEAD) + len(_DELAY_HEAD)
+        if len(_DELAY_HEAD) <= start <= len(data) - _NUMBER.size:
+            latest_ms = max(latest_ms, *_NUMBER.unpack_from(data, start))
+    return latest_ms
 
 
 def decode_head(data: bytes) -> Head:

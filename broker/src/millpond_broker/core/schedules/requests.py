@@ -47,6 +47,8 @@ class NewMessage(NamedTuple):
     """The time to live of each run of `cron`."""
     owner: str = ""
     """The principal that schedules the message; empty without security."""
+    delayed_at_ms: int = 0
+    """For a restored message: when the delay began that ends at `at_ms`."""
 
 
 def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:

@@ -12,11 +12,29 @@ def is_delayed_by_clock_ahead(call: Call, due_ms: int, now_ms: int) -> bool:
     return (has_delay and is_ahead(call.enqueued_ms, now_ms)) or is_ahead(due_ms, call.due_ms or due_ms)
 
 
-def is_message_delayed_by_clock_ahead(
-    value: bytes | None, delayed_at_ms: int, due_ms: int, now_ms: int
-) -> bool:
-    """The same for a scheduled message. A job has its own times, which also tell a date from a delay."""
+def wait_left_ms(
+    value: bytes | None, delayed_at_ms: int, due_ms: int, now_ms: int, waited_ms: int
+) -> int | None:
+    """Return how much longer a scheduled message has to wait, or None if its stored `due_ms` is right.
+
+    `delayed_at_ms` is 0 if an earlier version has stored the message. `waited_ms` is the time since the
+    clock was corrected.
+    """
+    if delayed_at_ms and not is_ahead(delayed_at_ms, now_ms):
+        return None
+    rest_of_delay_ms = due_ms - delayed_at_ms - waited_ms if delayed_at_ms else None
     try:
-        return is_delayed_by_clock_ahead(decode_call(value or b""), due_ms, now_ms)
+        call = decode_call(value or b"")
     except (ValueError, RecursionError):
-        return is_ahead(delayed_at_ms, now_ms)
+        return rest_of_delay_ms
+
+    # A job has the times of its caller too, and says whether it waits for a date.
+    has_delay = call.is_resumed or not call.is_for_date
+    callers_due_ms = call.due_ms or due_ms
+    if has_delay and delayed_at_ms:
+        return rest_of_delay_ms
+    if has_delay and is_ahead(call.enqueued_ms, now_ms):
+        return callers_due_ms - call.enqueued_ms - waited_ms
+    if is_ahead(due_ms, callers_due_ms):
+        return callers_due_ms - now_ms
+    return None

@@ -105,4 +105,4 @@ def test_a_restore_settles_what_was_cancelled():
     queue, _ = leased()
     cancel(queue.table, 0, MS)
     queue.store()
-    assert next(RestoreSteps(queue.progress, 3).first()).settled == [Range(0, 1)]
+    assert next(RestoreSteps(Loaded(0, queue.progress), 3, 0).first()).settled == [Range(0, 1)]

@@ -34,7 +34,7 @@ class Queue:
         return messages.decode_reply(messages.encode_reply(decision.reply))
 
     def fail_over(self):
-        (self.load, progress, holders, _), self.step = self.ask(LoadProgress(KEY, [(0, 0)], 10)), 0
+        (self.load, progress, holders, *_), self.step = self.ask(LoadProgress(KEY, [(0, 0)], 10)), 0
         self.table = LeaseTable(
             progress, load=self.load, epoch_start=10, epoch_began=0.0, now=0.0, jitter=float, holders=holders
         )

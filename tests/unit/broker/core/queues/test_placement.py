@@ -11,7 +11,13 @@ from millpond.wire.ranges import Range
 from millpond_broker.core.queues.administration import State, change, describe, locate
 from millpond_broker.core.queues.cancelling import cancel
 from millpond_broker.core.queues.leases import Terms, Verdict
-from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress, StoreProgress
+from millpond_broker.core.queues.machine import (
+    Loaded,
+    LoadProgress,
+    QueueMachine,
+    ReadProgress,
+    StoreProgress,
+)
 from millpond_broker.core.queues.progress import Limit
 from millpond_broker.core.queues.restoring import RestoreSteps
 from tests.support.seeds import seeds
@@ -72,7 +78,7 @@ def test_a_restore_brings_the_shelved_messages_that_the_log_has():
     del queue.keys[200:]
     for _ in range(2):  # a restore may be repeated
         number = queue.ask(LoadProgress(KEY, ((0, 0),), 200)).load
-        steps = RestoreSteps(saved.copy(), 200)
+        steps = RestoreSteps(Loaded(0, saved.copy()), 200, 0)
         pages = [each for piece in saved.shelf.pieces() for each in steps.of_piece(piece)]
         for step, each in enumerate([*steps.first(), *pages, steps.last()], 1):
             queue.ask(StoreProgress(KEY, number, step, each))

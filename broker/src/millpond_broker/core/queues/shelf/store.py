@@ -160,11 +160,11 @@ class Shelf:
                 del self.pages[first], self._firsts[bisect_left(self._firsts, first)]
                 self._own.discard(first)
 
-    def advance_dues(self, from_ms: int, by_ms: int) -> None:
-        """Let the records that are due after `from_ms` be due so much sooner."""
+    def set_clock_back(self, wrong_ms: int, right_ms: int) -> None:
+        """Let each wait keep the time that it had left by the wrong clock (rule S5)."""
         for first in self._firsts:
-            if max(self.pages[first].dues) > from_ms:
-                self._to_change(first).advance_dues(from_ms, by_ms)
+            if max(self.pages[first].dues) > right_ms:
+                self._to_change(first).advance_dues(right_ms, wrong_ms - right_ms)
 
     def _to_change(self, first: int) -> Page:
         if first not in self._own:

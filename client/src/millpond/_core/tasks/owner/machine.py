@@ -84,8 +84,8 @@ class Tick(NamedTuple):
     """The record with this key is due."""
 
     key: str
-    ahead_ms: int | None = None
-    """It is due only by a clock that was ahead, and that would now show this time (rule S5)."""
+    is_by_clock_ahead: bool = False
+    """Whether the time of `wait_begun_ahead_ms` has passed, and not the stored one (rule S5)."""
 
 
 Input: TypeAlias = Command | Performed | Tick
@@ -202,8 +202,8 @@ def _tick(change: Change, tick: Tick) -> None:
     if status is None or status.is_final or status.owned is None:
         return
     if timer_of(status, status.owned) > change.now_ms:
-        if tick.ahead_ms is not None:
-            _tick_by_clock_ahead(change, status, tick.ahead_ms)
+        if tick.is_by_clock_ahead:
+            _end_wait_begun_ahead(change, status)
         return
     if status.has_message:
         ending.end_unbegun(change, status.ended("expired", change.now_ms))
@@ -211,10 +211,20 @@ def _tick(change: Change, tick: Tick) -> None:
         save(change, woken(change, status) if status.is_suspended else posting(change, status))
 
 
-def _tick_by_clock_ahead(change: Change, status: Status, ahead_ms: int) -> None:
-    """End a sleep or a delay that a clock has stored while it was ahead, once it has lasted its time."""
+def wait_begun_ahead_ms(change: Change, key: str) -> int | None:
+    """Return the length of a job's sleep or delay, if it was stored while the clock was ahead (rule S5)."""
+    status = load(change, key.removeprefix(JOB)) if key.startswith(JOB) else None
+    if status is None or status.is_final or status.owned is None or status.owned.wake_ms is None:
+        return None
+    stored_ms = status.finished_ms or 0  # each version of an unfinished job has its time here (rule J9)
+    if not is_ahead(stored_ms, change.now_ms):
+        return None
+    return status.owned.wake_ms - stored_ms
+
+
+def _end_wait_begun_ahead(change: Change, status: Status) -> None:
     call, wake_ms = status.call, owned_of(status).wake_ms
-    if wake_ms is None or wake_ms > ahead_ms or not is_ahead(status.finished_ms or 0, change.now_ms):
+    if wake_ms is None:
         return
     status = replace(status, finished_ms=None)  # so that this happens once
     if status.is_suspended:  # its pass sees the time, and decides which of its waits have begun by that clock
