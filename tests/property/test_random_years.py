@@ -235,3 +235,18 @@ def test_a_clock_that_was_behind_makes_no_queue_give_up_on_a_message():
         assert not year.open
 
     play(story, brokers=1, voters=1)
+
+
+def test_a_restore_under_a_clock_that_is_behind_ends_no_delay():
+    async def story(world, client):
+        await make_queue(client, "jobs")
+        year = Year(world, client, Random(0))
+        await year.send(1, delay=7 * DAY)
+        await back_up(client, backup := Shelf())
+        await year.set_clocks(-30)
+        await year.restore(backup)
+        await year.set_clocks(30)
+        await year.work()
+        assert year.open
+
+    play(story, brokers=1, voters=1)

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import os, sys, time
+import asyncio, os, sys, time
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -59,6 +59,14 @@ with ExitStack() as stack:
         except TimeoutError:
             pass
 
+    @app.task(name="branches")
+    async def branches() -> None:
+        async def later():
+            await current().await_signal("go")
+            await current().asleep("short", 1.5)
+
+        await asyncio.gather(current().asleep("nap", 5), later())
+
     @app.task(name="flaky", retries=[4])
     def flaky() -> None:
         if current().attempt == 1:
@@ -68,7 +76,9 @@ with ExitStack() as stack:
     with working(app):
         clocks.set_wrong(timedelta(days=30))
         until(lambda: ticks and ticks[-1] > date.timestamp() - 60)
-        jobs = [sleeps.enqueue(), waits.enqueue(), parent.enqueue(), flaky.enqueue(), sleeps.enqueue(True)]
+        branched = branches.enqueue()
+        jobs = [branched, sleeps.enqueue(), waits.enqueue(), parent.enqueue()]
+        jobs += [flaky.enqueue(), sleeps.enqueue(True)]
         until(lambda: all(job.info().state in ("scheduled", "retrying", "done") for job in jobs))
         rightly_late.append(jobs.pop())
     soon = datetime.fromtimestamp(time.time() + 3, UTC)
@@ -81,6 +91,7 @@ with ExitStack() as stack:
         cluster.restart(0)
     ticks.clear()
     with working(app):
+        branched.signal("go")
         for job in jobs:
             job.result(60)
         until(lambda: len([at for at in ticks if at < date.timestamp() - 86400]) > 2)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from millpond._core.tasks.delays import wait_left_ms
-from millpond.wire.clocks import LastCorrection, is_ahead
+from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.schedules.machine import Replace
@@ -44,8 +44,13 @@ class DelaysAhead:
 
     async def run(self) -> None:
         correction = LastCorrection()
+        restored_ahead = 0
         while True:
             await asyncio.sleep(POLL_SECONDS)
+            if restored_ahead != self._log.restored_ahead:  # their waits may have begun only now
+                restored_ahead = self._log.restored_ahead
+                correction = LastCorrection()
+                self._found, self._searched_to_ms = [], 0
             waited_ms = correction.waited_ms(
                 self._log.latest_ms, self._clock.now_ms(), self._clock.monotonic()
             )
@@ -95,14 +100,8 @@ def with_start_of_delay(message: Message, new: NewMessage, now_ms: int) -> Messa
         return message
     if new.delay_ms:
         return message._replace(delayed_at_ms=now_ms)
-    if not 0 < new.delayed_at_ms <= message.due_ms:
-        return message
-    if not is_ahead(new.delayed_at_ms, now_ms):
-        return message._replace(delayed_at_ms=new.delayed_at_ms)
-    left_ms = wait_left_ms(message.value, new.delayed_at_ms, message.due_ms, now_ms, waited_ms=0)
-    if left_ms is None:
-        return message
-    return message._replace(due_ms=now_ms + max(0, left_ms), delayed_at_ms=now_ms)
+    is_restored = 0 < new.delayed_at_ms <= message.due_ms
+    return message._replace(delayed_at_ms=new.delayed_at_ms) if is_restored else message
 
 
 def _wait_left_ms(message: Message, now_ms: int, waited_ms: int) -> int | None:

@@ -15,6 +15,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
+from millpond.wire.clocks import is_ahead
 from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
@@ -88,7 +89,9 @@ class ScheduledLog(MachineHost):
         or replace messages, so none is chosen for posting meanwhile (rule S4).
         """
         self.latest_ms = 0
-        """The latest timestamp of a batch that was written or read, or start of a delay that was loaded."""
+        """The latest timestamp of a batch that was written or read, or start of a delay."""
+        self.restored_ahead = 0
+        """How many requests had messages whose delays began at a time that is ahead."""
         self._restored_to = 0
         # The size of the records written or read so far: uncompressed, and in their compressed batches.
         self._record_bytes = self._stored_bytes = 1
@@ -105,6 +108,10 @@ class ScheduledLog(MachineHost):
         """Store new messages. The caller has checked with `find_earlier_attempt` that this is no retry.
         Raises as `ask`, and OutOfOrderSequence.
         """
+        delayed_at_ms = max((message.delayed_at_ms for message in messages), default=0)
+        if is_ahead(delayed_at_ms, self._clock.now_ms()):
+            self.latest_ms = max(self.latest_ms, delayed_at_ms)
+            self.restored_ahead += 1
         reply = Reply()
         self._producer = producer
         try:

@@ -40,7 +40,8 @@ def _with_snooze_as_pause(ending: Ending, now_ms: int) -> Ending:
     if ending.kind != "snooze" or ending.pause is not None or ending.seconds <= SHORT_SNOOZE_SECONDS:
         return ending
     until_ms = now_ms + round(1000 * ending.seconds)
-    return ending._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, ""))
+    timers = ((now_ms, until_ms - now_ms),)
+    return ending._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, "", timers=timers))
 
 
 class _Tries:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from operator import itemgetter
 from typing import Final
 
 AHEAD_MS: Final = 600_000
@@ -11,6 +13,14 @@ AHEAD_MS: Final = 600_000
 def is_ahead(past_ms: int, now_ms: int) -> bool:
     """Whether the time of something that has already happened lies far in the future."""
     return past_ms > now_ms + AHEAD_MS
+
+
+def shortest_by_start(timers: Iterable[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    """Of the pairs (start, length) whose starts lie close together, keep only the shortest."""
+    shortest: dict[int, tuple[int, int]] = {}
+    for start_ms, length_ms in sorted(timers, key=itemgetter(1)):
+        shortest.setdefault(start_ms // AHEAD_MS, (start_ms, length_ms))
+    return tuple(shortest.values())
 
 
 class LastCorrection:

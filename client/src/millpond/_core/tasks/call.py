@@ -88,6 +88,10 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     """How many failed attempts still count towards the task's retries. A wait starts that count again, unless
     it is one between two tries of a function.
     """
+    timers: tuple[tuple[int, int], ...] = ()
+    """The start and the length of its timed waits; of those that began together, only the shortest. The owner
+    needs them after a clock was ahead (rule S5).
+    """
 
 
 class Call(Struct, frozen=True, omit_defaults=True):
@@ -141,6 +145,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """For a child: the seconds before each retry, if its parent has chosen them in place of the task's."""
     is_for_date: bool = False
     """Whether `due_ms` is a date that the caller has named, and not the end of a delay."""
+    waited_ms: int | None = None
+    """For a pass after a clock was ahead: the least time that the waits begun by that clock have lasted."""
     is_follow_up: bool = False
     """Whether a running job has enqueued it, so that it may use a disk's reserve. Brokers look for it at the
     end of a message, so it has to stay the last field.

@@ -30,7 +30,7 @@ from millpond._core.tasks.journal import (
 from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
 from millpond._core.tasks.released.journals import close_signal, fence_released_pass, import_journal
 from millpond._core.tasks.status import Status
-from millpond.wire.clocks import is_ahead
+from millpond.wire.clocks import is_ahead, shortest_by_start
 from millpond.wire.errors import InvalidArguments, InvalidRequest
 
 FRESH_MS: Final = 1000
@@ -342,6 +342,7 @@ class Pass:
             wake_ms=min(wakes, default=0),
             seen=min(it.seen for it in waits),
             channels=tuple(dict.fromkeys(channel for it in waits for channel in it.channels)),
+            timers=shortest_by_start(timer for it in waits for timer in it.timers),
         )
 
     def waits_for_children(self, name: str) -> bool:
@@ -382,23 +383,24 @@ class Pass:
         return known
 
     def _by_right_clock(self, wait: Entry, now_ms: int) -> Entry | None:
-        """Move a wait that began while the clock was ahead, if the owner has woken the job by that clock. The
-        message then says how far that has got (rule S5).
+        """End a wait that began while the clock was ahead, if the job's message shows that it has lasted its
+        time (rule S5).
         """
-        reached_ms = self._call.due_ms or 0
-        is_wrong = is_ahead(wait.at_ms, now_ms) and reached_ms >= wait.at_ms
-        if not is_wrong or wait.until_ms is None or wait.name in self.dates:
+        if wait.until_ms is None or wait.name in self.dates or not is_ahead(wait.at_ms, now_ms):
             return None
-        return replace(
-            wait, at_ms=now_ms, started_ms=now_ms, until_ms=now_ms + max(0, wait.until_ms - reached_ms)
-        )
+        waited_ms = self._call.waited_ms
+        has_lasted = waited_ms is not None and waited_ms >= wait.until_ms - wait.at_ms
+        if not (has_lasted or self._call.due_ms == wait.until_ms):
+            return None
+        return replace(wait, at_ms=now_ms, started_ms=now_ms, until_ms=now_ms)
 
     def _wait(self, entry: Entry) -> None:
         channels = (entry.channel,) if entry.channel else ()
         until_ms = entry.until_ms
-        self.waits[entry.name] = Pause(
-            entry.kind, entry.name, until_ms, until_ms or 0, self._latest.wakes, "", channels
-        )
+        pause = Pause(entry.kind, entry.name, until_ms, until_ms or 0, self._latest.wakes, "", channels)
+        if until_ms is not None and entry.name not in self.dates:
+            pause = replace(pause, timers=((entry.at_ms, until_ms - entry.at_ms),))
+        self.waits[entry.name] = pause
 
     def _ended(self, entry: Entry, at_ms: int) -> Entry:
         """Return the outcome of a wait for something that happened at this time."""

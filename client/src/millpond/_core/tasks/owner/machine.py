@@ -214,23 +214,29 @@ def _tick(change: Change, tick: Tick) -> None:
 def wait_begun_ahead_ms(change: Change, key: str) -> int | None:
     """Return the length of a job's sleep or delay, if it was stored while the clock was ahead (rule S5)."""
     status = load(change, key.removeprefix(JOB)) if key.startswith(JOB) else None
-    if status is None or status.is_final or status.owned is None or status.owned.wake_ms is None:
+    return None if status is None else _wait_begun_ahead_ms(status, change.now_ms)
+
+
+def _wait_begun_ahead_ms(status: Status, now_ms: int) -> int | None:
+    if status.is_final or status.owned is None or (wake_ms := status.owned.wake_ms) is None:
         return None
-    stored_ms = status.finished_ms or 0  # each version of an unfinished job has its time here (rule J9)
-    if not is_ahead(stored_ms, change.now_ms):
+    call = status.call
+    if call.pause is not None:
+        lengths = [length_ms for start_ms, length_ms in call.pause.timers if is_ahead(start_ms, now_ms)]
+        return min(lengths, default=None)
+    stored_ms = status.finished_ms or 0  # at least the time of this version (rule J9)
+    if not (is_ahead(stored_ms, now_ms) and is_delayed_by_clock_ahead(call, wake_ms, now_ms)):
         return None
-    return status.owned.wake_ms - stored_ms
+    return max(wake_ms - stored_ms, (call.due_ms or 0) - call.enqueued_ms)
 
 
 def _end_wait_begun_ahead(change: Change, status: Status) -> None:
-    call, wake_ms = status.call, owned_of(status).wake_ms
-    if wake_ms is None:
+    if (waited_ms := _wait_begun_ahead_ms(status, change.now_ms)) is None:
         return
-    status = replace(status, finished_ms=None)  # so that this happens once
-    if status.is_suspended:  # its pass sees the time, and decides which of its waits have begun by that clock
-        save(change, posting(change, without_message(status, resumed(call, wake_ms), discards=True)))
-    elif is_delayed_by_clock_ahead(call, wake_ms, change.now_ms):
-        save(change, posting(change, status))
+    if status.is_suspended:  # its pass ends the waits that have lasted their time
+        call = replace(resumed(status.call, change.now_ms), waited_ms=waited_ms)
+        status = without_message(status, call, discards=True)
+    save(change, posting(change, replace(status, finished_ms=None)))
 
 
 def _performed(change: Change, performed: Performed) -> None:

@@ -139,7 +139,8 @@ def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
 def resumed(call: Call, due_ms: int | None) -> Call:
     """Return the call of a job's next pass."""
     planned_ms = call.first_due_ms
-    return replace(call, due_ms=due_ms, planned_ms=planned_ms, expires_ms=None, is_resumed=True, pause=None)
+    call = replace(call, due_ms=due_ms, planned_ms=planned_ms, expires_ms=None, is_resumed=True)
+    return replace(call, pause=None, waited_ms=None)
 
 
 def woken(change: Change, status: Status) -> Status:
