@@ -7,7 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.contract.forms import FORMS, InCluster, InDirectory, asyncio_client
+from tests.contract.forms import FORMS, SHORT_WAY, InCluster, InDirectory, asyncio_client
+from tests.support.short_way import WARM_TOPIC, warm_producer
 
 
 @pytest.fixture(scope="module")
@@ -18,12 +19,18 @@ def millpond_cluster():
 
 
 @pytest.fixture(scope="module", params=FORMS)
-def form(request) -> str:
+def way(request) -> str:
+    """A file may add SHORT_WAY to the forms."""
     return request.param
 
 
 @pytest.fixture(scope="module")
-def client_of_form(request, form):
+def form(way) -> str:
+    return "sync" if way == SHORT_WAY else way
+
+
+@pytest.fixture(scope="module")
+def client_of_form(request, way, form):
     if form == "embedded":
         yield None
         return
@@ -33,14 +40,18 @@ def client_of_form(request, form):
 
 
 @pytest.fixture
-def make(client_of_form, tmp_path_factory):
+def make(client_of_form, way, tmp_path_factory):
     """Makes topics or embedded queues with some partitions and settings, and closes all that they open."""
     with ExitStack() as stack:
 
         def made(partitions=1, **config):
             if client_of_form is None:
                 return InDirectory(stack, tmp_path_factory.mktemp("queue"), partitions, config)
-            return InCluster(stack, client_of_form, partitions, config)
+            queue = InCluster(stack, client_of_form, partitions, config)
+            if way == SHORT_WAY:
+                client_of_form.admin.create_topic(WARM_TOPIC, partitions=1, exist_ok=True)
+                warm_producer(queue._producer)
+            return queue
 
         yield made
 

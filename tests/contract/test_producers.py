@@ -11,8 +11,13 @@ import pytest
 
 from millpond.errors import ClientClosed, InvalidRecord, RecordTooLarge
 from tests.contract.differences import expected
-from tests.contract.forms import outcome
+from tests.contract.forms import FORMS, SHORT_WAY, outcome
 from tests.support.waiting import block_until
+
+
+@pytest.fixture(scope="module", params=[*FORMS, SHORT_WAY])
+def way(request):
+    return request.param
 
 
 def test_a_record_is_where_its_acknowledgement_says(make):

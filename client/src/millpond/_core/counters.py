@@ -37,10 +37,13 @@ class Counters:
         elif batch.error is not None:
             self.send_errors[batch.error.code] += batch.count
         else:
-            seconds = now - batch.created_at if now > batch.created_at else 0.0
-            self.records_sent += batch.count
-            self.send_seconds += seconds * batch.count
-            self.send_times[bisect_left(SECONDS, seconds)] += batch.count
+            self.sent(batch.count, max(0.0, now - batch.created_at))
+
+    def sent(self, records: int, seconds: float) -> None:
+        """Count records that were acknowledged after this time."""
+        self.records_sent += records
+        self.send_seconds += seconds * records
+        self.send_times[bisect_left(SECONDS, seconds)] += records
 
 
 def received(telemetry: Telemetry, group: str, batch: RecordBatch[Any, Any]) -> None:

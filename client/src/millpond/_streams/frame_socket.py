@@ -271,6 +271,20 @@ class FrameSocket:
         if is_ours:
             on_closed()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether it is open and receiving, and no frame waits to be sent or to be taken."""
+        return self.is_writable and not (self._is_paused or self._unread)
+
+    def detach(self) -> tuple[socket.socket, FrameBuffer]:
+        """Give up an idle connection without closing it. This object then counts as closed."""
+        self.pause()
+        buffer, self.buffer = self.buffer, FrameBuffer(0)
+        self.is_closed = True
+        self.is_writable = False
+        self.on_frame = self.on_part = self.on_writable = self.on_closed = _ignore
+        return self.connection, buffer
+
     async def receive(self) -> bytes:
         """Wait for one frame, as in a greeting, and pause again. Raises ConnectionResetError."""
         frames: list[bytes] = []

@@ -227,6 +227,13 @@ class Connection:
         if self._closed:
             raise ClientClosed(what="client")
 
+    def is_led_by(self, topic: TopicView, partition: int, broker: int) -> bool:
+        """Whether this connection is open, and knows this broker as the partition's leader. Any thread."""
+        current = self.view.topics.get(topic.name)
+        if self._closed or current is None or current.topic_id != topic.topic_id:
+            return False
+        return current.partitions[partition].leader == broker
+
     def check_place(self) -> None:
         """Raise ForkedClient in a forked child process, and InvalidRequest in another event loop."""
         if self._fork != process.forks:

@@ -14,6 +14,7 @@ import math
 import time
 from collections.abc import Callable, Sized
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Self
 
 import grpc.aio
@@ -23,6 +24,7 @@ from google.protobuf.message_factory import GetMessageClass
 from millpond._runner import forks
 from millpond._runtime.tasks import Tasks, end
 from millpond._streams.frame_socket import FrameSocket
+from millpond._streams.lending import LentSockets
 from millpond._streams.notices import (
     ALIVE,
     END_FRAME,
@@ -102,6 +104,7 @@ class StreamPump:
         """Set after the last response on the direct connection. None until the responses have moved there."""
         self._pieces = Pieces(MESSAGE_BYTES_MAX)
         self._greeted = asyncio.Event()
+        self._remove_lent: Callable[[], None] | None = None
         self._probes = 0
         self._progress_at = self._probed_at = -math.inf
         self._running: list[asyncio.Task[Any]] = [tasks.start(self._read(), f"{method.lower()}-read")]
@@ -111,7 +114,10 @@ class StreamPump:
 
     async def __aexit__(self, kind: object, *_: object) -> None:
         self._link.breakable.discard(self.call)
-        if not self.call.done():
+        if self._remove_lent is not None:
+            self._remove_lent()
+            self.call.cancel()  # its caller may only have been interrupted, which says nothing of the link
+        elif not self.call.done():
             self.call.cancel()
             if kind is None:
                 self._link.leave_if_silent()
@@ -277,6 +283,21 @@ class StreamPump:
                 await asyncio.Event().wait()  # until the stream ends
         finally:
             socket.close()
+
+    @property
+    def can_lend(self) -> bool:
+        """Whether both directions have moved to a direct connection, which is idle."""
+        socket = self._socket
+        return socket is not None and self._direct_ended is not None and socket.is_idle and self.is_running
+
+    def lend(self, sockets: LentSockets[Any], broker: int) -> asyncio.Future[None]:
+        """Give the direct connection to callers (rule N6). Its owner keeps this stream open until the result
+        is done, since the broker serves the connection only that long.
+        """
+        assert self._socket is not None and self._direct_ended is not None, "it can lend"  # noqa: PT018
+        self._direct_ended.set()
+        self._remove_lent = partial(sockets.remove, broker)
+        return sockets.add(broker, *self._socket.detach())
 
     def _read_directly(self) -> None:
         assert self._socket is not None, "the broker moves after the client"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from datetime import datetime, tzinfo
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -16,8 +16,10 @@ from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.serdes import Deserializer, Value
 from millpond._runtime.loop_thread import LoopThread
+from millpond._streams.lending import WAIT_SECONDS
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
+from millpond._transport.producer.short_way import LoneSend, Record, lone_send
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
 from millpond.processing import RECORDS_TOGETHER, Handler, blocking, process_records, run_here
@@ -28,7 +30,7 @@ from millpond.sync.consumer import Consumer
 from millpond.sync.transaction import Transaction
 from millpond.sync.worker import Worker
 from millpond.wire.companions import Priority, companion
-from millpond.wire.errors import BufferFull, MillpondError, Outcome
+from millpond.wire.errors import BufferFull, ClientClosed, MillpondError, Outcome
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -419,15 +421,21 @@ class BoundTopic(Generic[K, V]):
         Raises DeliveryTimeout (not written) if there is no room within `timeout` seconds, by default
         `delivery_timeout`, and otherwise the errors of `send`.
         """
-        timeout = in_seconds(timeout)
-        inner, accumulator = self._inner, self._inner.accumulator
-        self._thread.check()
-        if timeout is None:
-            timeout = inner.pipeline.delivery_timeout
         began = time.monotonic()
+        seconds = self._learn_topic(timeout)
+        return self._enqueue(self._inner.record(value, key, headers, timestamp), partition, seconds, began)
+
+    def _learn_topic(self, timeout: Duration | None) -> float:
+        """Ask the cluster for the topic if it is not known. Returns the seconds of a send's timeout."""
+        inner, given = self._inner, in_seconds(timeout)
+        self._thread.check()
+        seconds = inner.pipeline.delivery_timeout if given is None else given
         if not inner.view.topic_id:
-            self._thread.run(lambda: inner.learn(inner.pipeline.deadline(timeout)))
-        record = inner.record(value, key, headers, timestamp)
+            self._thread.run(lambda: inner.learn(inner.pipeline.deadline(seconds)))
+        return seconds
+
+    def _enqueue(self, record: Record, partition: Where | None, timeout: float, began: float) -> Delivery:
+        inner, accumulator = self._inner, self._inner.accumulator
         done = threading.Lock()
         done.acquire()
         writes = None
@@ -474,10 +482,31 @@ class BoundTopic(Generic[K, V]):
         """Send one record and wait until it is acknowledged; see `millpond.producer.BoundTopic.send`."""
         self._thread.refuse_itself()
         began = time.monotonic()
-        delivery = self.enqueue(
-            value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
-        )
+        seconds = self._learn_topic(timeout)
+        record = self._inner.record(value, key, headers, timestamp)
+        lone = lone_send(self._inner, record, partition) if seconds >= WAIT_SECONDS else None
+        if lone is not None:
+            try:
+                lone.run()
+            except BaseException:  # an interrupt: the record goes on, before any later one
+                if lone.is_in_doubt:
+                    with suppress(MillpondError):
+                        self._hand_over(lone)
+                raise
+            if (ack := lone.finish()) is not None:
+                return ack
+        if lone is not None and lone.is_in_doubt:
+            delivery = self._hand_over(lone)
+        else:
+            delivery = self._enqueue(record, partition, seconds, began)
         return delivery._result(timeout, time.monotonic() - began)  # noqa: SLF001 - made in this module
+
+    def _hand_over(self, lone: LoneSend) -> Delivery:
+        try:
+            batch = self._thread.call(partial(self._inner.pipeline.adopt, lone))
+        except ClientClosed:
+            raise ClientClosed(what="producer", outcome=Outcome.UNKNOWN) from None
+        return Delivery(batch, 0, self._shared)
 
     def send_many(
         self,

@@ -18,7 +18,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.producer.batch import BatchState, Columns, PendingBatch, UnawaitedFailures
+from millpond._core.producer.batch import BatchState, Columns, PendingBatch, Position, UnawaitedFailures
 from millpond._core.producer.keyed import IdempotencyKey, KeyedQueue
 from millpond._core.producer.partition_queue import PartitionQueue
 from millpond.wire.errors import (
@@ -334,6 +334,22 @@ class Accumulator:
         self.active[queue] = None
         return batch
 
+    def adopt(self, topic: TopicView, partition: int, columns: Columns, position: Position) -> PendingBatch:
+        """Queue a record that the short way has sent without a clear answer (rule N6). It needs no room,
+        since each lent socket leaves at most one.
+        """
+        self.tick()
+        self.cool()
+        queue = self.queue(topic, partition)
+        queue.close_open()
+        batch = self.new_batch(queue)
+        batch.columns = columns
+        batch.position = position
+        batch.unknown = True
+        batch.close()
+        queue.ready.append(batch)
+        return batch
+
     def discard_empty(self, batch: PendingBatch) -> None:
         """Discard a batch if it is empty, after it was created for a record that did not fit."""
         if not batch:
@@ -566,13 +582,17 @@ class TopicIntake:
         if queue is None or (
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
         ):
-            # Partitions take turns, so that each gets its share. The first is random, so that producers do
-            # not all choose the same one.
-            self._turn = self.accumulator.choose(len(self._leaders)) if self._turn is None else self._turn + 1
-            number = self._leaders[self._turn % len(self._leaders)]
-            queue = self._sticky = self.accumulator.queue(self.view, number)
+            queue = self._sticky = self.accumulator.queue(self.view, self.partition_in_turn())
             self._sticky_since = now
         return queue
+
+    def partition_in_turn(self) -> int:
+        """Partitions take turns, so that each gets its share. The first is random, so that producers do not
+        all choose the same one.
+        """
+        leaders = self._leaders
+        turn = self._turn = self.accumulator.choose(len(leaders)) if self._turn is None else self._turn + 1
+        return leaders[turn % len(leaders)]
 
     # --- columns ----------------------------------------------------------------------------------------
 

@@ -54,6 +54,13 @@ class Columns(NamedTuple):
     timestamps: Sequence[int] | int
 
 
+class Position(NamedTuple):
+    """The numbers under which the short way has sent a batch. Its producer epoch is 0."""
+
+    producer_id: int
+    sequence: int
+
+
 class BatchState(enum.Enum):
     """The state of a batch's delivery. A settled batch can still be SENT, until its sequence is resolved."""
 
@@ -99,6 +106,7 @@ class PendingBatch:
         "parts",
         "patience_s",
         "places",
+        "position",
         "queue",
         "refusal",
         "reported",
@@ -143,6 +151,8 @@ class PendingBatch:
         """The number of records, once the batch is closed."""
         self.encoded: Batch | None = None
         self.base_sequence = -1
+        self.position: Position | None = None
+        """Set if the batch was adopted. It may be in the log under these numbers, and so must keep them."""
         self.attempt = 0
         """The id of the latest attempt. 0: it was never sent."""
         self.sent_at = 0.0

@@ -195,7 +195,7 @@ class Sender:
         self.throttled_ms = 0
         """Total ms for which brokers have delayed responses because of a quota."""
         self._jitter = jitter
-        self._new_producer_id = new_producer_id
+        self.new_producer_id = new_producer_id
         self._attempts = 0
         self._sessions = 0
 
@@ -311,6 +311,13 @@ class Sender:
             peer.queues
         )
 
+    def release(self, session: Session) -> bool:
+        """End a session without a failure if no batch is unsettled, and return whether it has ended."""
+        if session.outstanding or session.failed is not None or self.accumulator.active:
+            return False
+        self.peers[session.broker].session = None
+        return True
+
     def lost(self, session: Session, error: MillpondError | None, now: float) -> None:
         """Handle the end of a session. Its unanswered attempts may have been written if it was connected."""
         peer = self.peers[session.broker]
@@ -422,6 +429,8 @@ class Sender:
         has_ready = queue.ready and queue.has_ready
         if not has_ready and (queue.open is None or not self._should_close_batch(queue.open, session, now)):
             return None
+        if has_ready and queue.ready[0].position is not None:
+            return None if queue.in_flight else self._continue_adopted(queue)
         if not queue.in_flight:
             if self.options.is_transactional and self._fail_if_transaction_broken(queue):
                 return None
@@ -433,6 +442,18 @@ class Sender:
             queue.close_open()
         batch = queue.ready[0]
         queue.sequence(batch)
+        return batch
+
+    def _continue_adopted(self, queue: PartitionQueue) -> PendingBatch:
+        """Give the queue's next batch the numbers that it had on the short way (rule N6). The sender goes on
+        in the next epoch of that producer id, which fences the first attempt once it is given up.
+        """
+        batch = queue.ready[0]
+        assert batch.position is not None, "it was adopted"
+        queue.begin(Identity(batch.position.producer_id, 0))
+        queue.next_sequence = batch.position.sequence
+        queue.sequence(batch)
+        self.identity = Identity(batch.position.producer_id, 1)
         return batch
 
     def _should_close_batch(self, batch: PendingBatch, session: Session, now: float) -> bool:
@@ -473,7 +494,7 @@ class Sender:
         if self.identity is not None and self.identity is queue.retired:
             self._replace_identity()
         if self.identity is None:
-            self.identity = Identity(self._new_producer_id(), 0)
+            self.identity = Identity(self.new_producer_id(), 0)
         queue.begin(self.identity)
 
     def _replace_identity(self) -> None:

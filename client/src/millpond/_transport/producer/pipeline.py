@@ -27,10 +27,19 @@ from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import clock_of
+from millpond._streams.lending import LentSockets
 from millpond._transport.connection import Connection
+from millpond._transport.producer import short_way
 from millpond._transport.producer.delivery import resolve
-from millpond._transport.producer.stream import ProduceStreams
-from millpond.wire.errors import ClientClosed, DeliveryFailed, InvalidRequest, OperationTimeout, caused
+from millpond._transport.producer.stream import ACKS, ProduceStreams
+from millpond.wire.errors import (
+    ClientClosed,
+    DeliveryFailed,
+    InvalidRequest,
+    OperationTimeout,
+    Outcome,
+    caused,
+)
 
 YIELD_SECONDS: Final = 0.003
 """How long a task may send without a wait until `enqueue` lets others run. Any sooner, and batches would
@@ -79,6 +88,8 @@ class Pipeline:
         self.transactional_id = ""
         self.closed = False
         """The producer accepts no more records."""
+        self.lent: Final = LentSockets(short_way.ProduceSocket)
+        self.acks_code: Final = ACKS[acks]
         self._acks = acks
         self._producing: ProduceStreams | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -91,7 +102,9 @@ class Pipeline:
         """Begin to send. The producer belongs to the running event loop from now on."""
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
-        self._producing = ProduceStreams(self.connection, self.sender, self._acks, self.lock, self.follow)
+        self._producing = ProduceStreams(
+            self.connection, self.sender, self._acks, self.lock, self.follow, lent=self.lent
+        )
         self._producing.start()
 
     @property
@@ -126,6 +139,15 @@ class Pipeline:
     def deadline(self, timeout: Duration | None) -> Deadline:
         """The deadline of a call that begins now. `timeout` defaults to delivery_timeout."""
         return self.connection.deadline(self.delivery_timeout if timeout is None else timeout)
+
+    def adopt(self, sent: short_way.LoneSend) -> PendingBatch:
+        """Go on with a record whose outcome the short way has left in doubt. Call it on the event loop."""
+        if self.closed or self.connection.closed:
+            raise ClientClosed(what="producer", outcome=Outcome.UNKNOWN)
+        with self.lock:
+            batch = self.accumulator.adopt(sent.view, sent.partition, sent.columns, sent.position)
+            self.sender.follow(self.connection.view)  # its topic may be gone
+        return batch
 
     # --- ticks ------------------------------------------------------------------------------------------
 

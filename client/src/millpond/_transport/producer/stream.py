@@ -20,6 +20,7 @@ from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender,
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import Part
+from millpond._streams.lending import WAIT_SECONDS, LentSockets
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
@@ -64,6 +65,8 @@ class _Stream:
         self.connecting: asyncio.Task[Any] | None = None
         """The stream's task, until it has its connection."""
         self.pump: StreamPump | None = None
+        self.lent: asyncio.Future[None] | None = None
+        """Set once callers have its connection. It is done when they have closed that."""
         self._probed_at = 0.0
 
     def look_for_life(self, now: float, *, may_probe: bool) -> float:
@@ -92,7 +95,10 @@ class ProduceStreams:
         acks: str,
         lock: AbstractContextManager[Any],
         follow: Callable[[ClusterView], None],
+        *,
+        lent: LentSockets[Any],
     ) -> None:
+        self._lent = lent
         self._connection = connection
         self._sender = sender
         self._acks = ACKS[acks]
@@ -143,6 +149,7 @@ class ProduceStreams:
         self._closing = True
         self._wake.set()
         try:
+            await self._lent.wait_until_idle(WAIT_SECONDS if seconds is None else min(WAIT_SECONDS, seconds))
             await self.end_streams(seconds)
         finally:
             await self._tasks.stop()
@@ -238,7 +245,8 @@ class ProduceStreams:
     def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
-        stream = self._streams.pop(session.number)
+        if (stream := self._streams.pop(session.number, None)) is None:
+            return  # it was lent
         stream.connecting = stream.pump = None  # a cycle would keep the call alive
         self._ending.discard(session.number)
         with self._lock:
@@ -261,6 +269,9 @@ class ProduceStreams:
                 stream.connecting, stream.pump = None, pump
                 pump.start_writer(stream.outlet)
                 await pump.wait(stream.stalled)
+            if stream.lent is not None:
+                await pump.wait(stream.lent)
+                return None
             return await pump.result(stream.stalled, timeout=self._end_seconds)
 
     def _on_response(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
@@ -276,6 +287,21 @@ class ProduceStreams:
             self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
             stream.outlet.flush()  # before tasks that waited for room go on
+        elif self._lent.wanted and stream.pump is not None and stream.pump.can_lend:
+            self._loop.call_soon(self._lend_if_idle, stream)
+
+    def _lend_if_idle(self, stream: _Stream) -> None:
+        """Give a stream's connection to the short way (rule N6). Later batches get another stream."""
+        session, pump = stream.session, stream.pump
+        if pump is None or not pump.can_lend or session.number in self._ending:
+            return
+        with self._lock:
+            if not (self._lent.may_add(session.broker) and self._sender.release(session)):
+                return
+        del self._streams[session.number]
+        stream.lent = pump.lend(self._lent, session.broker)
+        stream.pump = None  # a cycle would keep the call alive
+        stream.stalled.set_result(None)
 
     def _serialized_requests(self, session: Session) -> Messages:
         """Yield the sender's messages until the stream is to end."""

@@ -58,6 +58,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self.name: Final = name
         self.pipeline: Final = pipeline
         self.is_transactional: Final = pipeline.sender.options.is_transactional
+        sending = pipeline.sender.options
+        has_plain_sends = sending.answered and sending.linger is None and not self.is_transactional
+        self.has_short_way = has_plain_sends and pipeline.accumulator.options.partitioner is None
+        """Whether the producer's options allow the short way (rule N6)."""
         self._key_encode = key_encode
         self._value_encode = value_encode
         self._key_context = SerdeContext(name, "key")
@@ -88,6 +92,11 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             self.follow(topic, view)
             if self._value_encode is not None:
                 self._hot_allowed = False  # each value must be serialized first
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the topic is known, by the connection's current view."""
+        return self._seen is self.pipeline.connection.view and bool(self.view.topic_id)
 
     def catch_up(self) -> None:
         """Apply the connection's current view, so that metadata which the client has seen always count."""

@@ -1,0 +1,231 @@
+"""Direct connections that the event loop has given to callers, for the short way (rule N6).
+
+A lent socket belongs to one caller at a time, who writes a request and reads the answer itself. The loop
+never uses it again, so the two share no lock. A socket that is not given back is closed, whatever has
+interrupted its caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import ssl
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Generic, TypeVar
+
+from millpond import _system
+from millpond._runtime import process
+from millpond._streams.notices import END_FRAME
+from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
+
+WAIT_SECONDS: Final = 0.5
+"""How long a caller waits on a lent socket. The usual way then takes over, and notices silent brokers."""
+LOOK_SECONDS: Final = 0.1
+"""How often it looks meanwhile whether its broker still leads."""
+VALUE_BYTES_MAX: Final = 15 << 10
+"""With its framing, such a value fits one record of TLS, and the buffer of an idle socket."""
+FIRST_ID: Final = 1 << 61
+"""The ids of requests begin here, since late answers to the loop's own may still come."""
+RETURN_POLL_SECONDS: Final = 0.002
+
+_NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class LentSocket:
+    """Frames on a connection that no event loop watches. `on_closed` is called in any thread."""
+
+    def __init__(self, connection: socket.socket, buffer: FrameBuffer, on_closed: Callable[[], None]) -> None:
+        self.descriptor: Final = connection.fileno()
+        self.last_id = FIRST_ID
+        self.has_ended = False
+        """Whether its stream has ended, so that it is not to be used again."""
+        self.is_answer_due = False
+        """Whether the broker was asked for a sign of life, and has sent nothing since."""
+        self._connection = connection
+        self._buffer = buffer
+        self._is_encrypted = isinstance(connection, ssl.SSLSocket)
+        self._poll = select.poll()
+        self._poll.register(connection, select.POLLIN)
+        self.close: Final = weakref.finalize(self, _close, connection, on_closed)
+        self.close.atexit = False
+
+    def send(self, frame: bytes) -> None:
+        """Send a small frame. Raises OSError, also if the kernel does not take all of it at once."""
+        data = len(frame).to_bytes(LENGTH_BYTES, "big") + frame
+        if self._connection.send(data) < len(data):
+            raise ConnectionAbortedError("the connection is full")
+
+    def wait(self, seconds: float) -> bool:
+        """Block until bytes have come, and return True, or for this long."""
+        return bool(self._poll.poll(1000 * seconds))
+
+    def receive(self, take: Callable[[memoryview], None]) -> None:
+        """Pass on the messages that have come. Raises OSError at the end of the stream."""
+        while True:
+            try:
+                count = self._connection.recv_into(self._buffer.room())
+                frames = self._buffer.received(count)
+            except _NOT_NOW:
+                return
+            except ValueError as error:
+                raise ConnectionAbortedError(str(error)) from None
+            self.is_answer_due = False
+            for frame in frames:
+                if not frame or frame[0]:
+                    take(frame)
+                elif frame == END_FRAME:
+                    count = 0
+            if not count:
+                raise ConnectionResetError("the stream has ended")
+            if not self._is_encrypted:  # TLS may hold bytes that the kernel no longer has
+                return
+
+
+def _close(connection: socket.socket, on_closed: Callable[[], None]) -> None:
+    connection.close()
+    on_closed()
+
+
+Lent = TypeVar("Lent", bound=LentSocket)
+
+
+class LentSockets(Generic[Lent]):
+    """The lent sockets of one kind of stream: at most one for each broker."""
+
+    def __init__(self, kind: type[Lent]) -> None:
+        self.wanted: Final[set[int]] = set()
+        """The brokers whose streams are to be lent when they are idle."""
+        self._kind = kind
+        self._idle: dict[int, Lent] = {}
+        self._lent: dict[int, weakref.ref[Lent]] = {}
+        """The idle ones, and those that callers have."""
+        self._can_lend = hasattr(select, "poll") and not process.is_green()
+
+    # --- in any thread ----------------------------------------------------------------------------------
+
+    def take(self, broker: int) -> Lent | None:
+        """Return the broker's socket if it is idle. If there is none at all, ask the loop for one."""
+        lent = self._idle.pop(broker, None)
+        if lent is None and self._can_lend and broker not in self._lent:
+            self.wanted.add(broker)
+        return lent
+
+    def give_back(self, broker: int, lent: Lent) -> None:
+        """Let the next caller have a socket, unless it was closed."""
+        if lent.close.alive and not lent.has_ended:
+            self._idle[broker] = lent
+        if lent.has_ended:  # the loop may have set it since the line above
+            self._idle.pop(broker, None)
+
+    # --- on the event loop ------------------------------------------------------------------------------
+
+    def add(self, broker: int, connection: socket.socket, buffer: FrameBuffer) -> asyncio.Future[None]:
+        """Lend a connection until `remove`. The result is set when a caller has closed it."""
+        loop, forks = asyncio.get_running_loop(), process.forks
+        closed: asyncio.Future[None] = loop.create_future()
+
+        def tell_loop() -> None:
+            if forks == process.forks:
+                with suppress(RuntimeError):  # the loop has ended
+                    loop.call_soon_threadsafe(closed.cancel)
+
+        lent = self._kind(connection, buffer, tell_loop)
+        self._lent[broker] = weakref.ref(lent)
+        self.wanted.discard(broker)
+        self._idle[broker] = lent
+        return closed
+
+    def may_add(self, broker: int) -> bool:
+        """Whether a caller wants a socket to this broker, which has none."""
+        return broker in self.wanted and broker not in self._lent
+
+    def remove(self, broker: int) -> None:
+        """Note that a socket's stream has ended. The socket closes once no caller has it."""
+        if (lent := self._lent.pop(broker)()) is not None:
+            lent.has_ended = True
+        if (idle := self._idle.pop(broker, None)) is not None:
+            idle.close()
+
+    async def wait_until_idle(self, seconds: float) -> None:
+        """Wait until no caller has a socket, for at most this long."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self._lent.keys() - self._idle.copy().keys():  # noqa: ASYNC110 - callers tell nobody
+                    await asyncio.sleep(RETURN_POLL_SECONDS)
+
+
+class Exchange:
+    """One request on a lent socket, and the wait for its answer. It raises no error of its own: afterwards
+    it `is_answered`, or its caller takes the usual way.
+    """
+
+    def __init__(self, lent: LentSocket, request: bytes, seconds: float) -> None:
+        self.is_answered = False
+        self._lent = lent
+        self._request = request
+        self._until = _system.monotonic() + min(seconds, WAIT_SECONDS)
+
+    def run(self) -> None:
+        """Block until there is an answer, or a reason to stop waiting."""
+        lent = self._lent
+        try:
+            lent.send(self._request)
+            while not self.is_answered and (seconds := self._next_wait_seconds()) > 0:
+                if lent.wait(seconds):
+                    lent.receive(self._take)
+        except OSError:
+            lent.close()
+        except BaseException:  # an interrupt: bytes may be lost
+            lent.close()
+            raise
+        else:
+            self._end()
+
+    async def arun(self) -> None:
+        """The same as `run`, on any event loop that can watch a descriptor."""
+        lent, loop, woken = self._lent, asyncio.get_running_loop(), asyncio.Event()
+        try:
+            loop.add_reader(lent.descriptor, woken.set)
+            try:
+                lent.send(self._request)
+                while not self.is_answered and (seconds := self._next_wait_seconds()) > 0:
+                    timer = loop.call_later(seconds, woken.set)
+                    await woken.wait()
+                    timer.cancel()
+                    woken.clear()
+                    lent.receive(self._take)
+            finally:
+                loop.remove_reader(lent.descriptor)
+        except (OSError, NotImplementedError):
+            lent.close()
+        except BaseException:  # a cancellation or an interrupt
+            lent.close()
+            raise
+        else:
+            self._end()
+
+    def _end(self) -> None:
+        try:
+            is_in_order = self._conclude()
+        except OSError:
+            is_in_order = False
+        if not is_in_order:
+            self._lent.close()
+
+    def _next_wait_seconds(self) -> float:
+        return min(LOOK_SECONDS, self._until - _system.monotonic()) if self._is_awaited() else 0.0
+
+    def _take(self, message: memoryview) -> None:
+        """Read a message, and set `is_answered` if it has the answer."""
+        raise NotImplementedError
+
+    def _is_awaited(self) -> bool:
+        """Whether the broker is still the right one."""
+        raise NotImplementedError
+
+    def _conclude(self) -> bool:
+        """Return whether the socket can serve another caller. Raises OSError."""
+        raise NotImplementedError

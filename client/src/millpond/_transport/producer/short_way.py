@@ -1,0 +1,152 @@
+"""Sends a lone record from its caller's own thread, on a lent socket (rule N6).
+
+Each lent socket has a producer id of its own. A record without a clear answer goes to the sender together
+with that id and its sequence number, so that only the sender retries, and no record is written twice.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from millpond import _system
+from millpond._core.cluster_view import TopicView
+from millpond._core.producer.accumulator import Partitioner, Preferred
+from millpond._core.producer.batch import Ack, Columns, Position
+from millpond._core.producer.partition_queue import SEQUENCE_MODULUS
+from millpond._streams.lending import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, LentSocket
+from millpond._transport.convert import error_of
+from millpond.v1 import produce_pb2
+from millpond.wire.batch import Producer, encode_batch
+from millpond.wire.errors import Outcome, OutOfOrderSequence, ProducerFenced
+from millpond.wire.record import Headers
+
+if TYPE_CHECKING:
+    from millpond._transport.producer.topic import BoundTopic
+
+Record = tuple[bytes | None, bytes | None, Headers, int | None]
+"""Value, key, headers and timestamp, as `BoundTopic.record` returns them."""
+
+_parse_response: Final[Any] = produce_pb2.ProduceResponse.FromString
+
+
+class ProduceSocket(LentSocket):
+    """A lent socket of a produce stream, with the numbering of its batches."""
+
+    producer_id = 0
+    """0 if the next batch is to begin a new one."""
+    sequences: dict[tuple[bytes, int], int]
+    """The next sequence number, by topic id and partition."""
+
+
+def lone_send(
+    topic: BoundTopic[Any, Any], record: Record, asked: int | Partitioner | None
+) -> LoneSend | None:
+    """Prepare to send a record the short way, or return None. Raises as `TopicIntake.add`."""
+    pipeline, view = topic.pipeline, topic.view
+    accumulator = pipeline.accumulator
+    is_alone = not (accumulator.unsettled or accumulator.avoided or accumulator.crowded)
+    if not (is_alone and topic.has_short_way and topic.is_current and pipeline.sender.acked_in is None):
+        return None
+    if callable(asked) and type(asked) is not Preferred:  # a program's partitioner runs under the lock
+        return None
+    pipeline.check()
+    value, key, headers, _ = record
+    if topic.measure(value, key, headers) > VALUE_BYTES_MAX:
+        return None
+    partition = topic.partition_of(value, key, asked)
+    if partition is None:
+        partition = topic.partition_in_turn()
+    if topic.view is not view:  # the loop has just replaced it
+        return None
+    broker = view.partitions[partition].leader
+    if broker is None or (lent := pipeline.lent.take(broker)) is None:
+        return None
+    return LoneSend(topic, view, partition, broker, lent, record=record)
+
+
+class LoneSend(Exchange):
+    """One record on a lent socket. After `run`, call `finish`."""
+
+    def __init__(
+        self,
+        topic: BoundTopic[Any, Any],
+        view: TopicView,
+        partition: int,
+        broker: int,
+        lent: ProduceSocket,
+        *,
+        record: Record,
+    ) -> None:
+        if not lent.producer_id:
+            lent.sequences = {}
+            lent.producer_id = topic.pipeline.sender.new_producer_id()
+        value, key, headers, timestamp = record
+        self.view: Final = view
+        self.partition: Final = partition
+        self.position: Final = Position(lent.producer_id, lent.sequences.get((view.topic_id, partition), 0))
+        self.timestamp: Final = time.time_ns() // 1_000_000 if timestamp is None else timestamp
+        self.columns: Final = Columns(
+            (value,), None if key is None else (key,), (headers,) if headers else None, self.timestamp
+        )
+        self.is_in_doubt = True
+        """Whether the record may be in the log without an acknowledgement. The sender must then adopt it."""
+        self._pipeline = topic.pipeline
+        self._broker = broker
+        self._socket = lent
+        self._offset: int | None = None
+        self._began = _system.monotonic()
+        lent.last_id += 1
+        super().__init__(lent, self._encode_request(), WAIT_SECONDS)
+
+    def _encode_request(self) -> bytes:
+        values, keys, headers, _ = self.columns
+        producer = Producer(self.position.producer_id, 0, self.position.sequence)
+        codec = self._pipeline.sender.options.codec
+        batch = encode_batch(
+            values, self.timestamp, keys=keys, headers=headers, codec=codec, producer=producer
+        )
+        request = produce_pb2.ProduceRequest()
+        request.acks = self._pipeline.acks_code
+        item = request.batches.add()
+        item.id = self._socket.last_id
+        item.topic_id = self.view.topic_id
+        item.partition = self.partition
+        item.batch = bytes(batch.data)
+        return request.SerializeToString()
+
+    def _take(self, message: memoryview) -> None:
+        response = _parse_response(message)
+        if response.throttled_ms:
+            self._pipeline.sender.throttled_ms += response.throttled_ms
+        for result in response.results:
+            if result.id != self._socket.last_id:
+                continue
+            if result.HasField("error"):
+                error = error_of(result.error)
+                is_misnumbered = isinstance(error, OutOfOrderSequence | ProducerFenced)
+                if is_misnumbered:
+                    self._socket.producer_id = 0
+                self.is_in_doubt = error.outcome is Outcome.UNKNOWN and not is_misnumbered
+            else:
+                self._offset = result.base_offset
+                self.is_in_doubt = False
+            self.is_answered = True
+
+    def _is_awaited(self) -> bool:
+        return self._pipeline.connection.is_led_by(self.view, self.partition, self._broker)
+
+    def _conclude(self) -> bool:
+        return not self.is_in_doubt
+
+    def finish(self) -> Ack | None:
+        """Return the acknowledgement. Without one, the record `is_in_doubt`, or was certainly not written."""
+        lent = self._socket
+        if self._offset is not None:
+            following = (self.position.sequence + 1) % SEQUENCE_MODULUS
+            lent.sequences[self.view.topic_id, self.partition] = following
+        self._pipeline.lent.give_back(self._broker, lent)
+        if self._offset is None:
+            return None
+        self._pipeline.connection.telemetry.counters.sent(1, _system.monotonic() - self._began)
+        return Ack(self.view.name, self.partition, self._offset, self.timestamp)

@@ -1,0 +1,206 @@
+"""A lone send on a lent socket, and each way in which it hands over to the sender (rule N6)."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+
+import pytest
+
+from millpond._streams.lending import LentSocket
+from millpond.errors import ClientClosed, ForkedClient, QueueFull, UnknownTopic
+from millpond.testing import LocalCluster
+from millpond.wire.errors import Outcome
+from tests.support.short_way import exchanges, warm_producer
+from tests.support.waiting import block_until
+
+FILES = ("lending.py", "short_way.py", "sync/producer.py")
+
+
+@pytest.fixture(scope="module", params=[False, True], ids=["plain", "tls"])
+def broker(request):
+    with LocalCluster(secure=request.param) as cluster:
+        yield cluster
+
+
+class Lone:
+    """A producer whose next send to a new topic takes the short way."""
+
+    def __init__(self, client, producer, topic):
+        self.client, self.producer, self.topic = client, producer, topic
+        for each in (topic, f"{topic}-warm"):
+            client.admin.create_topic(each, partitions=1)
+        self.warm()
+
+    def warm(self):
+        warm_producer(self.producer, f"{self.topic}-warm")
+
+    def send(self, value):
+        return self.producer.send(self.topic, value)
+
+    def values(self):
+        with self.client.consumer(self.topic, stop="end") as consumer:
+            return [record.value for record in consumer]
+
+
+@pytest.fixture
+def lone(broker, name):
+    with broker.sync_client() as client, client.producer() as producer:
+        yield Lone(client, producer, name)
+
+
+@pytest.mark.everyday
+def test_a_lone_send_keeps_its_place_among_the_others(lone, monkeypatch):
+    with exchanges(monkeypatch) as seen:
+        first = lone.send(b"0")
+        lone.producer.send_nowait(lone.topic, b"1")
+        offsets = [lone.send(value).offset for value in (b"2", b"3")]
+    assert (first.offset, *offsets) == (0, 2, 3)
+    assert lone.values() == [b"0", b"1", b"2", b"3"]
+    assert 2 <= len(seen) <= 3
+
+
+@pytest.mark.parametrize("point", ["before the request", "after the request", "after the answer", "silence"])
+def test_a_record_is_written_once_wherever_its_socket_fails(lone, monkeypatch, point):
+    lone.send(b"before")
+    send, failed = LentSocket.send, []
+
+    def fail(lent, frame):
+        failed.append(point)
+        if point != "before the request":
+            send(lent, frame)
+        if point in ("after the answer", "silence"):
+            assert lent.wait(30)
+            lent.receive(lambda _: None)
+        if point != "silence":
+            socket.socket.shutdown(lent._connection, socket.SHUT_RDWR)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LentSocket, "send", fail)
+        assert lone.send(b"in doubt").offset == 1
+    assert failed == [point]
+    lone.producer.send_nowait(lone.topic, b"usual").result()
+    lone.warm()
+    lone.send(b"short")
+    assert lone.values() == [b"before", b"in doubt", b"usual", b"short"]
+
+
+def test_an_interrupt_at_any_line_neither_doubles_nor_reorders_nor_loses_later_records(lone):
+    acknowledged = []
+    for line in count():
+        lines = count()
+
+        def trace(frame, event, _argument):
+            if not frame.f_code.co_filename.endswith(FILES):
+                return None
+            if event == "line" and next(lines) == line:  # noqa: B023 - used only in this round
+                raise KeyboardInterrupt
+            return trace
+
+        lone.warm()
+        is_interrupted = True
+        with suppress(KeyboardInterrupt):
+            sys.settrace(trace)
+            try:
+                lone.send(b"%04d a" % line)
+            finally:
+                sys.settrace(None)
+            is_interrupted = False
+        lone.send(value := b"%04d b" % line)
+        acknowledged.append(value)
+        if not is_interrupted:
+            break
+    values = lone.values()
+    assert line > 50
+    assert values == sorted(set(values))
+    assert set(acknowledged) <= set(values)
+
+
+def test_a_refusal_is_that_of_the_usual_way(lone):
+    lone.client.admin.alter_queue(lone.topic, "workers", depth=1)
+
+    def is_refused():
+        try:
+            lone.send(b"value")
+        except QueueFull as error:
+            return error
+
+    assert block_until(is_refused).outcome is Outcome.NOT_WRITTEN
+    lone.client.admin.delete_topic(lone.topic)
+    with pytest.raises(UnknownTopic):
+        lone.send(b"value")
+
+
+def test_threads_share_the_one_socket_without_waiting_for_it(lone):
+    with ThreadPoolExecutor(8) as threads:
+        offsets = [ack.offset for ack in threads.map(lone.send, [b"%d" % n for n in range(400)])]
+    values = lone.values()
+    assert [values[offset] for offset in offsets] == [b"%d" % n for n in range(400)]
+    assert len(values) == 400
+
+
+def test_a_signals_handler_may_send_in_the_middle_of_a_send(lone, monkeypatch):
+    wait, nested = LentSocket.wait, []
+
+    def send_first(lent, seconds):
+        if not nested:
+            nested.append(None)
+            lone.send(b"nested")
+        return wait(lent, seconds)
+
+    monkeypatch.setattr(LentSocket, "wait", send_first)
+    lone.send(b"outer")
+    assert sorted(lone.values()) == [b"nested", b"outer"]
+
+
+def test_closing_waits_for_a_send_that_is_under_way(lone, monkeypatch):
+    wait, closing = LentSocket.wait, threading.Thread(target=lone.producer.close)
+
+    def close_first(lent, seconds):
+        if closing.ident is None:
+            closing.start()
+            block_until(lambda: lone.producer._pipeline.closed)
+        return wait(lent, seconds)
+
+    monkeypatch.setattr(LentSocket, "wait", close_first)
+    assert lone.send(b"last").offset == 0
+    closing.join()
+    with pytest.raises(ClientClosed):
+        lone.send(b"too late")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_cannot_use_the_socket_and_its_parent_goes_on(lone, monkeypatch):
+    if not (pid := os.fork()):
+        try:
+            lone.send(b"child")
+        except ForkedClient:
+            os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+    with exchanges(monkeypatch) as seen:
+        lone.send(b"parent")
+    assert (lone.values(), seen) == ([b"parent"], ["LoneSend"])
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_lone_sends_go_on_when_their_leader_fails(fault):
+    with LocalCluster(3) as cluster, cluster.sync_client() as client, client.producer() as producer:
+        lone = Lone(client, producer, "orders")
+        warm_producer(producer, "orders")
+        values = [b"%03d" % n for n in range(200)]
+        leader = cluster.leader("orders")
+        failing = threading.Thread(target=getattr(cluster, fault), args=(leader,))
+        for value in values:
+            lone.send(value)
+            if value == b"020":
+                failing.start()
+        failing.join()
+        cluster.kill(leader) if fault == "pause" else None
+        assert [value for value in lone.values() if value != b"warm"] == values
