@@ -184,7 +184,10 @@ class Lease:
                 return
             self.is_named = True
             self._inbox.leases.append(self)
-            self._inbox.wake()
+            if self.slot is None:
+                self._inbox.wake()
+            else:  # a message of the same key may wait for it
+                self._inbox.hurry()
         else:
             self._inbox.messages.append(message)
             self._inbox.hurry()

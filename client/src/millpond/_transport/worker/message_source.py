@@ -183,6 +183,10 @@ class MessageSource:
             found.append(message)
         return found
 
+    def let_acks_wait(self) -> None:
+        """Say that a message is recognized if it comes again, so that plain acknowledgements may wait."""
+        self._working.are_acks_idle = True
+
     def look_ahead(self, is_wanted: bool) -> None:
         """Say whether to ask for messages before a handler is free for them."""
         self._prefetcher.looks_ahead = is_wanted

@@ -49,6 +49,8 @@ pause while the broker has credit and there are only acknowledgements that nobod
 both ends processor time, and brokers gather outcomes anyway before they store them.
 """
 
+IDLE_ACKS_SECONDS: Final = 0.04
+"""The longer pause at any pace, for jobs whose results are stored before their acknowledgements."""
 FAIR_GATHER_SECONDS: Final = 0.001
 """The shorter pause with fair turns, where a request can ask for only a few messages."""
 
@@ -127,6 +129,10 @@ class WorkerStreams:
         self._outlets: dict[Stream, Outlet] = {}
         self._gathering: dict[Stream, bool] = {}
         """The streams that pause between two requests, and whether the longer pause applies."""
+        self._resting: set[Stream] = set()
+        """Those of them that have had no news during their pause, and so have set no timer."""
+        self.are_acks_idle = False
+        """Whether a message that comes again is known to be done, so that a lost ack repeats no work."""
         self._wake = asyncio.Event()
         self._loop = connection.loop
         self._view_changed: asyncio.Future[None] = self._loop.create_future()
@@ -163,7 +169,8 @@ class WorkerStreams:
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
         for stream in self._outlets:
-            if stream not in self._gathering:
+            if stream in self._resting or stream not in self._gathering:
+                self._resting.discard(stream)
                 self._outlets[stream].wake()
 
     def hurry(self) -> None:
@@ -172,6 +179,7 @@ class WorkerStreams:
             self._hurry(stream)
 
     def _hurry(self, stream: Stream) -> None:
+        self._resting.discard(stream)
         if self._gathering.get(stream):
             self._gathering[stream] = False
         elif stream in self._gathering:
@@ -277,6 +285,7 @@ class WorkerStreams:
     def _on_stream_ended(self, stream: Stream, _task: asyncio.Task[None]) -> None:
         del self._outlets[stream]
         self._gathering.pop(stream, None)
+        self._resting.discard(stream)
         stream.tier.lost(stream, self._loop.time(), random.random())  # noqa: S311 - spreads attempts
         self._wake.set()
 
@@ -328,7 +337,7 @@ class WorkerStreams:
                 yield None
         yield pb.WorkRequest(done=True).SerializeToString()
 
-    def _pause_between_requests(self, stream: Stream) -> Generator[float, None, None]:
+    def _pause_between_requests(self, stream: Stream) -> Generator[float | None, None, None]:
         """Pause after a request, so that the next one carries more."""
         if stream.tier.is_ordered and stream.has_followers:
             return  # they begin only with the next request
@@ -336,9 +345,15 @@ class WorkerStreams:
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
         if stream.tier.is_fair:
             short_s = FAIR_GATHER_SECONDS
+        if self.are_acks_idle:
+            long_s = IDLE_ACKS_SECONDS
         began = now()
         is_hurried = self._closing or self._prefetcher.inbox.is_hurried or stream.start
         self._gathering[stream] = not (is_hurried or _holds_up_messages(stream))
+        if self._gathering[stream] and self._prefetcher.inbox.is_empty and not stream.tier.has_backlog:
+            self._resting.add(stream)
+            yield None
+            self._resting.discard(stream)
         while now() < (until := began + (long_s if self._gathering[stream] else short_s)):
             yield until
         del self._gathering[stream]
