@@ -49,6 +49,12 @@ greenlet.settrace(None)
 nothing.enqueue()
 assert asyncio._get_running_loop() is None
 """,
+    "lone calls keep to the usual way, whose waits let others run": """
+for _ in range(40):
+    nothing.enqueue()
+(topic,) = app.session.short_way.lanes.values()
+assert not topic.pipeline.lent.wanted and not topic.pipeline.lent._lent
+""",
     "a busy loop lets others run": """
 def again():
     asyncio.get_running_loop().call_soon(again)

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from millpond.tasks import App
+from tests.support.short_way import warm_app
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -83,9 +84,9 @@ class World:
         time.sleep(seconds) if self.memory is None else self.memory.advance(seconds)
 
 
-def _world(request, name, tmp_path):
+def world_of(request, name, tmp_path):
     memory, where = None, {}
-    if request.param == "cluster":
+    if request.param in ("cluster", "short way"):
         where = {"bootstrap": request.getfixturevalue("millpond_cluster").bootstrap}
     elif request.param == "directory":
         where = {"directory": tmp_path / "jobs"}
@@ -93,15 +94,17 @@ def _world(request, name, tmp_path):
         memory = request.getfixturevalue("millpond_tasks")
     world = World(lambda: App(name, timeout=WAIT_SECONDS, **where), memory)
     with world.stack:
+        if request.param == "short way":
+            warm_app(world.app)
         yield world
 
 
 @pytest.fixture(params=["memory", "cluster", "directory"])
 def world(request, name, tmp_path):
-    yield from _world(request, name, tmp_path)
+    yield from world_of(request, name, tmp_path)
 
 
 @pytest.fixture(params=["cluster", "directory"])
 def real(request, name, tmp_path):
     """A world in which jobs run beside the test."""
-    yield from _world(request, name, tmp_path)
+    yield from world_of(request, name, tmp_path)

@@ -26,9 +26,15 @@ from millpond.tasks import (
     UnknownTask,
     current,
 )
+from tests.integration.tasks.conftest import world_of
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(params=["memory", "cluster", "short way", "directory"])
+def world(request, name, tmp_path):
+    yield from world_of(request, name, tmp_path)
 
 
 class Size(enum.Enum):

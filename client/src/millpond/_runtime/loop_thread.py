@@ -200,6 +200,11 @@ class LoopThread:
             left = None if left is None else left - POLL_SECONDS
         return done.acquire(timeout=max(0.0, left))
 
+    @property
+    def is_current(self) -> bool:
+        """Whether this is called in the thread itself."""
+        return threading.get_ident() == self._ident
+
     def refuse_itself(self, outcome: Outcome = Outcome.NOT_WRITTEN) -> None:
         """Raise InvalidRequest in the thread itself, where a call would wait for its own end."""
         if threading.get_ident() == self._ident:

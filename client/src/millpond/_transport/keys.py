@@ -19,10 +19,12 @@ from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.keys.router import Call, Message, Router
 from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
+from millpond._streams.lending import LentSockets
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.lone_keys import KeySocket
 from millpond._transport.producer import pipeline
 from millpond._transport.stream_pump import StreamPump
 from millpond.v1 import keys_pb2 as pb
@@ -45,6 +47,9 @@ class _Stream:
     def __init__(self) -> None:
         self.outlet: Outlet | None = None
         """None until the broker is connected: a write that was taken may have been written (rule 8)."""
+        self.pump: StreamPump | None = None
+        self.lent: asyncio.Future[None] | None = None
+        """Set once callers have its connection. It is done when they have closed that."""
         self.pings = 0
         self.has_heard = False
         self.is_ping_due = False
@@ -58,6 +63,7 @@ class KeyStreams:
         self._loop = connection.loop
         self._router = Router(pipeline.new_producer_id, random.random)
         self._streams: dict[int, _Stream] = {}
+        self.lent: Final = LentSockets(KeySocket)
         self._view: ClusterView | None = None
         """The view that the router has; None before the first call."""
         self._is_send_due = False
@@ -148,12 +154,23 @@ class KeyStreams:
             if (stream := self._streams.get(broker)) is None:
                 stream = self._streams[broker] = _Stream()
                 running = self._connection.start(self._run_stream(broker, stream), f"keys-{broker}")
-                running.add_done_callback(partial(self._stream_ended, broker))
+                running.add_done_callback(partial(self._stream_ended, broker, stream))
             elif stream.outlet is not None:
                 stream.outlet.flush()
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if math.isinf(wake_at) else self._loop.call_at(wake_at, self._send)
+        for broker in self.lent.wanted.copy() if self.lent.wanted else ():
+            self._lend_if_idle(broker)
+
+    def _lend_if_idle(self, broker: int) -> None:
+        """Give a stream's connection to the short way (rule N6). Later calls get another stream."""
+        stream = self._streams.get(broker)
+        if stream is None or stream.pump is None or not stream.pump.can_lend:
+            return
+        if self.lent.may_add(broker) and not self._router.awaits(broker):
+            del self._streams[broker]
+            stream.lent = stream.pump.lend(self.lent, broker)
 
     def _requests(self, broker: int, stream: _Stream) -> Messages:
         while True:
@@ -184,9 +201,13 @@ class KeyStreams:
                     return silence
                 stream.outlet = Outlet(self._requests(broker, stream))
                 pump.start_writer(stream.outlet)
+                stream.pump = pump
             while stream.outlet is not None and pump.is_running:
                 stream.has_heard, progress_at = False, pump.progress_at
                 await pump.wait(timeout=PING_SECONDS)
+                if stream.lent is not None:
+                    await pump.wait(stream.lent)
+                    return None
                 stream.has_heard |= pump.progress_at > progress_at
                 stream.pings = 0 if stream.has_heard or not self._router.awaits(broker) else stream.pings + 1
                 if stream.pings > PINGS_MAX:
@@ -200,7 +221,10 @@ class KeyStreams:
         self._router.answered(map(_decode, response.results), self._loop.time())
         self._send_soon()  # after the callers that were just woken, whose next calls join the message
 
-    def _stream_ended(self, broker: int, task: asyncio.Task[MillpondError | None]) -> None:
+    def _stream_ended(self, broker: int, stream: _Stream, task: asyncio.Task[MillpondError | None]) -> None:
+        stream.pump = None  # a cycle would keep the call alive
+        if stream.lent is not None:
+            return
         del self._streams[broker]
         error = None if task.cancelled() or task.exception() is not None else task.result()
         if self._connection.closed:

@@ -135,4 +135,4 @@ async def attempt(
     elif ending.kind == "snooze":
         lease.release(ending.seconds)
         return None
-    return Ended(call, lease, admission, ending, wait_s, now_ms())
+    return Ended(call, lease, admission, ending, wait_s, ending.stored_ms or now_ms())

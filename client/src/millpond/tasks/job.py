@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
@@ -13,13 +14,15 @@ from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
-from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
+from millpond._core.tasks.waiting import job_of_edit, view_if_done, wait, wait_for_all
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks.session import Work, new_id
 from millpond.wire.errors import OperationTimeout
 
 if TYPE_CHECKING:
+    from millpond._transport.lone_keys import LoneRead
     from millpond.tasks.app import App
 
 R = TypeVar("R")
@@ -71,10 +74,30 @@ class Job(Generic[R]):
         Raises JobFailed if it has failed, was cancelled or has expired, and OperationTimeout, which is a
         TimeoutError, after `timeout`.
         """
-        return self._result_of(self._app.session.wait(self._waiting(timeout), timeout), timeout)
+        waiting, view = self._waiting(timeout), None
+        if (lone := self._lone_read(timeout)) is not None:
+            lone.run()
+            view = self._view_if_done(lone)
+        return self._result_of(view or self._app.session.wait(waiting, timeout), timeout)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
-        return self._result_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
+        waiting, view = self._waiting(timeout), None
+        if (lone := self._lone_read(timeout)) is not None:
+            await lone.arun()
+            view = self._view_if_done(lone)
+        return self._result_of(view or await self._app.session.await_(waiting, timeout), timeout)
+
+    def _lone_read(self, timeout: Duration | None) -> LoneRead | None:
+        """Prepare the short way for a job that this process has just sent (rule N6)."""
+        session = self._app.session
+        if self._sent is None or (short_way := session.short_way) is None:
+            return None
+        seconds = session.seconds_of(timeout)
+        return None if seconds == 0 else short_way.waiting(self.id, seconds or math.inf)
+
+    def _view_if_done(self, lone: LoneRead) -> View | None:
+        found = lone.finish()
+        return None if found is None else view_if_done(Stored(*found), self._app.session.now_ms())
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         planned_ms = self._app.session.until_ms(timeout)

@@ -17,6 +17,7 @@ from millpond._core.timestamps import seconds
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
+    from millpond.tasks.backends.short_way import ShortWay
     from millpond.tasks.outbox import Outbox
 
 T = TypeVar("T")
@@ -81,6 +82,11 @@ class Session:
     async def await_(self, work: Work[T], timeout: Duration | None) -> T:
         """The same as `wait`, in a coroutine."""
         return await self.acall(work, repeats=True)
+
+    @property
+    def short_way(self) -> ShortWay | None:
+        """For a lone `enqueue` or `result`, if this session is open on a cluster."""
+        return None
 
     def close(self) -> None:
         """Release what is open. The next call opens it again."""

@@ -55,6 +55,7 @@ class Signature:
         self._required = frozenset(each.name for each in self.parameters if each.is_required)
         kinds = {each.kind for each in self._signature.parameters.values()}
         named = {inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY}
+        self._are_all_positional = kinds <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
         self._takes_names = kinds <= named and not hasattr(function, "__wrapped__")
         """Whether all arguments can be passed by name. A decorator may expect them by position."""
 
@@ -86,7 +87,10 @@ class Signature:
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return a JSON object with the given arguments, by name. Raises InvalidArguments."""
-        given = self.bound(args, kwargs).arguments
+        if not kwargs and len(args) == len(self._hints) and self._are_all_positional:
+            given = dict(zip(self._hints, args, strict=True))  # as `bound` would, in a fifth of the time
+        else:
+            given = self.bound(args, kwargs).arguments
         return encode({name: Raw(self._encode_one(name, value)) for name, value in given.items()})
 
     def has_extra_fields(self, arguments: bytes) -> bool:

@@ -40,7 +40,7 @@ from millpond._core.tasks.owner.commands import (
     Suspend,
 )
 from millpond._core.tasks.passes import Admission, Heard
-from millpond._core.tasks.port import Lease
+from millpond._core.tasks.port import Lease, Put
 from millpond._core.tasks.released import claims, errands
 from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.released.members import count_released_members
@@ -91,6 +91,8 @@ class Ending(NamedTuple):
     """With `pause`: whether a function waits for its next try, and no step has got a new result."""
     next_run: NextRun | None = None
     """With `snooze`: how the job goes on after `continue_as`."""
+    stored_ms: int | None = None
+    """When the body ended, if its own thread has stored the result (rule N6)."""
 
     @property
     def exception(self) -> BaseException | None:
@@ -257,7 +259,7 @@ class Attempts:
         """
         plain, others = list[Ended](), list[Ended]()
         for ended in attempts:
-            (plain if _is_plain_result(ended) else others).append(ended)
+            (plain if is_plain_result(ended) else others).append(ended)
         if not others:
             await self._finish_plain(plain)
         else:  # no trouble of the one kind holds up the other
@@ -266,8 +268,7 @@ class Attempts:
     async def _finish_plain(self, attempts: Sequence[Ended]) -> None:
         """Store results unless their jobs have a record. Those that have one go to their owners."""
         now_ms, others = self._port.now_ms(), []
-        statuses = (after_attempt(Status(it.call), self._outcome_of(it), it.lease.attempt) for it in attempts)
-        writes = [put_of(status, 0, now_ms) for status in statuses]
+        writes = [self.plain_write_of(ended, now_ms) for ended in attempts]
         for ended, write, stored in zip(
             attempts, writes, await self._port.put(writes) if writes else (), strict=True
         ):
@@ -276,6 +277,11 @@ class Attempts:
             else:
                 others.append(ended)
         await self._finish_by_owners(others)
+
+    def plain_write_of(self, ended: Ended, now_ms: int) -> Put:
+        """Return the write that stores a plain result unless its job has a record. Any thread may call it."""
+        status = after_attempt(Status(ended.call), self._outcome_of(ended), ended.lease.attempt)
+        return put_of(status, 0, now_ms)
 
     async def _finish_by_owners(self, attempts: Sequence[Ended]) -> None:
         commands = [Finish(it.call.id, _named(it.admission), self._outcome_of(it)) for it in attempts]
@@ -342,7 +348,7 @@ class Attempts:
         lease.expire() if status.phase == "expired" else lease.ack()
 
 
-def _is_plain_result(ended: Ended) -> bool:
+def is_plain_result(ended: Ended) -> bool:
     """Whether an attempt is done, and its job is not known to have a record or to need one."""
     call, ending = ended.call, ended.ending
     has_record = ended.admission.status is not None or ending.has_steps

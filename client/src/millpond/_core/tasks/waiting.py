@@ -53,6 +53,14 @@ async def wait(
     return view
 
 
+def view_if_done(stored: Stored, now_ms: int) -> View | None:
+    """Return what `wait` would if it found this status, if that needs no further question."""
+    status = status_in(stored)
+    if status is None or status.phase != "done" or status.is_forgotten(now_ms):
+        return None
+    return View(status)
+
+
 async def wait_for_all(
     jobs: Jobs,
     ids: Sequence[str],

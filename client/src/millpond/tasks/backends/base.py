@@ -9,10 +9,12 @@ from typing import Any, Final, Protocol, TypeVar
 
 from millpond._core.durations import RETRIES_MAX
 from millpond._core.keys.entries import Write
+from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.port import ABSENT, Found, Outlook, Port, Put, Stored, peeked_outlook
 from millpond._core.worker.messages import Message
 from millpond.tasks import session
 from millpond.wire.errors import VersionConflict
+from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
 
 T = TypeVar("T")
 
@@ -120,3 +122,13 @@ def found_of(message: Any) -> Found:
         message.worker,
         has_begun,
     )
+
+
+def headers_for(call: bytes, trace: TraceContext | None) -> dict[str, bytes] | None:
+    """Return the headers of a job's message. The caller's trace travels even if this client records
+    no spans.
+    """
+    if trace is None:
+        return headers_of(call)
+    state = {TRACESTATE: trace.state} if trace.state else {}
+    return {**(headers_of(call) or {}), TRACEPARENT: bytes(trace), **state}

@@ -12,7 +12,6 @@ from typing import Any, Final, TypeVar
 
 from millpond._core.producer.accumulator import Preferred
 from millpond._core.scans import Cursor, Scan
-from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.owner.commands import Refused, decode_answer
 from millpond._core.tasks.port import (
@@ -33,6 +32,8 @@ from millpond._tracing.current import current_trace
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
 from millpond._transport.admin.topics import create_companion
+from millpond._transport.producer.delivery import Delivery
+from millpond._transport.producer.short_way import LoneSend
 from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
@@ -43,12 +44,14 @@ from millpond.tasks.backends.base import (
     RealPort,
     Taker,
     found_of,
+    headers_for,
     stored_after,
     stored_of,
     writes_of,
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
-from millpond.tasks.session import partition_in_turn, worker_name
+from millpond.tasks.backends.short_way import IN_TURN, ShortWay
+from millpond.tasks.session import worker_name
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, Priority, companion
 from millpond.wire.errors import (
     Forbidden,
@@ -62,7 +65,6 @@ from millpond.wire.errors import (
 from millpond.wire.jobs import STEPS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
-from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
 from millpond.worker import Worker
 
 T = TypeVar("T")
@@ -96,6 +98,7 @@ class ClusterPort(RealPort):
         self._creation = asyncio.Lock()
         self._creations = Counter[str | None]()
         self._half_made: set[str] = set()  # lanes whose topic exists, but perhaps not its queue
+        self.short_way: Final = ShortWay(client.connection, self._table._streams, self._state)  # noqa: SLF001 - it is not for programs
 
     def _topic(self, lane: str) -> str:
         return self._prefix + LANE + lane
@@ -155,6 +158,7 @@ class ClusterPort(RealPort):
                 await self._client.admin.alter_queue(topic := self._topic(lane), topic)
         except BaseException:  # of any kind; re-raised
             self._half_made.add(lane)
+            self.short_way.lanes.clear()
             raise
 
     async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
@@ -192,16 +196,27 @@ class ClusterPort(RealPort):
             await bound.send(
                 value,
                 key=key.encode(),
-                headers=_headers(value, trace),
-                partition=Preferred(lambda _key, _value, n: partition_in_turn(n)),
+                headers=headers_for(value, trace),
+                partition=IN_TURN,
             )
         else:
             values, keys = [it.value for it in messages], [it.key.encode() for it in messages]
             spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
-            headers = [_headers(each, trace) for each in values]
+            headers = [headers_for(each, trace) for each in values]
             await bound.send_many(
                 values, keys=keys, headers=headers if any(headers) else None, partition=spread
             )
+        if lane not in self._half_made:
+            self.short_way.lanes[lane, priority] = bound
+
+    async def adopt(self, sent: LoneSend) -> bool:
+        """Deliver a message that the short way has left in doubt. False: its topic is gone."""
+        producer = await self._opened_producer()
+        try:
+            await Delivery(producer.topic(sent.view.name).pipeline.adopt(sent), 0)
+        except UnknownTopic:
+            return False
+        return True
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
         lane, key, value, priority, delay_ms = message
@@ -214,7 +229,7 @@ class ClusterPort(RealPort):
             id=key,
             key=key.encode(),
             priority=priority,
-            headers=_headers(value, trace),
+            headers=headers_for(value, trace),
             **when,
         )
 
@@ -476,19 +491,12 @@ def _unknown_topic_in(answer: bytes) -> str | None:
     return error.topic if isinstance(error := refused.error, UnknownTopic) else None
 
 
-def _headers(call: bytes, trace: TraceContext | None) -> dict[str, bytes] | None:
-    """The caller's trace travels even if this client records no spans."""
-    if trace is None:
-        return headers_of(call)
-    state = {TRACESTATE: trace.state} if trace.state else {}
-    return {**(headers_of(call) or {}), TRACEPARENT: bytes(trace), **state}
-
-
 class _Taker:
     """The worker of a cluster, as a `Taker`."""
 
     def __init__(self, worker: Worker[Any, Any]) -> None:
         source = worker._taking  # noqa: SLF001 - it is not for programs
         source.name_process(worker_name())
+        source.let_acks_wait()
         self.run, self.troubles = worker.run, worker.troubles
         self.pause, self.flush, self.look_ahead = source.pause, source.flush, source.look_ahead

@@ -26,6 +26,7 @@ from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, 
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
+    from millpond.tasks.backends.short_way import ShortWay
 
 T = TypeVar("T")
 
@@ -54,6 +55,7 @@ class _Connection:
         self._opening: asyncio.Task[Jobs | Exception] | None = None
         self._jobs: Jobs | None = None
         self._backend: Backend | None = None
+        self.short_way: ShortWay | None = None
         self._running: set[asyncio.Task[Any]] = set()
         self.is_closed = False
 
@@ -108,7 +110,8 @@ class _Connection:
 
                 options: dict[str, Any] = {"client_id": f"tasks-{app.name}", "timeout": app.timeout}
                 client = await connect(**options | app.connect_options)
-                self._backend = ClusterPort(client, app.name, app.timeout)
+                self._backend = port = ClusterPort(client, app.name, app.timeout)
+                self.short_way = port.short_way
         except Exception as error:  # raised by each caller
             return error
         self._jobs = Jobs(self._backend)
@@ -176,6 +179,13 @@ class ThreadSession(Session):
         while True:
             with self._used(repeats=True) as connection:
                 return await connection.thread.run_async(lambda: connection.run_within(work, seconds))
+
+    @property
+    def short_way(self) -> ShortWay | None:
+        connection = self._connection
+        if connection is None:
+            return None
+        return None if connection.thread.is_current else connection.short_way
 
     @property
     def tasks(self) -> Tasks | None:

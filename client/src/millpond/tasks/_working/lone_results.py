@@ -1,0 +1,64 @@
+"""Lets the thread of a lone job store its result, which spares the event loop several turns (rule N6)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from millpond import _system
+from millpond._core.tasks.attempts import Attempts, Ended, Ending, is_plain_result
+from millpond._core.tasks.passes import Admission
+from millpond._core.worker.messages import Message
+from millpond.tasks.context import Current
+from millpond.tasks.session import now_ms
+
+if TYPE_CHECKING:
+    from millpond.tasks.backends.short_way import ShortWay
+
+PAUSE_SECONDS: Final = 0.0005
+"""A job that begins sooner after another has waited in a backlog. Its slot is needed, and must not wait."""
+SPARE_SECONDS: Final = 2.0
+"""A job's time limit must be so far away, lest it end during the write."""
+
+
+class LoneJob(NamedTuple):
+    """An attempt that began while its worker had nothing else to do."""
+
+    message: Message[Any, Any]
+    admission: Admission
+
+
+class LoneResults:
+    """Counts the attempts of a worker, on its event loop. `store` runs in the threads of bodies."""
+
+    def __init__(self, short_way: ShortWay | None, attempts: Attempts) -> None:
+        self._short_way = short_way
+        self._attempts = attempts
+        self._running = 0
+        self._ended_at = 0.0
+
+    def begin(self) -> bool:
+        """Count an attempt, and return whether it is alone."""
+        self._running += 1
+        has_paused = _system.monotonic() - self._ended_at >= PAUSE_SECONDS
+        return self._short_way is not None and self._running == 1 and has_paused
+
+    def end(self) -> None:
+        """Note that an attempt no longer takes a slot."""
+        self._running -= 1
+        self._ended_at = _system.monotonic()
+
+    def store(self, lone: LoneJob, job: Current, ending: Ending) -> Ending:
+        """Try to store a plain result, if its job is still alone. Returns the ending, with `stored_ms` if
+        that has worked. Otherwise the worker stores it as usual, also if this write arrives after all.
+        """
+        message, admission = lone
+        has_time = _system.monotonic() + SPARE_SECONDS < job.limit_at
+        is_undisturbed = has_time and not (job.is_stopped or message.is_cancelled)
+        if self._short_way is None or self._running > 1 or not is_undisturbed:
+            return ending
+        ended = Ended(admission.delivery.call, message, admission, ending, None, now_ms())
+        if not is_plain_result(ended):
+            return ending
+        if not self._short_way.create(self._attempts.plain_write_of(ended, ended.now_ms)):
+            return ending
+        return ending._replace(stored_ms=ended.now_ms)
