@@ -334,6 +334,13 @@ class Accumulator:
         self.active[queue] = None
         return batch
 
+    def is_quiet(self, topic: TopicView, partition: int) -> bool:
+        """Whether a record for this partition may take the short way. Any thread may ask."""
+        if self.unsettled or self.avoided or self._waiters:
+            return False
+        queue = self.queues.get((topic.topic_id, partition, 0))
+        return queue is None or queue.is_fenced
+
     def adopt(self, topic: TopicView, partition: int, columns: Columns, position: Position) -> PendingBatch:
         """Queue a record that the short way has sent without a clear answer (rule N6). It needs no room,
         since each lent socket leaves at most one.

@@ -81,6 +81,8 @@ class PartitionQueue:
         """The identity of the batches in flight. None before the first batch and after a hole."""
         self.retired: Identity | None = None
         """The identity that ended with a hole and must not be used again."""
+        self.adopted: Identity | None = None
+        """Once it has adopted a batch of the short way, it goes on with that producer id (rule N6)."""
         self.next_sequence = 0
         self.confirmed = False
         """The broker has acknowledged a batch of this identity (invariant 3)."""
@@ -109,6 +111,11 @@ class PartitionQueue:
     def idle(self) -> bool:
         """Whether the queue has no records."""
         return not (self.in_flight or (self.ready and self.has_ready) or self.open)
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether no earlier attempt can still be written, which a new producer id might overtake."""
+        return self.confirmed and self.identity is not None and not self.in_flight
 
     @property
     def has_ready(self) -> bool:
@@ -170,6 +177,16 @@ class PartitionQueue:
         assert identity is not self.retired, "an identity is never used again"
         if identity is not self.identity:
             self.identity, self.next_sequence, self.confirmed = identity, 0, False
+
+    def continue_adopted(self) -> PendingBatch:
+        """Give the next batch the numbers that it had on the short way. The caller must send it at once."""
+        batch = self.ready[0]
+        assert batch.position is not None, "it was adopted"
+        self.adopted = Identity(batch.position.producer_id, 0)
+        self.begin(self.adopted)
+        self.next_sequence = batch.position.sequence
+        self.sequence(batch)
+        return batch
 
     def sequence(self, batch: PendingBatch) -> None:
         """Assign a sequence number to the next ready batch. The caller must then send it at once."""
@@ -266,6 +283,9 @@ class PartitionQueue:
             if self.open is batch:
                 self.open = None
             batch.close()
+        if batch.position is not None and batch.state is BatchState.READY:  # the next epoch has to fence it
+            self.adopted = Identity(batch.position.producer_id, 1)
+            self.confirmed = False
         self._settle(batch, -1, error)
         if batch.state is not BatchState.SENT:
             batch.state = BatchState.GIVEN_UP

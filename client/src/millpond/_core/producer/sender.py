@@ -430,7 +430,7 @@ class Sender:
         if not has_ready and (queue.open is None or not self._should_close_batch(queue.open, session, now)):
             return None
         if has_ready and queue.ready[0].position is not None:
-            return None if queue.in_flight else self._continue_adopted(queue)
+            return None if queue.in_flight else queue.continue_adopted()
         if not queue.in_flight:
             if self.options.is_transactional and self._fail_if_transaction_broken(queue):
                 return None
@@ -442,18 +442,6 @@ class Sender:
             queue.close_open()
         batch = queue.ready[0]
         queue.sequence(batch)
-        return batch
-
-    def _continue_adopted(self, queue: PartitionQueue) -> PendingBatch:
-        """Give the queue's next batch the numbers that it had on the short way (rule N6). The sender goes on
-        in the next epoch of that producer id, which fences the first attempt once it is given up.
-        """
-        batch = queue.ready[0]
-        assert batch.position is not None, "it was adopted"
-        queue.begin(Identity(batch.position.producer_id, 0))
-        queue.next_sequence = batch.position.sequence
-        queue.sequence(batch)
-        self.identity = Identity(batch.position.producer_id, 1)
         return batch
 
     def _should_close_batch(self, batch: PendingBatch, session: Session, now: float) -> bool:
@@ -491,17 +479,16 @@ class Sender:
         """Give the current identity to a queue that has nothing in flight."""
         if not self.options.answered:
             return
+        if queue.adopted is not None:
+            if queue.adopted is queue.retired:
+                queue.adopted = _next_epoch(queue.adopted) or Identity(self.new_producer_id(), 0)
+            queue.begin(queue.adopted)
+            return
         if self.identity is not None and self.identity is queue.retired:
-            self._replace_identity()
+            self.identity = _next_epoch(self.identity)
         if self.identity is None:
             self.identity = Identity(self.new_producer_id(), 0)
         queue.begin(self.identity)
-
-    def _replace_identity(self) -> None:
-        """Begin the next epoch, or request a new producer id after the last epoch."""
-        assert self.identity is not None, "there is an identity to replace"
-        producer_id, epoch = self.identity
-        self.identity = None if epoch >= EPOCH_MAX else Identity(producer_id, epoch + 1)
 
     def _start_attempt(self, queue: PartitionQueue, batch: PendingBatch) -> Attempt | None:
         self._attempts += 1
@@ -560,6 +547,8 @@ class Sender:
         fenced = queue.refused(batch, self._named(queue, batch, error))
         if fenced and old is not None and new is not None and old.producer_id == new.producer_id:
             self.identity = None  # another producer uses this id, so none of its epochs can be used here
+        if fenced and queue.adopted is not None:
+            queue.adopted = Identity(self.new_producer_id(), 0)
         if batch.state is BatchState.WAITING and now >= queue.not_before:
             # One pause for all refused attempts.
             queue.failures += 1
@@ -704,6 +693,11 @@ class Sender:
             return Unauthenticated(reason=error.reason, outcome=outcome)
 
         self.drop(error_of)
+
+
+def _next_epoch(identity: Identity) -> Identity | None:
+    """Return None after the last epoch, so that a new producer id is needed."""
+    return None if identity.epoch >= EPOCH_MAX else Identity(identity.producer_id, identity.epoch + 1)
 
 
 def _named(error: MillpondError | None, queue: PartitionQueue) -> MillpondError | None:

@@ -45,8 +45,8 @@ def lone_send(
     """Prepare to send a record the short way, or return None. Raises as `TopicIntake.add`."""
     pipeline, view = topic.pipeline, topic.view
     accumulator = pipeline.accumulator
-    is_alone = not (accumulator.unsettled or accumulator.avoided or accumulator.crowded)
-    if not (is_alone and topic.has_short_way and topic.is_current and pipeline.sender.acked_in is None):
+    is_allowed = topic.has_short_way and topic.is_current and pipeline.sender.acked_in is None
+    if accumulator.unsettled or not is_allowed:
         return None
     if callable(asked) and type(asked) is not Preferred:  # a program's partitioner runs under the lock
         return None
@@ -57,7 +57,8 @@ def lone_send(
     partition = topic.partition_of(value, key, asked)
     if partition is None:
         partition = topic.partition_in_turn()
-    if topic.view is not view:  # the loop has just replaced it
+    is_view_replaced = topic.view is not view  # by the loop, since the line that read it
+    if is_view_replaced or not accumulator.is_quiet(view, partition):
         return None
     broker = view.partitions[partition].leader
     if broker is None or (lent := pipeline.lent.take(broker)) is None:

@@ -14,9 +14,9 @@ from types import MappingProxyType
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions, TopicIntake
-from millpond._core.producer.batch import PendingBatch
+from millpond._core.producer.batch import Columns, PendingBatch, Position
 from millpond._core.producer.sender import Answer, Attempt, Sender, SenderOptions, Session
-from millpond.wire.batch import decode_batch, parse_batch
+from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.errors import (
     BufferFull,
     InternalError,
@@ -71,6 +71,18 @@ class Wire:
         self.broken = False
 
 
+class Acknowledged:
+    """Stands for the batch of a record that the short way has delivered."""
+
+    settled, error, places = True, None, MappingProxyType({})
+
+    def __init__(self, offset: int) -> None:
+        self.offset = offset
+
+    def ack(self, _index: int) -> Acknowledged:
+        return self
+
+
 class World:
     """A producer's state machines, with models of brokers and a faulty network.
 
@@ -116,6 +128,10 @@ class World:
         self.zombies: list[Wire] = []
         self.sent: list[list[tuple[PendingBatch, int]]] = [[] for _ in self.logs]
         """By partition, in order; the value of the nth is str(n)."""
+        self.has_short_way = False
+        self.lent: dict[int, tuple[int, dict[int, int]]] = {}
+        """By broker: the producer id of its lent socket, and its next sequence number for each partition."""
+        self.adoptions = 0
 
     def _view(self, version: int) -> ClusterView:
         parts = tuple(
@@ -136,6 +152,34 @@ class World:
             return False
         self.sent[partition].append(sent)
         return True
+
+    def send_alone(self, partition: int) -> None:
+        """What the short way does (rule N6). Its request may be served at once, later, or never."""
+        topic = self.view.topics[TOPIC]
+        if not self.accumulator.is_quiet(topic, partition):
+            return
+        broker, value = topic.partitions[partition].leader, b"%d" % len(self.sent[partition])
+        producer_id, sequences = self.lent.pop(broker, None) or (next(self.producer_ids), {})
+        position = Position(producer_id, sequences.get(partition, 0))
+        batch = encode_batch([value], 0, producer=Producer(producer_id, 0, position.sequence))
+        wire = Wire(Session(broker, 0))
+        wire.out.append((0, partition, bytes(batch.data)))
+        if self.random.random() < 0.7:
+            self.serve(wire)
+            if self.random.random() < 0.8:
+                self.commit(partition)
+        _, offset, error = wire.back[0] if wire.back else (0, 0, InternalError(reason="no answer"))
+        if error is None:
+            self.sent[partition].append((Acknowledged(offset), 0))
+            self.lent[broker] = producer_id, sequences | {partition: position.sequence + 1}
+        elif wire.back and error.outcome is not Outcome.UNKNOWN:
+            self.lent[broker] = producer_id, sequences
+            self.send(partition)
+        else:
+            self.zombies += [wire] * (self.random.random() < 0.7)
+            columns = Columns([value], None, None, 0)
+            self.sent[partition].append((self.accumulator.adopt(topic, partition, columns, position), 0))
+            self.adoptions += 1
 
     def end_tick(self) -> None:
         self.accumulator.end_tick()
@@ -264,7 +308,10 @@ class World:
         roll = self.random.random()
         partition = self.random.randrange(len(self.logs))
         wires = list(self.wires)
-        if roll < 0.25:
+        if roll < 0.25 and self.has_short_way and self.random.random() < 0.9:
+            self.send_alone(partition)
+            self.end_tick()
+        elif roll < 0.25:
             for _ in range(self.random.randint(1, 12)):
                 self.send(partition)
             self.end_tick()
