@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader, Outcome
+from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
 from millpond_broker.core.metadata.commands import (
     HOLDERS_LEVEL,
@@ -157,7 +158,7 @@ class Dispatcher:
         """Makes the task offer again what `wake` has offered, in case nobody has taken it."""
         self._has_changes = asyncio.Event()
         self._is_superseded = False
-        self.flush_timer: Final = FlushTimer(clock)
+        self.flush_timer: Final = FlushTimer(clock, has_stored_jobs=is_queue_of_app(partition.name.topic))
         self._has_lease, self._level, self._settings = has_lease, level, settings
         self._find_bucket, self._since = bucket, settings().since
         self._bucket: SharedBucket | None = None

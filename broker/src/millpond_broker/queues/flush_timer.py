@@ -17,6 +17,10 @@ UNHURRIED_MS: Final = 120
 """How long changes wait to be stored if nothing depends on them."""
 TRICKLE_MS: Final = 4 * UNHURRIED_MS
 """The same while small steps follow each other. A step for every few jobs would be a write of their own."""
+STORED_JOBS_MS: Final = 16 * UNHURRIED_MS
+"""The same for an app's queues. Their jobs have a stored result, and would not run again
+if the acknowledgement were lost.
+"""
 TRICKLE_MESSAGES: Final = 100
 BUSY_MS: Final = 50
 """How long changes wait after BUSY_MESSAGES were stored at once. It is shorter, since a partition can have
@@ -36,9 +40,12 @@ AT_ONCE_MS: Final = 0
 class FlushTimer:
     """Decides when the pending queue changes of one partition are stored at the coordinator."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, *, has_stored_jobs: bool = False) -> None:
         self._clock = clock
-        self._interval_ms = TRICKLE_MS
+        self._trickle_ms = STORED_JOBS_MS if has_stored_jobs else TRICKLE_MS
+        self._pause_s = (STORED_JOBS_MS if has_stored_jobs else UNHURRIED_MS) / 1000
+        """Steps follow each other if no more time than this lies between them."""
+        self._interval_ms = self._trickle_ms
         self._due_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = asyncio.Event()
@@ -52,7 +59,7 @@ class FlushTimer:
 
     async def wait(self, *, is_small: bool = False) -> None:
         """Wait until the next step is due, and forget the hurry. `is_small`: the last one settled few."""
-        if not (is_small and self._clock.monotonic() < self._due_at + UNHURRIED_MS / 1000):
+        if not (is_small and self._clock.monotonic() < self._due_at + self._pause_s):
             self._interval_ms = min(self._interval_ms, UNHURRIED_MS)
         self._is_due.clear()
         self._set_timer()
@@ -61,7 +68,7 @@ class FlushTimer:
         finally:
             assert self._timer is not None, "it was set above"
             self._timer.cancel()
-            self._timer, self._interval_ms = None, TRICKLE_MS
+            self._timer, self._interval_ms = None, self._trickle_ms
             self._due_at = self._clock.monotonic()
 
     def _set_timer(self) -> None:

@@ -56,7 +56,9 @@ TAKEN_BYTES_MIN: Final = 16 << 10
 message, which costs as much as the acknowledgement.
 """
 TAKEN_SECONDS_MAX: Final = 0.5
-"""The time after which credit is returned in any case."""
+"""The time after which that much credit is returned in any case. Less waits for more, since the leader does
+not miss it.
+"""
 
 
 class StreamToLeader:
@@ -214,7 +216,7 @@ class StreamToLeader:
         self._taken_bytes += size_bytes
         if self._taken_bytes >= TAKEN_BYTES_MAX:
             self._return_credit()
-        elif self._returning is None:
+        elif self._returning is None and self._taken_bytes >= TAKEN_BYTES_MIN:
             self._returning = asyncio.get_running_loop().call_later(TAKEN_SECONDS_MAX, self._return_credit)
 
     def _send(self, message: FromFollower) -> None:

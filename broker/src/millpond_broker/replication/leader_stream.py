@@ -51,17 +51,15 @@ PUSH_COST_BYTES: Final = TURN_BYTES // 50
 
 AGAIN_SECONDS: Final = 0.2
 """The pause before a push is repeated whose data could not be read."""
-TELL_SECONDS: Final = 0.2
+TELL_SECONDS: Final = 2.0
 """How long a new high watermark waits for batches that can carry it. Separate messages were a third of all
 messages of a busy partition. The delay does no harm: a new leader determines it again."""
 TELL_RACKS_SECONDS: Final = 0.01
 """The delay before followers learn a new high watermark if brokers have racks. It is short, because consumers
 may read from followers.
 """
-TELL_INTERNAL_SECONDS: Final = 0.5
-"""The same delay for internal topics, which nobody reads from followers. A single message of a work queue
-causes one of its two writes there.
-"""
+TELL_INTERNAL_SECONDS: Final = 2.0
+"""The delay for internal topics, which nobody reads from followers, whatever the racks."""
 
 
 class Session(NamedTuple):
