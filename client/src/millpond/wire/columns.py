@@ -11,6 +11,7 @@ the size of the body, whatever the counts in it are.
 
 from __future__ import annotations
 
+import struct
 import sys
 from array import array
 from bisect import bisect_left
@@ -30,6 +31,18 @@ _ITEM_BYTES: Final = {_U32: 4, _I64: 8}
 _SWAP: Final = sys.byteorder == "big"
 assert array(_U32).itemsize == 4, "the type code means 32 bits here"
 assert array(_I64).itemsize == 8, "the type code means 64 bits here"
+
+_LENGTH: Final = struct.Struct("<I")
+_TWO_LENGTHS: Final = struct.Struct("<II")
+_WITH_KEYS: Final = Attributes.COLUMNS | Attributes.KEYS
+_LAYOUT_BITS: Final = (
+    Attributes.KEYS
+    | Attributes.NULL_KEYS
+    | Attributes.NULL_VALUES
+    | Attributes.HEADERS
+    | Attributes.TIMESTAMP_DELTAS
+    | Attributes.OFFSET_DELTAS
+)
 
 PART_ITEMS: Final = 1 << 13
 PART_BYTES: Final = 1 << 20
@@ -98,6 +111,12 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     Raises TypeError for a value or key that is neither bytes nor None.
     """
     values, keys, headers, timestamp_deltas, offset_deltas = columns
+    is_lone = len(values) == 1 and headers is None and timestamp_deltas is None and offset_deltas is None
+    if is_lone and type(value := values[0]) is bytes:  # most batches of a web application
+        if keys is None:
+            return Attributes.COLUMNS, _LENGTH.pack(len(value)) + value
+        if type(key := keys[0]) is bytes:
+            return _WITH_KEYS, _TWO_LENGTHS.pack(len(value), len(key)) + key + value
     flags = Attributes.COLUMNS
     lengths, null_values, value_blobs = _encode_lengths("values", values)
     head = [lengths]
@@ -139,6 +158,10 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
 
 def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these."""
+    if count == 1 and flags & _LAYOUT_BITS == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
+        value_bytes, key_bytes = _TWO_LENGTHS.unpack_from(body)
+        if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):  # a lone job
+            return Columns([body[value_at:]], [body[_TWO_LENGTHS.size : value_at]])
     reader = _Reader(body)
     value_lengths = reader.column(_U32, count)
     key_lengths = reader.column(_U32, count) if flags & Attributes.KEYS else None
