@@ -12,6 +12,7 @@ import json
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
 from itertools import cycle
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +24,7 @@ PART_BYTES_MAX: Final = 4_000_000
 COLUMN_RECORDS: Final = 50_000
 """Of one call of `send_many`."""
 WARM_RECORDS: Final = 200
+WARM_RECORDS_MIN: Final = 20
 WARM_SECONDS: Final = 0.5
 """Of a fixed rate, whose records do not count."""
 NOTHING_MORE_SECONDS: Final = 1.0
@@ -48,6 +50,7 @@ class Order(NamedTuple):
     """After which nothing more is sent."""
     rate: int = 0
     group: str = ""
+    clients: int = 1
 
 
 def values(count: int, size: int) -> list[bytes]:
@@ -135,7 +138,7 @@ async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
             await call()
             return lambda: asyncio.sleep(0, {"records": 0})
         case "send":
-            for value in column[:WARM_RECORDS]:
+            for value in column[: max(WARM_RECORDS // order.clients, WARM_RECORDS_MIN)]:
                 await call(value)
             return lambda: one_by_one(call, column, order)
         case "send_each" | "send_many":
@@ -157,6 +160,12 @@ async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
             return lambda: ages(following, took, order)
 
 
+async def side_by_side(works: list[Callable[[], Awaitable[Found]]]) -> Found:
+    """Let all clients do their work, and add up their records."""
+    found = await asyncio.gather(*[work() for work in works])
+    return {"records": sum(each["records"] for each in found), "ended": time.monotonic()}
+
+
 async def drained(drain: Callable[[int], Awaitable[None]], order: Order) -> Found:
     """Take all jobs."""
     await drain(order.records)
@@ -166,16 +175,18 @@ async def drained(drain: Callable[[int], Awaitable[None]], order: Order) -> Foun
 async def carry_out(order: Order) -> Found:
     """Connect, wait for the signal to begin, and do the part of a measurement that the order names."""
     kind = load(order.system).client
-    client: Client = kind(order.address, order.topic, order.purpose, Setting(**order.setting))
-    await client.open(is_prompt=order.call == "send" or order.rate > 0)
-    try:
-        work = await prepared(client, order)
+    async with AsyncExitStack() as stack:
+        works = []
+        for _ in range(order.clients):
+            client: Client = kind(order.address, order.topic, order.purpose, Setting(**order.setting))
+            await client.open(is_prompt=order.call == "send" or order.rate > 0)
+            stack.push_async_callback(client.close)
+            works.append(await prepared(client, order))
         print(flush=True)
         await asyncio.to_thread(sys.stdin.readline)
         before = time.process_time()
-        return await work() | {"cpu": time.process_time() - before}
-    finally:
-        await client.close()
+        found = await (works[0]() if order.clients == 1 else side_by_side(works))
+        return found | {"cpu": time.process_time() - before}
 
 
 if __name__ == "__main__":

@@ -24,15 +24,18 @@ class Work(NamedTuple):
     """Records a second, where they are sent at a fixed rate."""
     instead: str | None = None
     """The work by which systems without this call are compared."""
+    clients: int = 1
+    """How many clients of one process do it side by side, each with its own connection."""
 
     @property
     def is_latency(self) -> bool:
         """Whether its figure is a time, and not records a second."""
-        return self.call == "send" or self.rate > 0
+        return (self.call == "send" and self.clients == 1) or self.rate > 0
 
 
 WORKS: Final = {
     "await": Work("a record that is awaited", "send", "sent"),
+    "await-50": Work("50 clients that each await one record at a time", "send", "sent", clients=50),
     "each": Work("a call for each record", "send_each", "sent"),
     "columns": Work("many records a call", "send_many", "sent", instead="each"),
     "read": Work("reading, in lists", "read", "log"),

@@ -93,7 +93,8 @@ class Contender:
         if work.purpose == "sent":
             topic, records = self._topic(work, "sent", 0), BYTES_MAX // size // producers
             return self._run(
-                [self._order(topic, work, work.call, records=records, seconds=seconds)] * producers
+                [self._order(topic, work, work.call, records=records, seconds=seconds, clients=work.clients)]
+                * producers
             )
         if work.purpose == "jobs":
             topic = self._topic(work, f"jobs-{next(self._numbers)}", FILLED_JOBS, seconds)

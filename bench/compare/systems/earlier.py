@@ -12,7 +12,7 @@ from bench.compare.systems.ours import Millpond
 from tests.support.history import SOURCES, NoHistory, extract_source
 from tests.upgrade.cluster import UpgradedCluster
 
-COMMIT: Final = "6b4fd346"
+COMMIT: Final = "dcfd3290"
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
