@@ -532,6 +532,7 @@ class Broker:
             check_space(self._reserve, partition, batch, first_epoch)
 
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
+        session.has_depth = self.queues().backlogs.has_depth
         self.metrics.produce_streams += 1
         self._streams[session] = None
         try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
+from functools import partial
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, Forbidden, MillpondError, Outcome, ProducerFenced
@@ -19,7 +20,7 @@ from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
 from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.keys.slots import NEVER
-from millpond_broker.core.keys.writes import Round, batch_of, current, decide, tombstones
+from millpond_broker.core.keys.writes import Round, batch_of, changes_of, current, decide, tombstones
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition, WaitingCaller
 from millpond_broker.replication.warmth import Wake
@@ -37,6 +38,7 @@ from millpond_broker.system import ClusterClock
 
 _TIMER_SECONDS_MAX: Final = 60.0
 """How long a waiting read relies on its timer for the expiry of its key. The wall clock may be corrected."""
+_LATEST_BYTES_MAX: Final = 4 << 10
 
 
 class Client(Protocol):
@@ -107,6 +109,8 @@ class PartitionKeys:
         self._is_state_of_app = is_state_of_app(partition.name.topic)
         self._has_results = has_results(partition.name.topic)
         self._is_cold = False
+        self.latest = 0, b""
+        """The version and the value of a recent write. Who has waited for it need not read the log."""
         self.partition: Final = partition
         self.index: Final = index
         self._clock = clock
@@ -203,8 +207,8 @@ class PartitionKeys:
             self.partition.check_space(sum(sizes), "results" if self._has_results else "new work")
 
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
-        bytes_max = self.partition.options.limits.record_bytes_max
         if due := self.index.expired_among(keys, now_ms):
+            bytes_max = self.partition.options.limits.record_bytes_max
             due = self._old_enough(due, now_ms)
             if self._is_state_of_app:
                 due = with_their_uptime(self.index, due, self.read_log, self._clock.uptime, now_ms)
@@ -238,7 +242,7 @@ class PartitionKeys:
 
     def cold_offsets(self, keys: Iterable[bytes]) -> list[int]:
         """Return the records for which a request about these keys would wait for the disk (rule 70)."""
-        if self.has_ended:
+        if self.has_ended or self._clock.now_ms() < self.index.slots.next_expiry_ms:
             return []
         now_ms = self._now_ms()
         if not (due := self.index.expired_among(keys, now_ms)):
@@ -337,15 +341,15 @@ class PartitionKeys:
             self.index,
             first_id=first_id,
             keys_max=rules.keys_max,
-            too_many=rules.too_many(partition.name),
+            too_many=partial(rules.too_many, partition.name),
             record_bytes_max=min(partition.options.record_bytes_max, bytes_max),
             bytes_max=bytes_max,
         )
         for run in runs:
+            accepted = writes[run.start : run.stop]
             try:
-                offset = partition.append_keys(
-                    batch_of(writes[run.start : run.stop], now_ms, its.producer(run.start))
-                )
+                batch = batch_of(accepted, now_ms, its.producer(run.start))
+                offset = partition.append_keys(batch, changes_of(accepted, now_ms))
             except MillpondError as error:
                 if run is runs[0]:
                     raise
@@ -353,6 +357,8 @@ class PartitionKeys:
                 unknown.outcome = Outcome.UNKNOWN
                 raise unknown from None
             results.append(KeyResult(first_id + run.start, KeyOutcome.WRITTEN, offset + 1, more=len(run) - 1))
+            if len(last_value := accepted[-1].value or b"") <= _LATEST_BYTES_MAX:
+                self.latest = offset + len(run), last_value
         end = log.log_end if runs else self._end_of(results)
         results = [it for it in results if not self._passes_to_owner(client, it, writes[it.id - first_id])]
         self._hold(client, results, end, arrived_at)

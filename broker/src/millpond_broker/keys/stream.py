@@ -269,6 +269,10 @@ class KeySession:
                 and not (reader and reader.cost_bytes >= left_bytes)
             ):
                 version = results[0].version
+                if keys is not None and version == keys.latest[0]:
+                    taken.append(results.popleft()._replace(value=keys.latest[1]))
+                    left_bytes -= len(keys.latest[1])
+                    continue
                 if (
                     keys
                     and reader

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import starmap
 from typing import Any, Final, NamedTuple
@@ -333,10 +333,7 @@ class Backlogs:
         """Raise QueueFull if a queue of the topic has no room for a batch. Each leader has a share of the
         depth for its partitions. `first_epoch` is that of a delegated transaction (rule 26).
         """
-        image = self._metadata.image
-        if self._limits_in is not image.topics:
-            self._limits_in, self._limits = image.topics, self._find_limits(image)
-        for limit in self._limits.get(partition.topic_id, ()):
+        for limit in self._limits_of(partition.topic_id):
             led = [part for part in limit.parts if part.leader is not None and part.log is not None]
             share = -(-limit.depth * len(led) // limit.partitions)
             room = share - sum(self._count_unsettled(limit.group, part) for part in led)
@@ -348,6 +345,16 @@ class Backlogs:
             ):
                 topic = partition.name.topic
                 raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
+
+    def has_depth(self, topic_id: bytes) -> bool:
+        """Whether a queue of the topic limits its backlog."""
+        return bool(self._limits_of(topic_id))
+
+    def _limits_of(self, topic_id: bytes) -> Sequence[_DepthLimit]:
+        image = self._metadata.image
+        if self._limits_in is not image.topics:
+            self._limits_in, self._limits = image.topics, self._find_limits(image)
+        return self._limits.get(topic_id, ())
 
     def _find_limits(self, image: MetadataImage) -> dict[bytes, list[_DepthLimit]]:
         found: dict[bytes, list[_DepthLimit]] = {}

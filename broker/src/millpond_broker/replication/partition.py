@@ -38,7 +38,7 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.keys.admission import BATCH_RECORDS_MAX, KeyRules
-from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex
+from millpond_broker.core.keys.index import STEP_RECORDS, Changes, KeyIndex
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import Acks, Leader, LeaderEffects, LeaderTerm
 from millpond_broker.core.replication.messages import (
@@ -472,6 +472,47 @@ class Partition:
             base_offset, header.record_count, seen is not None, settled, now_ms, log.log_start, append_time
         )
 
+    def produce_together(self, sent: Sequence[tuple[bytes, AckReceiver]]) -> list[Appended] | None:
+        """Do what `produce` does with acks=all, for several batches in one write. Returns None without any
+        effect unless all are plain, valid and new. Raises the errors of `Log.append`, for all of them.
+        """
+        now_ms = self._clock.now_ms()
+        try:
+            log, leader = self.leading()
+            self.check_restored()
+            leader.check_in_sync(has_lease=self._host.has_lease())
+            batches = [admit(data, self.options.limits, now_ms) for data, _ in sent]
+            if not self._are_plain_and_new(log, batches):
+                return None
+        except MillpondError:  # `produce` finds out whose fault it is
+            return None
+        offset = self._append(log, leader, *batches)
+        results = []
+        for batch, (_, answer) in zip(batches, sent, strict=True):
+            end = offset + batch.header.last_offset_delta + 1
+            settled = leader.wait(end, Acks.ALL, answer)
+            results.append(
+                Appended(offset, batch.header.record_count, False, settled, now_ms, log.log_start, None)
+            )
+            offset = end
+        return results
+
+    def _are_plain_and_new(self, log: Log, batches: Sequence[Batch]) -> bool:
+        """Whether no batch needs more than an append, or depends on another of them. Raises as `produce`."""
+        if self.options.batches is not AS_SENT or self.keys is not None:
+            return False
+        producers: set[int] = set()
+        for batch in batches:
+            header = batch.header
+            check_record_size(batch, self.options.record_bytes_max)
+            if header.attributes & Attributes.TRANSACTIONAL or header.producer_id in producers:
+                return False
+            if log.producers.check(header, None) is not None:
+                return False
+            if header.producer_id >= 0:
+                producers.add(header.producer_id)
+        return True
+
     def check_space(self, size_bytes: int, need: Need) -> None:
         """Raise StorageFull if the disk has no room for such a write (rule 73)."""
         self._host.check_space(self, size_bytes, need)
@@ -479,15 +520,15 @@ class Partition:
     def note_lag_asked(self) -> None:
         self.lag_asked_at = self._clock.monotonic()
 
-    def append_keys(self, batch: Batch) -> int:
+    def append_keys(self, batch: Batch, changes: Changes | None = None) -> int:
         """Append a batch that this leader has decided on (rules K3 to K5), and return its offset. Raises as
-        `produce`.
+        `produce`. With its `changes`, the index need not decode it.
         """
         log, leader = self.leading()
         leader.check_in_sync(has_lease=self._host.has_lease())
-        return self._append(
-            log, leader, self._apply_batch_settings(batch) if batch.header.record_count else batch
-        )
+        if batch.header.record_count:
+            batch = self._apply_batch_settings(batch)
+        return self._append(log, leader, batch, changes=changes)
 
     def _apply_batch_settings(self, batch: Batch) -> Batch:
         return changed(
@@ -508,11 +549,13 @@ class Partition:
             self._append(log, leader, marker(transaction, is_committed=is_committed))
         return leader.wait(log.log_end, Acks.ALL, answer)
 
-    def _append(self, log: Log, leader: Leader[AckReceiver], batch: Batch) -> int:
+    def _append(
+        self, log: Log, leader: Leader[AckReceiver], *batches: Batch, changes: Changes | None = None
+    ) -> int:
         began = self._clock.monotonic()
         index = self.keys if self.keys is not None and is_current(self.keys, log) else None
         try:
-            appended = log.append((batch,), leader.term.leader_epoch)
+            appended = log.append(batches, leader.term.leader_epoch)
         except (StorageFull, StorageFailed) as error:
             if log.failure is None:
                 self._host.cannot_write(self)
@@ -525,12 +568,17 @@ class Partition:
         self._latest.add(*appended, log.last_append)
         self.warmth.note_append(appended.base_offset, began)
         if index is not None:
-            placed = Batch(batch.header._replace(base_offset=appended.base_offset), batch.data)
-            index.feed([placed], log.producers.transactions)
-            index.work(BATCH_RECORDS_MAX // STEP_RECORDS + 2)  # only a large commit leaves work for later
+            (batch,) = batches
+            if changes is not None:
+                index.apply_known(changes, appended.base_offset, batch.header.max_timestamp)
+            else:
+                placed = Batch(batch.header._replace(base_offset=appended.base_offset), batch.data)
+                index.feed([placed], log.producers.transactions)
+                index.work(BATCH_RECORDS_MAX // STEP_RECORDS + 2)  # only a large commit leaves work for later
         metrics = self._metrics
         metrics.append_seconds.observe(self._clock.monotonic() - began)
-        metrics.appended(self.name.topic, batch.header.record_count, batch.header.size_bytes)
+        for header, _ in batches:
+            metrics.appended(self.name.topic, header.record_count, header.size_bytes)
         self.advance()  # first, so that the followers get the batch before the event loop waits for the sync
         if log.is_dirty:
             self._host.request_sync(self)

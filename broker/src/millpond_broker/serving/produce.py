@@ -18,9 +18,10 @@ from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
-from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
+from millpond_broker.serving.turn import BATCH_BYTES_MAX, Turn
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
@@ -70,6 +71,7 @@ class Backlog:
 
     def __init__(self, limits: ProduceLimits) -> None:
         self.limits = limits
+        self.turn: Final = Turn()
         self.unanswered_bytes = 0
         # One future for each stream that waits for room, so no more than there are streams.
         self._waiting: set[asyncio.Future[None]] = set()
@@ -109,7 +111,9 @@ class Backlog:
 
 
 class _PendingBatch:
-    """A batch that was appended and waits for its acknowledgement. Implements `AckReceiver`."""
+    """A batch that was appended and waits for its acknowledgement. Implements `AckReceiver`, and the
+    `Sender` of a turn.
+    """
 
     __slots__ = (
         "append_time",
@@ -146,6 +150,9 @@ class _PendingBatch:
             self.batch_id, self.base_offset, None, self.append_time, self.log_start, self.leader_epoch
         )
 
+    def appended(self, partition: Partition, outcome: Appended | MillpondError) -> None:
+        self.session.gathered_was_appended(self, partition, outcome)
+
     def settle(self, error: MillpondError | None) -> None:
         self.session.settled(self, error)
 
@@ -169,6 +176,10 @@ class ProduceSession:
         self._check_room = check_room
         self.admit: Callable[[bytes], None] | None = None
         """Raises Forbidden unless the caller may write to the topic. None allows all topics."""
+        self.has_depth: Callable[[bytes], bool] = lambda _topic_id: True
+        """Whether `check_room` may count a topic's messages, so that all earlier ones must be in its log."""
+        self._gathered = 0
+        """How many batches of this stream wait for the end of the turn."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
         self._put_off: list[tuple[Batch, Acks, float]] = []
@@ -256,7 +267,15 @@ class ProduceSession:
         try:
             if reason is not None:
                 raise reason
-            partition = self._partition_of(batch)
+            partition, turn = self._partition_of(batch), self._backlog.turn
+            if turn.has_begun(partition):
+                if waiting is not None and acks is Acks.ALL and self._may_gather(batch):
+                    self._check_room(partition, batch.data, None)
+                    self._count_unanswered(size_bytes)
+                    self._gathered += 1
+                    turn.add(partition, batch.data, waiting)
+                    return
+                turn.append_now(partition)
             if batch.follows is not None:
                 _check_producer_is_known(partition, batch, batch.follows)
             self._check_room(partition, batch.data, batch.first_epoch)
@@ -268,16 +287,39 @@ class ProduceSession:
             return
         if waiting is None:
             return
+        self._note_append(waiting, partition, appended)
+        if appended.settled:
+            self._add_result(waiting.result(None))
+            self._record_latency(waiting, None)
+        else:
+            self._count_unanswered(size_bytes)
+
+    def _may_gather(self, batch: Batch) -> bool:
+        is_plain = batch.follows is None and batch.first_epoch is None and len(batch.data) <= BATCH_BYTES_MAX
+        return is_plain and not self._gathered and not self.has_depth(batch.topic_id)
+
+    def gathered_was_appended(
+        self, waiting: _PendingBatch, partition: Partition, outcome: Appended | MillpondError
+    ) -> None:
+        """Go on with a batch that has waited for the end of the turn."""
+        self._gathered -= 1
+        if isinstance(outcome, MillpondError):
+            self._count_refusal(partition.topic_id, outcome.code, outcome.code)
+            self.settled(waiting, outcome)
+            return
+        self._note_append(waiting, partition, outcome)
+        if outcome.settled:
+            self.settled(waiting, None)
+
+    def _note_append(self, waiting: _PendingBatch, partition: Partition, appended: Appended) -> None:
         waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
         waiting.base_offset, waiting.append_time = appended.base_offset, appended.append_time
         waiting.log_start, waiting.topic = appended.log_start, partition.name.topic
         waiting.leader_epoch = partition.last_epoch
-        waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - received_at))
+        waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - waiting.received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
-        if appended.settled:
-            self._add_result(waiting.result(None))
-            self._record_latency(waiting, None)
-            return
+
+    def _count_unanswered(self, size_bytes: int) -> None:
         self._unanswered += 1
         self._unanswered_bytes += size_bytes
         self._backlog.add(size_bytes)

@@ -234,7 +234,8 @@ class Keys:
         results: dict[int, KeyResult],
     ) -> None:
         """Add the results of those writes that are decided now. The caller holds the lock."""
-        positions, writes, too_many = list(round_), list(round_.values()), self._too_many(partition)
+        positions, writes = list(round_), list(round_.values())
+        too_many = partial(self._too_many, partition)
         self._delete_expired(partition, index, (write.key for write in writes))
         runs, others = decide(writes, index, first_id=0, keys_max=self._keys_max, too_many=too_many)
         others = _with_values(partition, [each for each in others if each.outcome is not KeyOutcome.AGAIN])

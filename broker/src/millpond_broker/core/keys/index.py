@@ -39,6 +39,10 @@ _Change = tuple[bytes, int, int, bytes | None]
 """The digest of a record's key, its version, its expiry, and its mark if the owner of jobs has written it."""
 
 
+Changes = Sequence[tuple[bytes, int | None]]
+"""For each record of a batch: its key, and when that expires. None if the record deletes it."""
+
+
 def digest_of(key: bytes) -> bytes:
     """Return what stands for a key in the index. No two keys with the same digest are known."""
     return blake2b(key, digest_size=DIGEST_BYTES).digest()
@@ -93,6 +97,14 @@ class KeyIndex:
         """Take the batches that follow `end`, for `work` to apply. `transactions` are those of the log."""
         assert self._steps is None, "batches are applied in order"
         self._steps = self._apply(batches, transactions)
+
+    def apply_known(self, changes: Changes, offset: int, timestamp_ms: int) -> None:
+        """Apply the batch at `offset`, which follows `end`. It has no marks, and is in no transaction."""
+        assert self._steps is None, "batches are applied in order"
+        for version, (key, expires_ms) in enumerate(changes, offset + 1):
+            self._change(digest_of(key), version, _DELETED if expires_ms is None else expires_ms, None)
+        self.end = offset + len(changes)
+        self.jobs.latest_ms = max(self.jobs.latest_ms, timestamp_ms)
 
     def work(self, steps: int) -> None:
         """Go on applying batches, for at most this many steps."""

@@ -7,7 +7,7 @@ replica tells which writes of a writer's latest round are in the log, even after
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import ANONYMOUS, BODY_BYTES_MAX, Batch, DecodedBatch, Producer, encode_batch
@@ -19,7 +19,7 @@ from millpond.wire.header import BatchHeader
 from millpond.wire.jobs import OWNED_VERSION, owned_job_error
 from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.record import NO_HEADERS, Headers
-from millpond_broker.core.keys.index import KeyIndex, digest_of
+from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
 from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.storage.producer_state import BATCHES_REMEMBERED, Producers
 
@@ -57,7 +57,7 @@ def decide(
     *,
     first_id: int,
     keys_max: int,
-    too_many: MillpondError,
+    too_many: Callable[[], MillpondError],
     record_bytes_max: int = BODY_BYTES_MAX,
     bytes_max: int = BODY_BYTES_MAX,
 ) -> Decision:
@@ -94,7 +94,7 @@ def decide(
         elif if_version is not None and if_version != slot[0]:
             others.append(current(result_id, KeyOutcome.CONFLICT, slot))
         elif added > 0 >= room:
-            others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many))
+            others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many()))
         elif (not continues and len(runs) == RUNS_MAX) or (runs and size_bytes + _ROW_BYTES > bytes_max):
             deferred.add(digest)
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
@@ -114,6 +114,15 @@ def batch_of(writes: Sequence[KeyWrite], now_ms: int, producer: Producer = ANONY
         by_ttl = {ttl: Headers.from_items(((EXPIRES, b"%d" % (now_ms + ttl)),)) for ttl in set(ttls)}
         headers = [by_ttl[ttl] if ttl else NO_HEADERS for ttl in ttls]
     return encode_batch(values, now_ms, keys=keys, headers=headers, producer=producer)
+
+
+def changes_of(writes: Sequence[KeyWrite], now_ms: int) -> Changes:
+    """Return what the index would find in their `batch_of`."""
+    changes: list[tuple[bytes, int | None]] = []
+    for write in writes:
+        expires_ms = now_ms + write.ttl_ms if write.ttl_ms else NEVER
+        changes.append((write.key, None if write.value is None else expires_ms))
+    return changes
 
 
 def tombstones(keys: Sequence[bytes], now_ms: int, bytes_max: int = BODY_BYTES_MAX) -> Iterator[Batch]:

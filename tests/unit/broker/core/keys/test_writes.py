@@ -23,7 +23,7 @@ def test_the_headers_of_a_log_tell_which_writes_of_the_last_round_it_has(seed):
         its, written = Round(7, number), {}
         keys = [b"%d" % random.randrange(12) for _ in range(random.randint(1, 20))]
         writes = [KeyWrite(key, b"v", random.choice((None, 0, versions.get(key, 0)))) for key in keys]
-        runs, others = decide(writes, log.apply_to(index), first_id=0, keys_max=99, too_many=FULL)
+        runs, others = decide(writes, log.apply_to(index), first_id=0, keys_max=99, too_many=lambda: FULL)
         assert sorted([*(at for run in runs for at in run), *(each.id for each in others)]) == [
             *range(len(keys))
         ]
@@ -50,7 +50,7 @@ def test_the_headers_of_a_log_tell_which_writes_of_the_last_round_it_has(seed):
 def decided(log, writes, keys_max=99, **limits):
     """Return the outcome of each write of a round."""
     index = log.apply_to(KeyIndex(0))
-    _, others = decide(writes, index, first_id=0, keys_max=keys_max, too_many=FULL, **limits)
+    _, others = decide(writes, index, first_id=0, keys_max=keys_max, too_many=lambda: FULL, **limits)
     outcomes = {each.id: each.outcome.name for each in others}
     return [outcomes.get(at, "WRITTEN") for at in range(len(writes))]
 
@@ -84,5 +84,5 @@ def test_the_second_write_of_a_pair_happens_only_after_the_first():
         (KeyWrite(b"key", b"v", 0), KeyWrite(job, b"v", 1 << 62, None, 0)) for job in (b"winner", b"loser")
     ]
     writes = [write for pair in pairs for write in pair]
-    runs, _ = decide(writes, Log().apply_to(KeyIndex(0)), first_id=0, keys_max=99, too_many=FULL)
+    runs, _ = decide(writes, Log().apply_to(KeyIndex(0)), first_id=0, keys_max=99, too_many=lambda: FULL)
     assert runs == [range(2)]

@@ -1,0 +1,102 @@
+"""Batches of many streams that reach a broker in one turn of its loop share a write."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from random import Random
+
+import pytest
+
+from millpond.wire.batch import Producer, encode_batch
+from millpond.wire.errors import CorruptBatch, OutOfOrderSequence, QueueFull
+from millpond_broker.core.replication.leader import Acks
+from millpond_broker.serving.produce import Batch
+from millpond_broker.storage.appending import AppendingLog
+from tests.sim.cluster.script import play, values_of, within
+
+STREAMS = 20
+
+
+async def one_turn(world, batches):
+    """Offer each (stream, data) to broker 1 without a pause, and return the results in that order."""
+    host, results = world.hosts[1], {}
+
+    async def offer():
+        async with AsyncExitStack() as stack:
+            sessions = [await stack.enter_async_context(host.broker.produce_stream()) for _ in range(STREAMS)]
+            for number, (stream, data) in enumerate(batches):
+                sessions[stream].offer(Batch(number, world.image.topic_ids["t"], 0, data), Acks.ALL)
+            while len(results) < len(batches):
+                await asyncio.sleep(0.01)
+                results.update((each.id, each) for session in sessions for each in session.take())
+
+    await asyncio.create_task(offer(), context=host.owner.context)
+    return [results[number] for number in range(len(batches))]
+
+
+def batch(producer, sequence=0, count=1):
+    values = [b"%d-%d" % (producer, sequence + at) for at in range(count)]
+    return bytes(encode_batch(values, 0, producer=Producer(producer, 0, sequence)).data)
+
+
+async def make_topic(world, client):
+    await client.admin.create_topic("t", partitions=1, config={"retention_ms": -1})
+    await within(10, world.is_whole)
+    await values_of(client, "t")
+
+
+def test_all_batches_after_the_first_share_a_write(monkeypatch):
+    append, writes = AppendingLog.append, []
+
+    def counted(log, batches, epoch):
+        writes.extend([len(batches)] * log.directory.name.startswith("t-"))
+        return append(log, batches, epoch)
+
+    async def story(world, client):
+        await make_topic(world, client)
+        monkeypatch.setattr(AppendingLog, "append", counted)
+        results = await one_turn(world, [(number, batch(number, count=2)) for number in range(STREAMS)])
+        assert [each.base_offset for each in results] == list(range(0, 2 * STREAMS, 2))
+        assert writes == [1, STREAMS - 1]
+
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_batch_has_the_result_that_it_would_have_alone(seed):
+    """Among them are duplicates, gaps, damaged ones, and several of one stream or producer."""
+    random, expected, batches, values, sequences = Random(seed), [], [], [], {}
+    for _ in range(60):
+        producer, kind = random.randrange(30), random.choice(["new"] * 12 + ["again", "gap", "damaged"])
+        sequence = sequences.get(producer, 0)
+        if kind == "damaged":
+            data, result = batch(producer, sequence)[:-1] + b"?", CorruptBatch
+        elif kind == "gap" and sequence:
+            data, result = batch(producer, sequence + 1), OutOfOrderSequence
+        elif kind == "again" and sequence:
+            data, result = batch(producer, sequence - 1), values.index(b"%d-%d" % (producer, sequence - 1))
+        else:
+            data, result = batch(producer, sequence), len(values)
+            values.append(b"%d-%d" % (producer, sequence))
+            sequences[producer] = sequence + 1
+        batches.append((random.randrange(STREAMS), data))
+        expected.append(result)
+
+    async def story(world, client):
+        await make_topic(world, client)
+        results = await one_turn(world, batches)
+        assert [type(each.error) if each.error else each.base_offset for each in results] == expected
+        assert await values_of(client, "t") == values
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_turn_does_not_exceed_the_depth_of_a_queue():
+    async def story(world, client):
+        await make_topic(world, client)
+        await client.admin.alter_queue("t", "workers", depth=5)
+        async with client.worker("t", group="workers"):  # a depth counts once the queue is loaded
+            await asyncio.sleep(5)
+        results = await one_turn(world, [(number, batch(number)) for number in range(STREAMS)])
+        assert [type(each.error) for each in results] == [type(None)] * 5 + [QueueFull] * (STREAMS - 5)
+
+    play(story, brokers=1, voters=1)
