@@ -56,3 +56,14 @@ def exchanges(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Exchange, "_end", noted)
         yield seen
+
+
+def warm_table(table):
+    """Read a sync lazy table on one broker until its client has a lent socket."""
+
+    def is_lent():
+        for _ in range(30):
+            table.get(b"warm")
+        return table._sockets._idle
+
+    block_until(is_lent)

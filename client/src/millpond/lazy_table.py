@@ -13,7 +13,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
-from millpond._core.keys.router import Call, check_indexed
+from millpond._core.keys.router import Call, LostRound, check_indexed
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, Serializer
 from millpond._runtime.opening import Openable
@@ -176,8 +176,8 @@ class LazyTable(Openable, Generic[K, V]):
             else:
                 return value
 
-    async def _write_one(self, write: Write[K, V], deadline: Deadline) -> int:
-        (result,) = await self._write([write], deadline)
+    async def _write_one(self, write: Write[K, V], deadline: Deadline, lost: LostRound | None = None) -> int:
+        (result,) = await self._write([write], deadline, lost)
         if isinstance(result, MillpondError):
             raise result
         return result
@@ -193,13 +193,17 @@ class LazyTable(Openable, Generic[K, V]):
                 raise call.result.error
         return [call.result.value for call in calls]
 
-    async def _write(self, writes: list[Write[K, V]], deadline: Deadline) -> list[int | MillpondError]:
+    async def _write(
+        self, writes: list[Write[K, V]], deadline: Deadline, lost: LostRound | None = None
+    ) -> list[int | MillpondError]:
         topic = await self._topic(deadline)
+        if lost is not None and lost.topic_id != topic.topic_id:
+            lost = None  # its topic was deleted
         bytes_max, partition_of = topic.record_bytes_max, topic.partition_for
         calls = [
             Call(each.key, None, each) for each in [self._coding.write(write, bytes_max) for write in writes]
         ]
-        await self._streams.run(topic, calls, deadline, "writing a key")
+        await self._streams.run(topic, calls, deadline, "writing a key", lost)
         return [
             self._coding.outcome(write, call.key, call.result, partition_of)
             for write, call in zip(writes, calls, strict=True)

@@ -7,16 +7,17 @@ import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import count
 
 import pytest
 
 from millpond._streams.lending import LentSocket
-from millpond.errors import ClientClosed, ForkedClient, QueueFull, UnknownTopic
+from millpond.errors import ClientClosed, ForkedClient, QueueFull, UnknownTopic, VersionConflict
 from millpond.testing import LocalCluster
 from millpond.wire.errors import Outcome
-from tests.support.short_way import exchanges, warm_producer
+from millpond.wire.keys import ABSENT
+from tests.support.short_way import exchanges, warm_producer, warm_table
 from tests.support.waiting import block_until
 
 FILES = ("lending.py", "short_way.py", "sync/producer.py")
@@ -65,9 +66,12 @@ def test_a_lone_send_keeps_its_place_among_the_others(lone, monkeypatch):
     assert 2 <= len(seen) <= 3
 
 
-@pytest.mark.parametrize("point", ["before the request", "after the request", "after the answer", "silence"])
-def test_a_record_is_written_once_wherever_its_socket_fails(lone, monkeypatch, point):
-    lone.send(b"before")
+POINTS = ["before the request", "after the request", "after the answer", "silence"]
+
+
+@contextmanager
+def failing_once(monkeypatch, point):
+    """Let the one exchange of the block fail."""
     send, failed = LentSocket.send, []
 
     def fail(lent, frame):
@@ -82,8 +86,38 @@ def test_a_record_is_written_once_wherever_its_socket_fails(lone, monkeypatch, p
 
     with monkeypatch.context() as patch:
         patch.setattr(LentSocket, "send", fail)
-        assert lone.send(b"in doubt").offset == 1
+        yield
     assert failed == [point]
+
+
+@pytest.mark.parametrize("point", POINTS)
+def test_a_conditional_write_happens_once_and_is_no_conflict_wherever_its_socket_fails(
+    broker, name, monkeypatch, point
+):
+    with broker.sync_client() as client:
+        client.admin.create_topic(
+            name, partitions=2, config={"cleanup_policy": "compact", "key_index": "true"}
+        )
+        table = client.table(name, lazy=True)
+        warm_table(table)
+        with exchanges(monkeypatch) as seen:
+            versions = [table.set(b"%d" % number, b"first") for number in range(5)]
+            with pytest.raises(VersionConflict):
+                table.set(b"0", b"refused", if_version=ABSENT)
+            assert table.wait(b"0", ABSENT).version == versions[0]
+        assert seen == ["LoneWrite"] * 6 + ["LoneRead"]
+        with failing_once(monkeypatch, point):
+            version = table.set(b"0", b"in doubt", if_version=versions[0])
+        assert table.get(b"0")[:2] == (b"in doubt", version)
+        with client.consumer(name, stop="end") as consumer:
+            assert [record.value for record in consumer].count(b"in doubt") == 1
+
+
+@pytest.mark.parametrize("point", POINTS)
+def test_a_record_is_written_once_wherever_its_socket_fails(lone, monkeypatch, point):
+    lone.send(b"before")
+    with failing_once(monkeypatch, point):
+        assert lone.send(b"in doubt").offset == 1
     lone.producer.send_nowait(lone.topic, b"usual").result()
     lone.warm()
     lone.send(b"short")

@@ -14,7 +14,7 @@ from tests.integration.tasks.conftest import working
 from tests.support.short_way import exchanges, warm_app
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-KINDS = ["LoneCreation", "LoneRead", "LoneSend"]
+KINDS = ["LoneRead", "LoneSend", "LoneWrite"]
 
 
 class Shop:

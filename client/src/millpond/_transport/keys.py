@@ -16,7 +16,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.keys.router import Call, Message, Router
+from millpond._core.keys.router import Call, LostRound, Message, Router
 from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
 from millpond._streams.lending import LentSockets
@@ -87,9 +87,16 @@ class KeyStreams:
         finally:
             lock.release()
 
-    async def run(self, topic: TopicView, calls: Sequence[Call], deadline: Deadline, what: str) -> None:
+    async def run(
+        self,
+        topic: TopicView,
+        calls: Sequence[Call],
+        deadline: Deadline,
+        what: str,
+        lost: LostRound | None = None,
+    ) -> None:
         """Wait until each call has its result, which is OperationTimeout at the deadline. `topic` is from the
-        current view.
+        current view. `lost`: the round in which the short way has sent the only call.
         """
         if not calls:
             return
@@ -112,7 +119,10 @@ class KeyStreams:
         if self._view is None:
             self._view_changed()
         self._follow()
-        self._router.add(topic, calls)
+        if lost is None:
+            self._router.add(topic, calls)
+        else:
+            self._router.adopt(topic, calls[0], lost)
         self._send_soon()
         timer = self._loop.call_at(deadline.at, withdraw)
         try:

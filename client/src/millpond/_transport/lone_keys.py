@@ -1,6 +1,7 @@
-"""Waits for a key, or creates one, in the caller's own thread on a lent socket (rule N6).
+"""Reads or writes one key in the caller's own thread, on a lent socket (rule N6).
 
-Both can simply be repeated, so without a clear answer their caller takes the usual way.
+A read can simply be repeated. A write without a clear answer goes to the router together with its round, so
+that the leader is asked what became of it (rule K4).
 """
 
 from __future__ import annotations
@@ -8,11 +9,14 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.keys.router import LostRound
 from millpond._streams.lending import WAIT_SECONDS, Exchange, LentSocket, LentSockets
 from millpond._transport.connection import Connection
+from millpond._transport.convert import error_of
 from millpond._transport.producer.pipeline import new_producer_id
 from millpond.v1 import keys_pb2 as pb
-from millpond.wire.keys import ABSENT, ROUNDS_MAX
+from millpond.wire.errors import Outcome
+from millpond.wire.keys import ROUNDS_MAX, KeyOutcome, KeyResult, KeyWrite
 
 _parse_response: Final[Any] = pb.KeyResponse.FromString
 
@@ -74,14 +78,14 @@ class _LoneCall(Exchange):
 
 
 class LoneRead(_LoneCall):
-    """Waits until a key exists."""
+    """Reads a key as soon as it has another version than `unless_version`."""
 
-    def __init__(self, route: KeyRoute, seconds: float) -> None:
+    def __init__(self, route: KeyRoute, unless_version: int | None, seconds: float) -> None:
         request = pb.KeyRequest()
         reads = request.reads.add(
             topic_id=route.topic.topic_id, partition=route.partition, first_id=route.lent.last_id
         )
-        reads.reads.add(key=route.key, unless_version=ABSENT)
+        reads.reads.add(key=route.key, unless_version=unless_version)
         super().__init__(route, request, seconds)
 
     def _conclude(self) -> bool:
@@ -95,24 +99,25 @@ class LoneRead(_LoneCall):
         lent.send(pb.KeyRequest(cancel=[lent.last_id], ping=True).SerializeToString())
         return True
 
-    def finish(self) -> tuple[bytes, int] | None:
-        """Return the key's value and version, if they have come."""
+    def finish(self) -> KeyResult | None:
+        """Return what was read, if that has come."""
         self._give_back()
         result = self._result
-        if result is None or result.outcome != pb.KEY_OUTCOME_READ or result.version == ABSENT:
+        if result is None or result.outcome != pb.KEY_OUTCOME_READ:
             return None
-        return result.value, result.version
+        return KeyResult(0, KeyOutcome.READ, result.version, result.expires_ms, result.value)
 
 
-class LoneCreation(_LoneCall):
-    """Writes a key if it is absent."""
+class LoneWrite(_LoneCall):
+    """Writes a key."""
 
-    def __init__(self, route: KeyRoute, value: bytes, ttl_ms: int) -> None:
+    def __init__(self, route: KeyRoute, write: KeyWrite, seconds: float = WAIT_SECONDS) -> None:
         lent = route.lent
         lent.round += 1
         if lent.round >= ROUNDS_MAX:
             lent.writer_id = new_producer_id()
             lent.round = 0
+        self.round: Final = LostRound(route.topic.topic_id, route.partition, lent.writer_id, lent.round)
         request = pb.KeyRequest()
         writes = request.writes.add(
             topic_id=route.topic.topic_id,
@@ -121,15 +126,21 @@ class LoneCreation(_LoneCall):
             writer_id=lent.writer_id,
             round=lent.round,
         )
-        writes.writes.add(key=route.key, value=value, if_version=ABSENT, ttl_ms=ttl_ms)
-        super().__init__(route, request, WAIT_SECONDS)
+        writes.writes.add(key=write.key, value=write.value, if_version=write.if_version, ttl_ms=write.ttl_ms)
+        super().__init__(route, request, seconds)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the write may have happened without an answer that says so."""
+        if (result := self._result) is None:
+            return True
+        return result.outcome == pb.KEY_OUTCOME_FAILED and error_of(result.error).outcome is Outcome.UNKNOWN
 
     def _conclude(self) -> bool:
-        if self._result is not None and self._result.outcome == pb.KEY_OUTCOME_FAILED:
-            self._route.lent.round = ROUNDS_MAX  # this round may not have ended, so its writer does
-        return self.is_answered
+        return not self.is_in_doubt
 
-    def finish(self) -> bool:
-        """Return whether the key is known to be written."""
+    def finish(self) -> int | None:
+        """Return the key's new version, if it is known to be written."""
         self._give_back()
-        return self._result is not None and self._result.outcome == pb.KEY_OUTCOME_WRITTEN
+        result = self._result
+        return result.version if result is not None and result.outcome == pb.KEY_OUTCOME_WRITTEN else None

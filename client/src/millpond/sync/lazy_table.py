@@ -7,10 +7,15 @@ from typing import Generic, TypeVar
 
 from millpond import lazy_table as asyncio_table
 from millpond._core.durations import Duration
-from millpond._core.keys.entries import Entry, Write
+from millpond._core.keys.entries import Entry, Write, checked_version
+from millpond._core.keys.router import LostRound
+from millpond._core.retry import Deadline
 from millpond._runtime.loop_thread import LoopThread
+from millpond._streams.lending import VALUE_BYTES_MAX, WAIT_SECONDS
+from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, take_route
 from millpond.sync.closing import Closing
-from millpond.wire.errors import VersionConflict
+from millpond.wire.batch import BODY_BYTES_MAX
+from millpond.wire.errors import ClientClosed, Outcome, VersionConflict
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -26,10 +31,13 @@ class LazyTable(Closing, Generic[K, V]):
     def __init__(self, inner: asyncio_table.LazyTable[K, V], thread: LoopThread) -> None:
         self._inner: asyncio_table.LazyTable[K, V] = inner
         self._thread = thread
+        self._connection = inner._connection  # noqa: SLF001 - one table with two surfaces
+        self._coding = inner._coding  # noqa: SLF001 - as above
+        self._sockets = inner._streams.lent  # noqa: SLF001 - as above
 
     def get(self, key: K, *, timeout: Duration | None = None) -> Entry[V] | None:
         """Return a key's entry, or None if it is absent. It reflects every acknowledged write."""
-        return self._thread.run(lambda: self._inner.get(key, timeout=timeout))
+        return self._read(key, None, timeout)
 
     def get_many(self, keys: Iterable[K], *, timeout: Duration | None = None) -> list[Entry[V] | None]:
         """Return what `get` would for each key, in order."""
@@ -38,7 +46,27 @@ class LazyTable(Closing, Generic[K, V]):
 
     def wait(self, key: K, version: int, *, timeout: Duration | None = None) -> Entry[V] | None:
         """Return a key's entry as soon as its version is another than `version`. Raises OperationTimeout."""
-        return self._thread.run(lambda: self._inner.wait(key, version, timeout=timeout))
+        checked_version(version, "version")
+        return self._read(key, version, timeout)
+
+    def _read(self, key: K, unless_version: int | None, timeout: Duration | None) -> Entry[V] | None:
+        deadline = self._connection.deadline(timeout)
+        if (route := self._take_route(key, 0, deadline)) is not None:
+            lone = LoneRead(route, unless_version, WAIT_SECONDS)
+            lone.run()
+            if (result := lone.finish()) is not None:
+                return self._coding.entry(route.key, result, route.topic.partition_for)
+        read = self._inner._read  # noqa: SLF001 - one table with two surfaces
+        return self._thread.run(lambda: read([key], unless_version, deadline))[0]
+
+    def _take_route(self, key: object, value_bytes: int, deadline: Deadline) -> KeyRoute | None:
+        """Return a route if the call can take the short way (rule N6)."""
+        is_plain = self._coding.is_plain and deadline.timeout >= 2 * WAIT_SECONDS
+        if not is_plain or type(key) is not bytes or len(key) + value_bytes > VALUE_BYTES_MAX:
+            return None
+        self._thread.check()
+        self._thread.refuse_itself()
+        return take_route(self._connection, self._sockets, self._inner.topic, key)
 
     def set(
         self,
@@ -50,9 +78,30 @@ class LazyTable(Closing, Generic[K, V]):
         timeout: Duration | None = None,
     ) -> int:
         """Store a value, and return its version once it is committed. Raises VersionConflict."""
-        return self._thread.run(
-            lambda: self._inner.set(key, value, if_version=if_version, ttl=ttl, timeout=timeout)
-        )
+        is_plain = self._coding.is_plain and type(value) is bytes
+        size_bytes = len(value) if isinstance(value, bytes) else 0
+        if not is_plain or size_bytes > VALUE_BYTES_MAX:
+            return self._thread.run(
+                lambda: self._inner.set(key, value, if_version=if_version, ttl=ttl, timeout=timeout)
+            )
+        deadline, write, lost = self._connection.deadline(timeout), Write(key, value, if_version, ttl), None
+        coded = self._coding.write(write, BODY_BYTES_MAX)  # the topic's own limit is checked by its broker
+        if (route := self._take_route(key, size_bytes, deadline)) is not None:
+            lone = LoneWrite(route, coded)
+            lone.run()
+            if (version := lone.finish()) is not None:
+                return version
+            lost = lone.round if lone.is_in_doubt else None
+        return self._write(write, deadline, lost)
+
+    def _write(self, write: Write[K, V], deadline: Deadline, lost: LostRound | None) -> int:
+        write_one = self._inner._write_one  # noqa: SLF001 - one table with two surfaces
+        try:
+            return self._thread.run(lambda: write_one(write, deadline, lost))
+        except ClientClosed as error:
+            if lost is not None:
+                error.outcome = Outcome.UNKNOWN
+            raise
 
     def delete(self, key: K, *, if_version: int | None = None, timeout: Duration | None = None) -> None:
         """Remove a key, whether or not it exists. Raises VersionConflict."""

@@ -97,7 +97,9 @@ class Job(Generic[R]):
 
     def _view_if_done(self, lone: LoneRead) -> View | None:
         found = lone.finish()
-        return None if found is None else view_if_done(Stored(*found), self._app.session.now_ms())
+        if found is None or not found.version:
+            return None
+        return view_if_done(Stored(found.value, found.version), self._app.session.now_ms())
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         planned_ms = self._app.session.until_ms(timeout)

@@ -37,6 +37,9 @@ class Coding(Generic[K, V]):
         self._decode = (
             None if value_deserializer is None else decode_with(value_deserializer, "value_deserializer")
         )
+        self.is_plain: Final = (
+            key_serializer is None and value_serializer is None and value_deserializer is None
+        )
         self._of_key, self._of_value = SerdeContext(topic, "key"), SerdeContext(topic, "value")
 
     def key(self, key: K, bytes_max: int) -> bytes:

@@ -115,6 +115,15 @@ class _Route:
         return self.is_lost if self.undecided else bool(self.queue)
 
 
+class LostRound(NamedTuple):
+    """A round of one write that the short way has sent without a clear answer (rule N6)."""
+
+    topic_id: bytes
+    partition: int
+    writer_id: int
+    round: int
+
+
 class Reads(NamedTuple):
     """The reads, or the commands, of one partition in a message."""
 
@@ -161,7 +170,9 @@ class Router:
     def __init__(self, new_writer_id: Callable[[], int], jitter: Callable[[], float]) -> None:
         self._new_writer_id = new_writer_id
         self._jitter = jitter
-        self._routes: dict[tuple[bytes, int, Kind], _Route] = {}
+        self._routes: dict[tuple[bytes, int, Kind] | LostRound, _Route] = {}
+        # The routes that exist only for one adopted write.
+        self._adopted: dict[LostRound, Call] = {}
         # The routes that may have work.
         self._due: dict[_Route, None] = {}
         self._sent: dict[int, Call] = {}
@@ -177,6 +188,15 @@ class Router:
         for call in calls:
             kind = Kind.WRITE if call.write else Kind.READ if call.unless_version is None else Kind.WAIT
             self._enqueue(call, topic, place(call.key, partitions), Kind.COMMAND if call.command else kind)
+
+    def adopt(self, topic: TopicView, call: Call, lost: LostRound) -> None:
+        """Go on with a write as if its round had been sent from here, and its result were lost."""
+        route = self._routes[lost] = _Route(topic, lost.partition, Kind.WRITE)
+        route.writer_id, route.round = lost.writer_id, lost.round
+        route.undecided, route.round_size, route.is_lost = {call: 0}, 1, True
+        call.route, call.was_sent = route, True
+        self._adopted[lost] = call
+        self._due[route] = None
 
     def _enqueue(self, call: Call, topic: TopicView, partition: int, kind: Kind) -> None:
         if (route := self._routes.get((topic.topic_id, partition, kind))) is None:
@@ -242,6 +262,8 @@ class Router:
 
     def plan(self, now: float) -> tuple[list[int], float]:
         """Return the brokers for which there is a message now, and when there may be one for others."""
+        if self._adopted:
+            self._forget_ended_adoptions()
         self._due = {route: None for route in self._due if route.has_work}
         brokers, wake_at = dict.fromkeys(self._cancelled), math.inf
         for route in self._due:
@@ -250,6 +272,12 @@ class Router:
             elif route.broker is not None:
                 brokers[route.broker] = None
         return list(brokers), wake_at
+
+    def _forget_ended_adoptions(self) -> None:
+        for lost, call in list(self._adopted.items()):
+            if call.route is None:
+                del self._adopted[lost]
+                self._routes.pop(lost, None)
 
     def awaits(self, broker: int) -> bool:
         """Whether the broker owes an answer."""

@@ -15,13 +15,14 @@ from millpond._streams.lending import VALUE_BYTES_MAX
 from millpond._tracing.current import current_trace
 from millpond._transport.connection import Connection
 from millpond._transport.keys import KeyStreams
-from millpond._transport.lone_keys import KeyRoute, LoneCreation, LoneRead, take_route
+from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, take_route
 from millpond._transport.producer.short_way import LoneSend, lone_send
 from millpond._transport.producer.topic import BoundTopic
 from millpond.tasks.backends.base import headers_for
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
 from millpond.wire.errors import MillpondError
+from millpond.wire.keys import ABSENT, KeyWrite
 
 if TYPE_CHECKING:
     from millpond.tasks.backends.cluster import ClusterPort
@@ -54,16 +55,16 @@ class ShortWay:
     def waiting(self, job: str, seconds: float) -> LoneRead | None:
         """Prepare to wait for the first status of a job."""
         route = self._take_route(JOB + job)
-        return None if route is None else LoneRead(route, seconds)
+        return None if route is None else LoneRead(route, ABSENT, seconds)
 
     def create(self, write: Put) -> bool:
         """Write a key if it is absent, and return whether that is known to have happened. It blocks."""
         key, value, _, ttl_ms = write
         if value is None or len(value) > VALUE_BYTES_MAX or (route := self._take_route(key)) is None:
             return False
-        lone = LoneCreation(route, value, ttl_ms or 0)
+        lone = LoneWrite(route, KeyWrite(route.key, value, ABSENT, ttl_ms or 0))
         lone.run()
-        return lone.finish()
+        return lone.finish() is not None
 
     def _take_route(self, key: str) -> KeyRoute | None:
         try:
