@@ -43,6 +43,7 @@ class Turns:
         )
         stack.enter_context(self._caller)
         stack.callback(self._caller.kill)
+        self.caller_pid = self._caller.pid
         self._pids = (started.server_pids, started.worker_pids, {self._caller.pid})
 
     def take(self, work: str, seconds: float) -> Found:

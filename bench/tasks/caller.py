@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib import import_module
 from statistics import median, quantiles
 from types import ModuleType
@@ -40,13 +41,13 @@ def each(app: ModuleType, seconds: float) -> Found:
     return _rate(run, EACH, EACH_THREADS, seconds)
 
 
-def alone(app: ModuleType, seconds: float) -> Found:
+def alone(app: ModuleType, seconds: float, pause_seconds: float = PAUSE_SECONDS) -> Found:
     times_ms: list[float] = []
     end = time.perf_counter() + seconds
     while (began := time.perf_counter()) < end or len(times_ms) < 2:
         assert app.result(app.enqueue(len(times_ms))) == len(times_ms)
         times_ms.append(1000 * (time.perf_counter() - began))
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(pause_seconds)
     p99_ms = quantiles(times_ms, n=100, method="inclusive")[-1]
     return {"jobs": len(times_ms), "median_ms": median(times_ms), "p99_ms": p99_ms}
 
@@ -69,9 +70,11 @@ def _rate(run: Callable[[list[int]], list[int]], count: int, threads: int, secon
 # The threads stay from round to round, as those of a web server do, and keep their connections.
 _threads: Final = ThreadPoolExecutor(max(MANY_THREADS, EACH_THREADS))
 WORKS: Final = {"many": many, "each": each, "alone": alone}
+OTHER_WORKS: Final = {"trickle": partial(alone, pause_seconds=0.12)}
+"""About eight tasks a second. The table has no column for it."""
 
 if __name__ == "__main__":
     application = import_module(sys.argv[1])
     for line in sys.stdin:
         work, duration = line.split()
-        print(json.dumps(WORKS[work](application, float(duration))), flush=True)
+        print(json.dumps((WORKS | OTHER_WORKS)[work](application, float(duration))), flush=True)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from bench.compare import processes, systems
 from bench.compare.settings import Setting
-from bench.compare.slow_disk import slowed
+from bench.compare.slow_disk import Speed, slowed
 from bench.compare.system import Server, Skipped
 
 Environment = dict[str, str]
@@ -73,6 +73,7 @@ class Started(NamedTuple):
     versions: dict[str, str]
     server_pids: set[int]
     worker_pids: set[int]
+    disk: Speed
 
 
 def start(contender: Contender, directory: Path, stack: ExitStack, sync_ms: float = 0.0) -> Started:
@@ -82,7 +83,7 @@ def start(contender: Contender, directory: Path, stack: ExitStack, sync_ms: floa
     except metadata.PackageNotFoundError:
         raise Skipped(f"{contender.framework} is not installed: make bench-tasks installs it") from None
     servers, before = Servers(directory, stack), processes.children(os.getpid())
-    with slowed(Path(tempfile.mkdtemp(dir=directory)), sync_ms):
+    with slowed(Path(tempfile.mkdtemp(dir=directory)), sync_ms) as disk:
         environment = contender.serve(servers)
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, (*servers.python_path, os.getenv("PYTHONPATH"))))
     server_pids = processes.children(os.getpid()) - before
@@ -93,7 +94,7 @@ def start(contender: Contender, directory: Path, stack: ExitStack, sync_ms: floa
         )
     worker_pids = processes.children(os.getpid()) - before - server_pids
     versions = {contender.framework: version} | servers.versions
-    return Started(contender.app, environment, versions, server_pids, worker_pids)
+    return Started(contender.app, environment, versions, server_pids, worker_pids, disk)
 
 
 def _on_millpond(servers: Servers, brokers: int = 1, name: str = "millpond") -> Environment:

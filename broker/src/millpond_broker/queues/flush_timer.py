@@ -43,7 +43,7 @@ class FlushTimer:
     def __init__(self, clock: Clock, *, has_stored_jobs: bool = False) -> None:
         self._clock = clock
         self._trickle_ms = STORED_JOBS_MS if has_stored_jobs else TRICKLE_MS
-        self._pause_s = (STORED_JOBS_MS if has_stored_jobs else UNHURRIED_MS) / 1000
+        self._pause_s = math.inf if has_stored_jobs else UNHURRIED_MS / 1000
         """Steps follow each other if no more time than this lies between them."""
         self._interval_ms = self._trickle_ms
         self._due_at = -math.inf
@@ -59,7 +59,7 @@ class FlushTimer:
 
     async def wait(self, *, is_small: bool = False) -> None:
         """Wait until the next step is due, and forget the hurry. `is_small`: the last one settled few."""
-        if not (is_small and self._clock.monotonic() < self._due_at + self._pause_s):
+        if not (is_small and self._clock.monotonic() - self._due_at < self._pause_s):
             self._interval_ms = min(self._interval_ms, UNHURRIED_MS)
         self._is_due.clear()
         self._set_timer()
