@@ -2,16 +2,19 @@
 
 All brokers and clients share the machine's cores, and every record is on disk before it is acknowledged. The
 table is printed, and written to `targets.json`, from which `make figures` fills docs/about/benchmarks.md.
+Names as arguments, such as `python -m bench.targets mqtt-queue`, print only their rows and write no file.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import gc
 import json
+import os
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
@@ -21,9 +24,11 @@ from rich.console import Console
 from rich.table import Table
 
 import millpond
+from bench import mqtt, mqtt_queues, schedules
 from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
 from bench.metadata import at
+from bench.replicated import brokers_cpu_seconds
 from bench.serving import timed, values
 from millpond.client import Client
 from millpond.producer import Delivery
@@ -40,6 +45,10 @@ WARM_SECONDS: Final = 3.0
 JOINS: Final = 20
 MEMBERS: Final = 3
 KILLS: Final = 8
+MILLION: Final = 1_000_000
+JOBS_A_SECOND: Final = 10_000
+JOB_SECONDS: Final = 3
+JOB_ROUNDS: Final = 3
 
 
 @dataclass(frozen=True)
@@ -57,6 +66,34 @@ def two_digits(value: float) -> str:
     scientific = f"{value:.1e}"
     decimals = max(0, 1 - int(scientific.partition("e")[2]))
     return f"{float(scientific):,.{decimals}f}"
+
+
+class ProcessorTime:
+    """The processor time that some processes use from now on, in all their threads and in the kernel."""
+
+    def __init__(self, *pids: int) -> None:
+        self._before_s = {pid: mqtt.processor_s(pid) for pid in pids}
+
+    def microseconds_each(self, messages: int) -> list[float]:
+        """Return what each process has used for a message, in the order in which they were given."""
+        return [1e6 * (mqtt.processor_s(pid) - before) / messages for pid, before in self._before_s.items()]
+
+
+def busiest_first(microseconds: list[float]) -> str:
+    """Format the processor times of several brokers."""
+    *others, last = map(two_digits, sorted(microseconds, reverse=True))
+    return f"{', '.join(others)} and {last} µs"
+
+
+@contextmanager
+def without_collections() -> Iterator[None]:
+    """Collect no garbage in this process, since it is the servers that are measured."""
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
 
 
 @asynccontextmanager
@@ -108,6 +145,78 @@ async def throughput() -> list[Target]:
     ]
 
 
+async def replicated_million() -> list[Target]:
+    """Measure bulk writes to three brokers, and what a record costs each process."""
+    column = values(RECORDS)
+    async with brokers(3) as (_, client), client.producer() as producer:
+
+        async def send() -> None:
+            await producer.send_many(TOPIC, column)
+
+        await send()
+        used = ProcessorTime(os.getpid(), *brokers_cpu_seconds())
+        rate = median([RECORDS / await timed(send) for _ in range(2 * ROUNDS)])
+        producer_us, *brokers_us = used.microseconds_each(2 * ROUNDS * RECORDS)
+    own_cores_rate = 1e6 / max(producer_us, *brokers_us)
+    how = (
+        "one producer, records of 100 bytes, one partition, many records a call. "
+        f"A record costs the brokers {busiest_first(brokers_us)}, "
+        f"and the producer {two_digits(producer_us)} µs: "
+        f"a core for each has time for {two_digits(own_cores_rate)}/s"
+    )
+    return [Target("1,000,000/s on three brokers", two_digits(rate), how, rate >= MILLION)]
+
+
+async def mqtt_queue() -> list[Target]:
+    """Jobs go through the MQTT gateway at a fixed rate, each timed from the instant at which it is due."""
+    count = JOB_SECONDS * JOBS_A_SECOND
+    medians_ms: list[float] = []
+    p99s_ms: list[float] = []
+    with ExitStack() as stack:
+        port, gateway = mqtt.millpond(stack, Path.cwd())
+        await mqtt.until_ready(port)
+        await mqtt_queues.run("millpond", port, JOBS_A_SECOND, None)
+        used = ProcessorTime(gateway, *brokers_cpu_seconds())
+        for _ in range(JOB_ROUNDS):
+            with without_collections():
+                _, waits_s = await mqtt_queues.run("millpond", port, count, JOBS_A_SECOND)
+            waits_ms = sorted(1000 * each for each in waits_s)
+            medians_ms.append(median(waits_ms))
+            p99s_ms.append(at(waits_ms, 0.99))
+        gateway_us, broker_us = used.microseconds_each(JOB_ROUNDS * count)
+    how = (
+        f"one broker, one sender, {mqtt_queues.WORKERS} workers, QoS 1, "
+        f"from when a job is due until a worker has it; median {two_digits(median(medians_ms))} ms. "
+        f"A job costs the gateway {two_digits(gateway_us)} µs and the broker {two_digits(broker_us)} µs, "
+        f"of the {1e6 / JOBS_A_SECOND:.0f} µs that a core has for it"
+    )
+    p99_ms = median(p99s_ms)
+    return [
+        Target("MQTT queue: 10,000 jobs/s, p99 below 10 ms", f"{two_digits(p99_ms)} ms", how, p99_ms < 10)
+    ]
+
+
+async def scheduled_million() -> list[Target]:
+    """A million messages are scheduled for one instant. All wait together, and then each has to come once."""
+    async with schedules.stage() as stage:
+        warm_rate = await stage.schedule("warm", schedules.WARM_MESSAGES, time.time_ns() // 1_000_000)
+        due_in_s = 1.5 * MILLION / warm_rate + 5
+        due = time.monotonic() + due_in_s
+        used = ProcessorTime(*brokers_cpu_seconds())
+        rate = await stage.schedule("later", MILLION, int(1000 * (time.time() + due_in_s)))
+        waiting = MILLION - await stage.posted("later")
+        await asyncio.sleep(due - time.monotonic())
+        posted_s = await stage.until_posted("later", MILLION) - due
+        brokers_us = used.microseconds_each(MILLION)
+        await stage.check("later", MILLION)
+    how = (
+        f"three brokers, 100 bytes each, scheduled at {two_digits(rate)}/s for one instant; "
+        f"{two_digits(posted_s)} s after it, each was in its topic once. "
+        f"A message costs the brokers {busiest_first(brokers_us)}"
+    )
+    return [Target("1,000,000 scheduled messages", f"{waiting:,} waited at once", how, waiting == MILLION)]
+
+
 async def latency() -> list[Target]:
     """One record a millisecond through three brokers, each timed from the instant at which it is due."""
     async with brokers(3) as (_, client), client.producer() as producer, client.consumer(TOPIC) as consumer:
@@ -124,9 +233,7 @@ async def latency() -> list[Target]:
             await delivery
             acked[number] = time.perf_counter()
 
-        gc.collect()
-        gc.disable()  # of this process: what is measured are the brokers
-        try:
+        with without_collections():
             async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
                 tasks.create_task(read())
                 began = time.perf_counter()
@@ -136,8 +243,6 @@ async def latency() -> list[Target]:
                         await asyncio.sleep(early)
                     delivery = await producer.enqueue(TOPIC, (b"%d" % number).ljust(100))
                     tasks.create_task(note(number, delivery))
-        finally:
-            gc.enable()
     warm = range(int(WARM_SECONDS * RATE), total)
     published = sorted(1000 * (acked[each] - due[each]) for each in warm)
     consumed = sorted(1000 * max(0.0, seen[each] - acked[each]) for each in warm)
@@ -231,24 +336,41 @@ async def failovers() -> list[Target]:
     ]
 
 
-async def measure() -> list[Target]:
-    """Measure all targets, one after the other."""
+WORKS: Final = {
+    "throughput": throughput,
+    "replicated-million": replicated_million,
+    "latency": latency,
+    "mqtt-queue": mqtt_queue,
+    "scheduled-million": scheduled_million,
+    "rebalances": rebalances,
+    "failovers": failovers,
+}
+
+
+async def measure(names: list[str]) -> list[Target]:
+    """Measure these targets, one after the other."""
     found = []
-    for work in (throughput, latency, rebalances, failovers):
-        found += await work()
+    for name in names:
+        found += await WORKS[name]()
     return found
 
 
 def main() -> None:
     """Measure, print the table and write `targets.json`."""
-    found = asyncio.run(measure())
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", help=f"any of {', '.join(WORKS)}; by default all")
+    names = parser.parse_args().names
+    if unknown := [name for name in names if name not in WORKS]:
+        parser.error(f"{unknown[0]} is not one of {', '.join(WORKS)}")
+    found = asyncio.run(measure(names or list(WORKS)))
     table = Table()
     for heading in ("asked for", "measured", "", "how"):
         table.add_column(heading)
     for each in found:
         table.add_row(each.asked, each.measured, "yes" if each.is_met else "NO", each.how)
     Console().print(table)
-    FILE.write_text(json.dumps([asdict(each) for each in found], indent=2) + "\n")
+    if not names:  # a part of the rows would replace the manual's whole table
+        FILE.write_text(json.dumps([asdict(each) for each in found], indent=2) + "\n")
 
 
 if __name__ == "__main__":
