@@ -1,9 +1,14 @@
-"""The control packets of all versions, one immutable class for each. Only version 5 has properties."""
+"""The control packets of all versions, one immutable class for each. Only version 5 has properties.
+
+Packets are structs, since making a frozen dataclass costs as much as all the rest of decoding a packet.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
+
+from msgspec import Struct
 
 from millpond_gateway.mqtt.packets.properties import NO_PROPERTIES, Properties
 from millpond_gateway.mqtt.packets.reasons import ReasonCode
@@ -17,8 +22,7 @@ class Version(IntEnum):
     V5_0 = 5
 
 
-@dataclass(frozen=True, slots=True)
-class Publish:
+class Publish(Struct, frozen=True):
     """PUBLISH: a message from a client, or to one."""
 
     topic: str
@@ -43,8 +47,7 @@ class Will:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Connect:
+class Connect(Struct, frozen=True, kw_only=True):
     """CONNECT: a client's first packet, with its id, credentials and will."""
 
     client_id: str
@@ -60,8 +63,7 @@ class Connect:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Connack:
+class Connack(Struct, frozen=True):
     """The answer to CONNECT."""
 
     reason: ReasonCode = ReasonCode.SUCCESS
@@ -69,30 +71,25 @@ class Connack:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class _Acknowledgement:
+class _Acknowledgement(Struct, frozen=True):
     packet_id: int
     reason: ReasonCode = ReasonCode.SUCCESS
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Puback(_Acknowledgement):
+class Puback(_Acknowledgement, frozen=True):
     """PUBACK: acknowledges a message with QoS 1."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pubrec(_Acknowledgement):
+class Pubrec(_Acknowledgement, frozen=True):
     """PUBREC: the receiver's first acknowledgement of a message with QoS 2."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pubrel(_Acknowledgement):
+class Pubrel(_Acknowledgement, frozen=True):
     """The sender's answer to PUBREC."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pubcomp(_Acknowledgement):
+class Pubcomp(_Acknowledgement, frozen=True):
     """PUBCOMP: the answer to PUBREL, which completes a delivery with QoS 2."""
 
 
@@ -108,8 +105,7 @@ class Subscription:
     """0: retained messages are sent; 1: only if the subscription is new; 2: not at all."""
 
 
-@dataclass(frozen=True, slots=True)
-class Subscribe:
+class Subscribe(Struct, frozen=True):
     """SUBSCRIBE: a client's request for the messages that match some topic filters."""
 
     packet_id: int
@@ -117,8 +113,7 @@ class Subscribe:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Suback:
+class Suback(Struct, frozen=True):
     """SUBACK: the answer to SUBSCRIBE, with one reason code for each subscription, in order."""
 
     packet_id: int
@@ -126,8 +121,7 @@ class Suback:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Unsubscribe:
+class Unsubscribe(Struct, frozen=True):
     """UNSUBSCRIBE: a client's request to remove the subscriptions with these filters."""
 
     packet_id: int
@@ -135,8 +129,7 @@ class Unsubscribe:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Unsuback:
+class Unsuback(Struct, frozen=True):
     """UNSUBACK: the answer to UNSUBSCRIBE, with one reason code for each filter. Version 3.1.1 has no
     codes.
     """
@@ -146,26 +139,22 @@ class Unsuback:
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Pingreq:
+class Pingreq(Struct, frozen=True):
     """PINGREQ: a client's keep-alive."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pingresp:
+class Pingresp(Struct, frozen=True):
     """PINGRESP: the server's answer to PINGREQ."""
 
 
-@dataclass(frozen=True, slots=True)
-class Disconnect:
+class Disconnect(Struct, frozen=True):
     """The last packet of a connection. In version 3.1.1 only clients send it."""
 
     reason: ReasonCode = ReasonCode.SUCCESS
     properties: Properties = NO_PROPERTIES
 
 
-@dataclass(frozen=True, slots=True)
-class Auth:
+class Auth(Struct, frozen=True):
     """AUTH: one step of enhanced authentication. Only version 5 has it."""
 
     reason: ReasonCode = ReasonCode.SUCCESS

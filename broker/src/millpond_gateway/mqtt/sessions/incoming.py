@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
+
+from msgspec.structs import replace
 
 from millpond_gateway.mqtt.packets import Connect, Publish, ReasonCode, Version
 from millpond_gateway.mqtt.packets.fields import Malformed
