@@ -61,9 +61,13 @@ class Device:
         self.end = self.ended.append
 
     async def deliver(self, delivery: Delivery) -> None:
+        self.deliver_now(delivery)
+
+    def deliver_now(self, delivery: Delivery) -> bool:
         if self.is_gone:
             raise Gone
         self.inbox.put_nowait(delivery)
+        return True
 
     async def send(self, topic: str, payload: bytes | str = b"", **properties: object) -> Answer:
         """Publish. User properties are given with _ for -."""
@@ -368,6 +372,7 @@ async def test_others_get_a_job_that_had_not_reached_a_worker_when_it_unsubscrib
         await asyncio.Event().wait()
 
     busy.deliver = wait_for_room
+    busy.deliver_now = lambda _: False
     await busy.subscribe(f"$queue/{queue}")
     await busy.ok(f"$queue/{queue}", "job")
     await is_waiting.wait()
@@ -804,6 +809,7 @@ async def test_a_worker_that_does_not_read_holds_up_one_share_until_it_leaves(qu
         await asyncio.Event().wait()
 
     stalled.deliver = wait_for_room
+    stalled.deliver_now = lambda _: False
     await reasons(start_all(sender, queue, [b"%d" % number for number in range(count)]))
     await stalled.subscribe(f"$queue/{queue}")
     await is_waiting.wait()

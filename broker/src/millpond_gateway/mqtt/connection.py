@@ -650,31 +650,40 @@ class Connection:
         """Send a message of a queue or shared subscription, once the client has room. Raises Gone and
         TooLarge.
         """
-        publish, at_ms = delivery.publish, now_ms()
-        qos, retain, properties = publish.qos, publish.retain, publish.properties
+        since_ms = now_ms()
+        while not self.deliver_now(delivery, since_ms):
+            await self._wait_for_room()
+
+    def deliver_now(self, delivery: Delivery, waiting_since_ms: int | None = None) -> bool:
+        """Like `deliver`, but return False instead of waiting for room. The message's expiry counts from
+        `waiting_since_ms`, if that is given.
+        """
+        if self.is_ended:
+            raise Gone
+        publish = delivery.publish
+        outgoing = self.session.outgoing
+        if self._is_stalled or (publish.qos and not outgoing.has_credit):
+            return False
+        at_ms = now_ms()
         message = Message(
             publish.topic,
             publish.payload,
-            qos=qos,
-            retain=retain,
-            properties=properties,
+            qos=publish.qos,
+            retain=publish.retain,
+            properties=publish.properties,
             sender="",
-            at_ms=at_ms,
+            at_ms=waiting_since_ms or at_ms,
         )
-        due = OutgoingMessage(message, qos, retain, properties.subscription_ids, delivery)
-        session = self.session
-        while not self.is_ended and (self._is_stalled or (due.qos and not session.outgoing.has_credit)):
-            await self._wait_for_room()
-            at_ms = now_ms()
-        if self.is_ended:
-            raise Gone
+        subscription_ids = publish.properties.subscription_ids
+        due = OutgoingMessage(message, publish.qos, publish.retain, subscription_ids, delivery)
         if due.qos:
-            session.outgoing.put_in_flight(due)
-        data = session.writer.encode_message(due, at_ms)
+            outgoing.put_in_flight(due)
+        data = self.session.writer.encode_message(due, at_ms)
         if data is None:
-            session.outgoing.discard_unsent(due)
+            outgoing.discard_unsent(due)
             raise TooLarge
         self._write_publish(due, data)
+        return True
 
     def _write_publish(self, due: OutgoingMessage, data: bytes) -> None:
         """Send a PUBLISH. With QoS 2 the session is stored first, as the client remembers the packet id."""

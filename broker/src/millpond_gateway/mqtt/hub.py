@@ -687,5 +687,9 @@ class OfflineClient:
         """Raise Gone, since there is no connection."""
         raise Gone
 
+    def deliver_now(self, delivery: Delivery) -> bool:
+        """Raise Gone, since there is no connection."""
+        raise Gone
+
     def end(self, answer: Answer) -> None:
         """Do nothing, since there is no connection."""

@@ -80,6 +80,10 @@ class Client(Protocol):
         """
         ...
 
+    def deliver_now(self, delivery: Delivery) -> bool:
+        """Like `deliver`, but return False instead of waiting for room."""
+        ...
+
     def end(self, answer: Answer) -> None:
         """End the connection, for instance because the client has lost its rights."""
         ...

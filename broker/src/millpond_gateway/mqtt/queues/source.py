@@ -48,6 +48,10 @@ class Taker(Protocol):
         """Take over a message, to settle or release it."""
         ...
 
+    def send_held(self) -> bool:
+        """Send what it has taken over, as far as that needs no wait. Returns whether it wants more now."""
+        ...
+
 
 class SourceKey(NamedTuple):
     """Identifies a source of messages: a topic and a group."""
@@ -111,7 +115,9 @@ class Source:
                     self.lease_s = found.settings.lease
 
     async def wait_for_turn(self, taker: Taker) -> None:
-        """Wait until a subscriber that has room has had a turn to `hold` messages. Raises MillpondError."""
+        """Give a subscriber that has room its turns to `hold` messages, until it has no room left or holds
+        some that it could not send at once. Raises MillpondError.
+        """
         if self._polling is None or self._polling.done():
             self._polling = self._start(self._poll(), "mqtt-source")
         turn = self._waiting[taker] = asyncio.get_running_loop().create_future()
@@ -138,19 +144,27 @@ class Source:
                         turn.set_exception(error)
 
     def _deal(self, messages: deque[Message[Any, Any]]) -> None:
-        """Give the waiting subscribers one message each in turn, while they have room."""
+        """Give the waiting subscribers one message each in turn, while they have room. One that sends them
+        all and wants more queues up again, which spares the messages a wait for its task.
+        """
         served: deque[Taker] = deque()
+        turns: dict[Taker, asyncio.Future[None]] = {}
         while messages and (self._waiting or served):
             if self._waiting:
                 taker, turn = self._waiting.popitem(last=False)
                 if turn.cancelled():
                     continue
-                turn.set_result(None)
+                turns[taker] = turn
             else:
                 taker = served.popleft()
             if taker.room > 0:
                 taker.hold(messages.popleft())
                 served.append(taker)
+        for taker, turn in turns.items():
+            if taker.send_held():
+                self._waiting[taker] = turn
+            elif not turn.done():
+                turn.set_result(None)
         for message in messages:  # their subscribers have left during the poll
             message.put_back()
 

@@ -108,10 +108,27 @@ class Subscriber:
         return min(self.terms.credit - len(self._held), SHARE_MAX - len(self._unsent))
 
     def hold(self, message: Message[Any, Any]) -> None:
-        """Take over a message from the source, for `run` to deliver."""
+        """Take over a message from the source, for `send_held` or else `run` to deliver."""
         job = Job(self, message, self._loop.time())
         self._held[job.id] = job
         self._unsent.append(job)
+
+    def send_held(self) -> bool:
+        """Deliver the unsent messages while the client has room. Returns whether it takes more now."""
+        unsent = self._unsent
+        while unsent:
+            job = unsent[0]
+            try:
+                if self._prepare(job) and not self.client.deliver_now(job):
+                    self._unanswered.discard(job.id)  # `run` prepares it again
+                    return False
+            except Gone:
+                self._unanswered.discard(job.id)
+                return False
+            except Exception as error:  # of any kind: one message must not keep all others from the client
+                self._settle_undeliverable(job, error)
+            unsent.popleft()
+        return self.room > 0
 
     async def run(self) -> None:
         """Take messages from the source and deliver them, within the client's credit, until cancelled."""
@@ -138,22 +155,31 @@ class Subscriber:
                 self._report_if_idle()
 
     async def _deliver(self, job: Job) -> None:
-        if job.message.outcome is not None or job.id in self._unanswered:
-            return
-        if self.terms.settles_by_puback:
-            self._unanswered.add(job.id)
         try:
-            job.publish = self._publish_of(job.message)
-            await self.client.deliver(job)
-        except TooLarge:
-            what = f"the message is larger than the packets that client {self.client.id} takes"
-            self.settle(job, Verb.NACK, reason=what)
+            if self._prepare(job):
+                await self.client.deliver(job)
         except Gone:
             await asyncio.Event().wait()  # the task is about to be cancelled
         except Exception as error:  # of any kind: one message must not keep all others from the client
-            _log.exception("message %s cannot be delivered over MQTT", job.id)
-            verb = Verb.REJECT if isinstance(error, ValueError) else Verb.NACK
-            self.settle(job, verb, reason=f"it cannot be delivered over MQTT: {error!r}")
+            self._settle_undeliverable(job, error)
+
+    def _prepare(self, job: Job) -> bool:
+        """Make a message's packet. Returns False if the message is settled, or the client has it already."""
+        if job.message.outcome is not None or job.id in self._unanswered:
+            return False
+        if self.terms.settles_by_puback:
+            self._unanswered.add(job.id)
+        job.publish = self._publish_of(job.message)
+        return True
+
+    def _settle_undeliverable(self, job: Job, error: Exception) -> None:
+        if isinstance(error, TooLarge):
+            what = f"the message is larger than the packets that client {self.client.id} takes"
+            self.settle(job, Verb.NACK, reason=what)
+            return
+        _log.error("message %s cannot be delivered over MQTT", job.id, exc_info=error)
+        verb = Verb.REJECT if isinstance(error, ValueError) else Verb.NACK
+        self.settle(job, verb, reason=f"it cannot be delivered over MQTT: {error!r}")
 
     def _publish_of(self, message: Message[Any, Any]) -> Publish:
         terms, properties = self.terms, NO_PROPERTIES
