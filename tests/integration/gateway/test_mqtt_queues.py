@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import time
 import urllib.request
@@ -846,3 +847,24 @@ async def test_a_poll_that_is_refused_ends_all_workers_that_wait(queues, queue, 
     for worker in workers:
         assert [answer.reason for answer in worker.ended] == [ReasonCode.NOT_AUTHORIZED]
         await worker.leave()
+
+
+async def test_jobs_keep_their_order_and_come_once_if_only_some_can_be_sent_at_once(queues, queue):
+    sender, count = await created(queues, queue, order="none", partitions=1), 3 * source.SHARE_MAX
+    worker, has_room = Device(queues, "w-1", is_v5=False), itertools.cycle((True, True, False))
+    send = worker.deliver_now
+
+    async def send_after_a_wait(delivery: Delivery) -> None:
+        await asyncio.sleep(0)
+        send(delivery)
+
+    worker.deliver = send_after_a_wait
+    worker.deliver_now = lambda delivery: next(has_room) and send(delivery)
+    await reasons(start_all(sender, queue, [b"%d" % number for number in range(count)]))
+    await worker.subscribe(f"$queue/{queue}")
+    for number in range(count):
+        delivery = await worker.next()
+        assert delivery.publish.payload == b"%d" % number
+        delivery.acknowledged(ReasonCode.SUCCESS)
+    assert worker.inbox.empty()
+    await worker.leave()

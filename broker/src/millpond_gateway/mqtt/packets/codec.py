@@ -43,6 +43,8 @@ from millpond_gateway.mqtt.packets.types import (
 
 PROTOCOL: Final = "MQTT"
 _V5: Final = Version.V5_0
+_PUBLISH: Final = int(Kind.PUBLISH)
+"""Every packet is compared with it, and Python 3.11 is slow to look up a member of an enum."""
 _PROTOCOLS: Final[Mapping[int, str]] = MappingProxyType(
     {Version.V3_1: "MQIsdp", Version.V3_1_1: PROTOCOL, _V5: PROTOCOL}
 )
@@ -151,7 +153,7 @@ class Reader:
 def decode(first: int, data: bytes, version: Version | None) -> Packet:
     """Decode a packet from its first byte and its body. Raises Malformed."""
     number = first >> 4
-    if number == Kind.PUBLISH:
+    if number == _PUBLISH:
         return _read_publish(first, data, version)
     if len(data) == 2 and (plain := _PLAIN.get(first)) is not None and data != b"\0\0":
         return plain(int.from_bytes(data))
@@ -377,7 +379,7 @@ def encode_publish(
     tail = write_properties(properties) + payload if version is _V5 else payload
     name = text(topic)
     length = len(name) + len(tail) + (2 if qos else 0)
-    return bytes((Kind.PUBLISH << 4 | qos << 1 | flags,)) + varint(length) + name, tail
+    return bytes((_PUBLISH << 4 | qos << 1 | flags,)) + varint(length) + name, tail
 
 
 def _write_acknowledgement(packet: Any, version: Version) -> bytes:

@@ -8,7 +8,7 @@ from collections.abc import Container
 from typing import Any, Final, NamedTuple
 
 from millpond.worker import Message
-from millpond_gateway.mqtt.packets import Properties
+from millpond_gateway.mqtt.packets import NO_PROPERTIES, Properties
 from millpond_gateway.shared.headers import NOT_PASSED_ON
 
 PARTITION_KEY: Final = "partition-key"
@@ -53,8 +53,13 @@ class JobOptions(NamedTuple):
     ttl: float | None = None
 
 
+NO_OPTIONS: Final = JobOptions()
+
+
 def job_options_of(properties: Properties) -> JobOptions:
     """Read the user properties that say how to store a message. Raises BadProperty."""
+    if properties is NO_PROPERTIES:
+        return NO_OPTIONS
     if not properties.user_properties:
         return JobOptions(ttl=ttl_of(properties))
     given = {name: value for name, value in properties.user_properties if name in OPTION_PROPERTIES}

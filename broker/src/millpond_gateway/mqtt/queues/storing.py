@@ -22,7 +22,7 @@ from millpond.errors import (
     RecordTooLarge,
     UnknownTopic,
 )
-from millpond_gateway.mqtt.packets import Publish
+from millpond_gateway.mqtt.packets import NO_PROPERTIES, Publish
 from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.answers import is_refused_by_queue
 from millpond_gateway.mqtt.queues.catalog import Catalog
@@ -129,6 +129,8 @@ class QueueWriter:
         """Begin to store a job. The result must be awaited, and raises BadName, Unavailable and
         MillpondError. A job with a delay begins only then.
         """
+        if publish.properties is NO_PROPERTIES:
+            return self._send_in_order(PendingJob(topic, publish.payload, {}, publish.topic))
         headers = headers_of(publish.properties)
         options: dict[str, Any] = {"key": wanted.key, "headers": headers or None, "priority": wanted.priority}
         job = PendingJob(topic, publish.payload, options, publish.topic)
