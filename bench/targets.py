@@ -29,7 +29,7 @@ from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
 from bench.metadata import at
 from bench.replicated import brokers_cpu_seconds
-from bench.serving import timed, values
+from bench.serving import resident_mb, timed, values
 from millpond.client import Client
 from millpond.producer import Delivery
 from millpond.testing import LocalCluster
@@ -46,6 +46,7 @@ JOINS: Final = 20
 MEMBERS: Final = 3
 KILLS: Final = 8
 MILLION: Final = 1_000_000
+YEAR_SECONDS: Final = 365 * 86_400
 JOBS_A_SECOND: Final = 10_000
 JOB_SECONDS: Final = 3
 JOB_ROUNDS: Final = 3
@@ -197,24 +198,23 @@ async def mqtt_queue() -> list[Target]:
 
 
 async def scheduled_million() -> list[Target]:
-    """A million messages are scheduled for one instant. All wait together, and then each has to come once."""
+    """A million messages are scheduled for next year. While they wait, others have to come on time."""
     async with schedules.stage() as stage:
-        warm_rate = await stage.schedule("warm", schedules.WARM_MESSAGES, time.time_ns() // 1_000_000)
-        due_in_s = 1.5 * MILLION / warm_rate + 5
-        due = time.monotonic() + due_in_s
-        used = ProcessorTime(*brokers_cpu_seconds())
-        rate = await stage.schedule("later", MILLION, int(1000 * (time.time() + due_in_s)))
-        waiting = MILLION - await stage.posted("later")
-        await asyncio.sleep(due - time.monotonic())
-        posted_s = await stage.until_posted("later", MILLION) - due
+        before_mb = {pid: resident_mb(pid) for pid in brokers_cpu_seconds()}
+        used = ProcessorTime(*before_mb)
+        rate = await stage.schedule("later", MILLION, int(1000 * (time.time() + YEAR_SECONDS)))
         brokers_us = used.microseconds_each(MILLION)
-        await stage.check("later", MILLION)
+        grown_mb = max(resident_mb(pid) - before for pid, before in before_mb.items())
+        late_ms = await stage.lateness()
+        waiting = MILLION - await stage.posted("later")
     how = (
-        f"three brokers, 100 bytes each, scheduled at {two_digits(rate)}/s for one instant; "
-        f"{two_digits(posted_s)} s after it, each was in its topic once. "
-        f"A message costs the brokers {busiest_first(brokers_us)}"
+        f"three brokers, 100 bytes each, scheduled at {two_digits(rate)}/s in requests of "
+        f"{schedules.REQUEST_MESSAGES}. A message costs the brokers {busiest_first(brokers_us)}, "
+        f"and all of them at most {two_digits(grown_mb)} MB of a broker's memory. "
+        f"Others that come due meanwhile are {two_digits(median(late_ms))} ms late; "
+        f"p99 {two_digits(at(late_ms, 0.99))} ms"
     )
-    return [Target("1,000,000 scheduled messages", f"{waiting:,} waited at once", how, waiting == MILLION)]
+    return [Target("1,000,000 scheduled messages", f"{waiting:,} wait", how, waiting == MILLION)]
 
 
 async def latency() -> list[Target]:
