@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from millpond.testing import LocalCluster
@@ -70,7 +69,7 @@ def test_a_message_that_broke_off_is_delivered_when_it_comes_again(address: str,
         publisher.send_bytes(encode(message, Version.V5_0)[:-1])
         publisher.cut()
         with MqttClient(address, name, **KEPT) as publisher:
-            publisher.send(msgspec.structs.replace(message, is_duplicate=True))
+            publisher.send(message._replace(is_duplicate=True))
             assert publisher.expect(Pubrec) == Pubrec(1)
             publisher.send(Pubrel(1))
             assert publisher.expect(Pubcomp) == Pubcomp(1)

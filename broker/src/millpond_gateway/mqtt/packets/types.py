@@ -1,14 +1,10 @@
-"""The control packets of all versions, one immutable class for each. Only version 5 has properties.
-
-Packets are structs, since making a frozen dataclass costs as much as all the rest of decoding a packet.
-"""
+"""The control packets of all versions, one immutable class for each. Only version 5 has properties."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-
-from msgspec import Struct
+from typing import NamedTuple
 
 from millpond_gateway.mqtt.packets.properties import NO_PROPERTIES, Properties
 from millpond_gateway.mqtt.packets.reasons import ReasonCode
@@ -22,8 +18,10 @@ class Version(IntEnum):
     V5_0 = 5
 
 
-class Publish(Struct, frozen=True):
-    """PUBLISH: a message from a client, or to one."""
+class Publish(NamedTuple):
+    """PUBLISH: a message from a client, or to one. It is a tuple because every message makes one or two, and
+    a frozen dataclass takes several times as long to make.
+    """
 
     topic: str
     """Empty if a topic alias stands for it. The session resolves aliases before it passes a message on."""
@@ -47,7 +45,8 @@ class Will:
     properties: Properties = NO_PROPERTIES
 
 
-class Connect(Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connect:
     """CONNECT: a client's first packet, with its id, credentials and will."""
 
     client_id: str
@@ -63,7 +62,8 @@ class Connect(Struct, frozen=True, kw_only=True):
     properties: Properties = NO_PROPERTIES
 
 
-class Connack(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Connack:
     """The answer to CONNECT."""
 
     reason: ReasonCode = ReasonCode.SUCCESS
@@ -71,25 +71,30 @@ class Connack(Struct, frozen=True):
     properties: Properties = NO_PROPERTIES
 
 
-class _Acknowledgement(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class _Acknowledgement:
     packet_id: int
     reason: ReasonCode = ReasonCode.SUCCESS
     properties: Properties = NO_PROPERTIES
 
 
-class Puback(_Acknowledgement, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Puback(_Acknowledgement):
     """PUBACK: acknowledges a message with QoS 1."""
 
 
-class Pubrec(_Acknowledgement, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Pubrec(_Acknowledgement):
     """PUBREC: the receiver's first acknowledgement of a message with QoS 2."""
 
 
-class Pubrel(_Acknowledgement, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Pubrel(_Acknowledgement):
     """The sender's answer to PUBREC."""
 
 
-class Pubcomp(_Acknowledgement, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Pubcomp(_Acknowledgement):
     """PUBCOMP: the answer to PUBREL, which completes a delivery with QoS 2."""
 
 
@@ -105,7 +110,8 @@ class Subscription:
     """0: retained messages are sent; 1: only if the subscription is new; 2: not at all."""
 
 
-class Subscribe(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Subscribe:
     """SUBSCRIBE: a client's request for the messages that match some topic filters."""
 
     packet_id: int
@@ -113,7 +119,8 @@ class Subscribe(Struct, frozen=True):
     properties: Properties = NO_PROPERTIES
 
 
-class Suback(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Suback:
     """SUBACK: the answer to SUBSCRIBE, with one reason code for each subscription, in order."""
 
     packet_id: int
@@ -121,7 +128,8 @@ class Suback(Struct, frozen=True):
     properties: Properties = NO_PROPERTIES
 
 
-class Unsubscribe(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Unsubscribe:
     """UNSUBSCRIBE: a client's request to remove the subscriptions with these filters."""
 
     packet_id: int
@@ -129,7 +137,8 @@ class Unsubscribe(Struct, frozen=True):
     properties: Properties = NO_PROPERTIES
 
 
-class Unsuback(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Unsuback:
     """UNSUBACK: the answer to UNSUBSCRIBE, with one reason code for each filter. Version 3.1.1 has no
     codes.
     """
@@ -139,22 +148,26 @@ class Unsuback(Struct, frozen=True):
     properties: Properties = NO_PROPERTIES
 
 
-class Pingreq(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Pingreq:
     """PINGREQ: a client's keep-alive."""
 
 
-class Pingresp(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Pingresp:
     """PINGRESP: the server's answer to PINGREQ."""
 
 
-class Disconnect(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Disconnect:
     """The last packet of a connection. In version 3.1.1 only clients send it."""
 
     reason: ReasonCode = ReasonCode.SUCCESS
     properties: Properties = NO_PROPERTIES
 
 
-class Auth(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Auth:
     """AUTH: one step of enhanced authentication. Only version 5 has it."""
 
     reason: ReasonCode = ReasonCode.SUCCESS

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from millpond_gateway.mqtt.packets import Connect, Publish, ReasonCode, Version
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.routing.filters import is_topic
@@ -97,7 +95,7 @@ class Incoming:
             return publish
         if alias not in self._aliases:
             raise Malformed(f"the topic alias {alias} has not been set", ReasonCode.TOPIC_ALIAS_INVALID)
-        return replace(publish, topic=self._aliases[alias])
+        return publish._replace(topic=self._aliases[alias])
 
     def acknowledged(self, publish: Publish, reason: ReasonCode) -> None:
         """Record that the PUBACK or PUBREC for a message is being sent."""

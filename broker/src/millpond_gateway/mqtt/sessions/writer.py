@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
-
-import msgspec
+from typing import Any, Final
 
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Connect, Packet, Properties, Publish, Version
 from millpond_gateway.mqtt.packets.codec import encode
@@ -95,5 +93,7 @@ class Writer:
         if properties.reason_string is None and not properties.user_properties:
             return data
         less = replace(properties, reason_string=None, user_properties=())
-        shorter = msgspec.structs.replace(packet, properties=NO_PROPERTIES if less == NO_PROPERTIES else less)
-        return encode(shorter, self.version)
+        found: Any = packet
+        return encode(
+            replace(found, properties=NO_PROPERTIES if less == NO_PROPERTIES else less), self.version
+        )
