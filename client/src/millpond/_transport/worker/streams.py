@@ -343,6 +343,9 @@ class WorkerStreams:
             return  # they begin only with the next request
         now, pace = self._loop.time, self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
+        would_run_dry = stream.credit + self._prefetcher.ready < pace * short_s
+        if would_run_dry:
+            short_s = GATHER_SECONDS[-1][1]
         if stream.tier.is_fair:
             short_s = FAIR_GATHER_SECONDS
         if self.are_acks_idle:
