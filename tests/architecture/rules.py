@@ -119,6 +119,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker": Unit("the broker's name", 0),  # an empty package: importing it is free
         "millpond_broker.v1": Unit("the messages between brokers", 0),
         "millpond_broker.platforms": Unit("platforms", 0),
+        "millpond_broker.ticks": Unit("ticks", 0),
         "millpond_broker.json_lines": Unit("json_lines", 1),
         "millpond_broker.listening": Unit("listening", 1),
         "millpond_broker.core": Unit("core", 1),

@@ -54,6 +54,7 @@ from millpond_broker.storage.reserve import default_reserve_bytes
 from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import DiskThread, SystemClock
+from millpond_broker.ticks import next_tick
 
 if TYPE_CHECKING:
     from millpond_broker.cluster_setup import ClusterSetup
@@ -378,7 +379,7 @@ async def _report_readiness(broker: Broker, server: RpcServer) -> None:
                 event(_log, level, "ready_again" if is_ready else "not_ready", reason=how)
             was_ready = is_ready
             server.set_serving(serving=is_ready)
-        await asyncio.sleep(READINESS_SECONDS)
+        await next_tick(READINESS_SECONDS)
 
 
 def _stop_on_signals() -> asyncio.Event:
@@ -427,8 +428,8 @@ async def _stop_with_parent(parent: int, stopping: asyncio.Event) -> None:
 
     A death signal (PR_SET_PDEATHSIG) would also be sent if only the thread that started this process ended.
     """
-    while os.getppid() == parent:  # noqa: ASYNC110 - the system sends no event for it
-        await asyncio.sleep(PARENT_SECONDS)
+    while os.getppid() == parent:  # the system sends no event for it
+        await next_tick(PARENT_SECONDS)
     stopping.set()
 
 

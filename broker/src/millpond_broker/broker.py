@@ -84,6 +84,7 @@ from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.storage.uptime import read_uptime, write_uptime
 from millpond_broker.system import Blocking, Clock, ClusterClock, chore, until_stopped
+from millpond_broker.ticks import next_tick
 from millpond_broker.transactions.coordinator import Transactions
 
 T = TypeVar("T")
@@ -492,7 +493,7 @@ class Broker:
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
             self.troubles.check_clock_skew(self._clock, is_serving=is_serving)
             self._clock.note_uptime(is_serving=is_serving)
-            await asyncio.sleep(POLL_SECONDS)
+            await next_tick(POLL_SECONDS)
 
     async def _drain(self) -> None:
         """Refuse new requests, answer those in progress, and end the streams."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -36,6 +35,7 @@ from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequ
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import Target, Unanswered, ask_once
 from millpond_broker.system import ClusterClock
+from millpond_broker.ticks import event_or_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -274,9 +274,7 @@ class _ControllerTerm:
             except Deposed:
                 return  # `Controller.run` ends the other tasks
             await asyncio.sleep(took * (PLAN_SHARE - 1) if all(results) else RETRY_SECONDS)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_SECONDS):
-                    await self._wake.wait()
+            await event_or_tick(self._wake, POLL_SECONDS)
 
     async def _try_to_propose(self, command: Command) -> bool:
         """Propose a command. If it fails, the planner starts again from the latest image. Raises Deposed."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
@@ -29,6 +28,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
 from millpond_broker.peers.requests import ControlClient, Unanswered
 from millpond_broker.system import Clock
+from millpond_broker.ticks import event_or_tick, seconds_to_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -208,11 +208,8 @@ class Heartbeats:
                 self._is_proven = False
             if self._under_way < UNDER_WAY_MAX:
                 tasks.create_task(self._beat(lag), name="heartbeat")
-            due = self._clock.monotonic() + BEAT_SECONDS
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BEAT_SECONDS):
-                    await self._wake.wait()
-                    due = self._clock.monotonic()
+            due = self._clock.monotonic() + seconds_to_tick(BEAT_SECONDS)
+            await event_or_tick(self._wake, BEAT_SECONDS)
             self._wake.clear()
 
     def unheard_seconds(self) -> float:

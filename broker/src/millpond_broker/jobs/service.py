@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -32,6 +31,7 @@ from millpond_broker.peers.others import ASK_SECONDS_MAX, OtherBrokers
 from millpond_broker.queues.service import Queue, WorkQueues
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, is_idle
+from millpond_broker.ticks import event_or_tick
 
 LOOK_SECONDS: Final = 1.0
 """How often ended leaderships are looked for, while there are any owners."""
@@ -99,9 +99,10 @@ class JobOwners:
                         self._start(keys)
                 for keys in [keys for keys in self._led if keys.has_ended]:
                     await self._stop(keys)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_SECONDS if self._led or self._new else None):
-                        await self._has_new.wait()
+                if self._led or self._new:
+                    await event_or_tick(self._has_new, LOOK_SECONDS)
+                else:
+                    await self._has_new.wait()
         finally:
             self._is_running = False
             for keys in list(self._led):

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import InvalidConfig, MillpondError
@@ -19,6 +18,7 @@ from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
+from millpond_broker.ticks import event_or_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -77,9 +77,7 @@ class Keys:
             while busy and self._clock.monotonic() < until and not self._added.is_set():
                 busy = [keys for keys in busy if await self._step(keys)]
             if not busy:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(EXPIRY_SECONDS if self._arrivals else REPLICAS_SECONDS):
-                        await self._added.wait()
+                await event_or_tick(self._added, EXPIRY_SECONDS if self._arrivals else REPLICAS_SECONDS)
 
     def _note_arrivals(self) -> None:
         if (now := self._clock.monotonic()) >= self._search_at:

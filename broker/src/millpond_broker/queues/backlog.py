@@ -42,6 +42,7 @@ from millpond_broker.replication.lag import hidden_offset_counter, lag_at, warm_
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
+from millpond_broker.ticks import event_or_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -106,9 +107,7 @@ class Backlogs:
         """Read states that were requested, and note which groups have workers, until cancelled."""
         seen_at = self._clock.monotonic()
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_SECONDS):
-                    await self._is_missing.wait()
+            await event_or_tick(self._is_missing, POLL_SECONDS)
             self._is_missing.clear()
             wanted, self._wanted = self._wanted, {}
             for place in wanted:

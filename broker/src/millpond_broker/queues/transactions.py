@@ -17,6 +17,7 @@ from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
 from millpond_broker.queues.flush_timer import AT_ONCE_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.system import Clock
+from millpond_broker.ticks import next_tick
 from millpond_broker.transactions.markers import Marker
 
 END_SECONDS_MAX = 5.0
@@ -60,7 +61,7 @@ class TransactionalMessages:
     async def run(self) -> None:
         """Release the messages of aborted transactions, until cancelled."""
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_tick(POLL_SECONDS)
             found = [
                 Inquiry(transaction, 0, each.key[1], each.key[2], each.key[0])
                 for each in self._dispatchers

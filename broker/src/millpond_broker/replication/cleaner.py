@@ -32,6 +32,7 @@ from millpond_broker.storage.replacing import remove_outputs
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import segment_path
 from millpond_broker.system import Blocking, ClusterClock
+from millpond_broker.ticks import next_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -123,7 +124,7 @@ class Cleaner:
         """Compact the logs that are due, until cancelled."""
         look_at = self._clock.monotonic() + POLL_SECONDS
         while True:
-            await asyncio.sleep(min(SOON_SECONDS, POLL_SECONDS))
+            await next_tick(min(SOON_SECONDS, POLL_SECONDS))
             now = self._clock.monotonic()
             self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
             due = [partition for partition in partitions() if _lag_seconds_max(partition) < math.inf]

@@ -87,6 +87,7 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import LogOptions, log_options_of
 from millpond_broker.storage.reserve import Reserve, segment_bytes_max
 from millpond_broker.system import Blocking, ClusterClock, chore
+from millpond_broker.ticks import next_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -379,7 +380,7 @@ class ReplicaManager:
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(TICK_SECONDS)
+            await next_tick(TICK_SECONDS)
             self._stalls.tick()
             self._full_disk.tick()
             self._close_idle_files_if_needed()

@@ -34,6 +34,7 @@ from millpond_broker.rpc.gate import (
     visible_metadata,
 )
 from millpond_broker.rpc.turnstile import Turnstile
+from millpond_broker.ticks import seconds_to_tick
 
 GREETINGS_LEVEL: Final = 11
 """From this level on every broker greets its streams, so a client may wait for that (rule N4)."""
@@ -97,7 +98,7 @@ class _Watches:
         self._turns[wake] = self._opened % TURNS
         feed.wakes[wake] = None
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._tick)
+            self._set_timer()
         try:
             yield wake
         finally:
@@ -107,8 +108,11 @@ class _Watches:
                 self._timer.cancel()
                 self._timer = None
 
+    def _set_timer(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(seconds_to_tick(POLL_SECONDS), self._tick)
+
     def _tick(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._tick)
+        self._set_timer()
         self._turn = (self._turn + 1) % TURNS
         is_lost = not self._is_in_touch()
         for wake, turn in self._turns.items():

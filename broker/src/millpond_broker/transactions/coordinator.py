@@ -38,6 +38,7 @@ from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
+from millpond_broker.ticks import next_tick
 from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decode_markers
 from millpond_broker.transactions.open_transactions import OpenTransactions
@@ -477,7 +478,7 @@ class Transactions:
     async def _expire_delegated(self) -> None:
         """Ask about delegated transactions as a partition does, so that empty ones time out too."""
         while True:
-            await asyncio.sleep(EXPIRE_SECONDS)
+            await next_tick(EXPIRE_SECONDS)
             with suppress(MillpondError):  # a coordinator is loading
                 found = [
                     each for coordinator in self._coordinators.here() for each in coordinator.open_delegated()

@@ -28,6 +28,7 @@ from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, is_idle
+from millpond_broker.ticks import event_or_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -80,9 +81,7 @@ class OpenTransactions:
     async def run(self) -> None:
         """Scan for open transactions and resolve them, until cancelled."""
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_SECONDS):
-                    await self._wake.wait()
+            await event_or_tick(self._wake, POLL_SECONDS)
             self._wake.clear()
             looked, self._scanned = self._scanned, asyncio.get_running_loop().create_future()
             found, now = self.look(), self._clock.monotonic()
