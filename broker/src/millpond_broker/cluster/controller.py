@@ -35,7 +35,7 @@ from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequ
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import Target, Unanswered, ask_once
 from millpond_broker.system import ClusterClock
-from millpond_broker.ticks import event_or_tick
+from millpond_broker.ticks import event_or_tick, seconds_to_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -44,6 +44,8 @@ RETRY_SECONDS: Final = 0.5
 log."""
 POLL_SECONDS: Final = 1.0
 """How often the planner runs without an event. It waits for things that take seconds."""
+REST_SECONDS: Final = 0.5
+"""How often sessions are checked while all brokers send their heartbeats in time."""
 PLAN_SHARE: Final = 4
 """Planning pauses for three times as long as it took, so it takes at most a quarter of the event loop's
 time."""
@@ -249,7 +251,10 @@ class _ControllerTerm:
 
     async def _expire_sessions(self) -> None:
         while True:
-            await asyncio.sleep(self._host.sessions.tick_ms / 1000)
+            seconds = seconds_to_tick(REST_SECONDS)
+            if not self._sessions.rest(int(seconds * 1000)):
+                seconds = self._host.sessions.tick_ms / 1000
+            await asyncio.sleep(seconds)
             for _ in range(DRAIN_TURNS):
                 await asyncio.sleep(0)
             self._update_sessions()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import copy
@@ -38,6 +39,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
+from millpond_broker.ticks import event_or_tick, next_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -46,7 +48,11 @@ READ_BYTES: Final = 256 << 10
 TURN_SECONDS: Final = 0.02
 """The time after which loading yields to the event loop."""
 RETRY_SECONDS: Final = 1.0
-"""The pause after a failed snapshot, or after a load that failed with a retriable error."""
+"""The pause after a load that failed with a retriable error."""
+SNAPSHOT_SECONDS: Final = 1.0
+"""How often it is checked whether a snapshot is due, while events are appended."""
+SEGMENT_SECONDS: Final = 10.0
+"""How often it is checked whether a log without new events has outlived its segment, which takes hours."""
 WAITING_MAX: Final = 20_000
 """The most replies that may wait to be committed. Beyond that, requests are refused, because nothing is being
 committed.
@@ -112,6 +118,8 @@ class MachineHost:
         self._error: MillpondError = CoordinatorLoading(reason="it has only just taken over")
         # Each event is used once: `wake` sets it for the tasks that wait, and creates a new one.
         self._moved = asyncio.Event()
+        self._appended = asyncio.Event()
+        self._may_need_snapshot = asyncio.Event()
         self._event_bytes = self._snapshot_bytes = 0
         # Whether the state in the log is lost. A snapshot then replaces what is left of it.
         self._begins_anew = False
@@ -169,7 +177,14 @@ class MachineHost:
         if events:
             self.partition.produce(event_batch(events, self._clock.now_ms()), Acks.ALL, None)
             self._event_bytes += sum(map(len, events))
+            self._appended.set()
+            self._may_need_snapshot.set()
         return log.log_end
+
+    async def next_change(self) -> None:
+        """Wait until a request changes the machine's state. The change may not be committed yet."""
+        self._appended.clear()  # whoever waits already is woken by the next `set` all the same
+        await self._appended.wait()
 
     def _send_committed_replies(self) -> None:
         assert self._coordinator is not None, "it serves"
@@ -303,6 +318,7 @@ class MachineHost:
     async def _write_snapshots_when_due(self) -> None:
         written_at = self._clock.monotonic()
         while True:
+            self._may_need_snapshot.clear()
             age_s = self._clock.monotonic() - written_at
             has_grown = is_snapshot_due(self._event_bytes, self._snapshot_bytes, age_s, self._snapshots)
             try:
@@ -311,7 +327,13 @@ class MachineHost:
                     self._begins_anew, written_at = False, self._clock.monotonic()
             except MillpondError as error:  # the next attempt starts from scratch
                 event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
-            await asyncio.sleep(RETRY_SECONDS)
+                self._may_need_snapshot.set()
+            await next_tick(SNAPSHOT_SECONDS)
+            comes_with_age = is_snapshot_due(
+                self._event_bytes, self._snapshot_bytes, math.inf, self._snapshots
+            )
+            if not comes_with_age:
+                await event_or_tick(self._may_need_snapshot, SEGMENT_SECONDS)
 
     def _has_outlived_segment(self) -> bool:
         """Whether the log is to be trimmed however small it is, so that obsolete records leave the disk."""

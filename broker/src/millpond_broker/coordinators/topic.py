@@ -16,6 +16,7 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.ticks import seconds_to_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -73,8 +74,9 @@ class Coordinators(Generic[H]):
             tasks.create_task(self._create_topic_on_demand(), name=f"creation of {self._topic.name}")
             version = 0
             while True:
+                await self._partitions.wait_for_topic(self._topic.topic_id)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_SECONDS_MAX):
+                    async with asyncio.timeout(seconds_to_tick(POLL_SECONDS_MAX)):
                         await self._partitions.reached(version)
                 version = self._metadata.image.version + 1
                 for number, partition in self._led_partitions():

@@ -56,6 +56,7 @@ from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock, chore
+from millpond_broker.ticks import next_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -260,11 +261,27 @@ class GroupCoordinator:
             tasks.create_task(self._gather_commits(), name="commits")
             tasks.create_task(self._rebalance(), name="rebalances")
             tasks.create_task(chore(self._clock, self._expire_empty_groups), name="retention")
-            tasks.create_task(self._staged.run(), name="staged offsets")
+            tasks.create_task(self._staged.run(self.host.next_change), name="staged offsets")
             while True:
                 if self._machine.state.groups:
                     await self._tick()
-                await asyncio.sleep(TICK_SECONDS)
+                if self._needs_ticks():
+                    await next_tick(TICK_SECONDS)
+                else:
+                    await self._rest()
+
+    def _needs_ticks(self) -> bool:
+        """Whether a tick could find work. Groups that only reserve the name of a queue need none."""
+        groups = self._machine.state.groups.values()
+        has_live_groups = any(group.depends_on_topics or not group.is_balanced for group in groups)
+        return has_live_groups or bool(self._due)
+
+    async def _rest(self) -> None:
+        """Wait until the groups change. That time is no pause of the broker, which would extend sessions."""
+        await self.host.next_change()
+        if self._sessions is not None:
+            self._sessions.resume(self._now_ms())
+        await next_tick(TICK_SECONDS)
 
     async def _gather_commits(self) -> None:
         while True:

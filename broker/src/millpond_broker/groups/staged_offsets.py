@@ -6,8 +6,7 @@ stays open for long, or the member that staged its offsets is lost, the group as
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
@@ -16,6 +15,7 @@ from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.system import Clock
+from millpond_broker.ticks import next_tick
 
 
 class StagedOffsets:
@@ -35,18 +35,21 @@ class StagedOffsets:
         if group in self._groups and self._groups[group].staged:
             self._lost |= {(group, member): None for member in members}
 
-    async def run(self) -> None:
-        """Drop the offsets of aborted transactions, until cancelled."""
+    async def run(self, next_change: Callable[[], Awaitable[None]]) -> None:
+        """Drop the offsets of aborted transactions, until cancelled. `next_change` waits until the groups
+        change.
+        """
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_tick(POLL_SECONDS)
             found = [
                 Inquiry(transaction, 0, group=name, is_abandoned=(name, each.member) in self._lost)
                 for name, group in self._groups.items()
                 if group.staged
                 for transaction, each in group.staged.items()
             ]
-            if not found:
-                self._lost.clear()
             for aborted in await self._undecided.find_aborted(found):
                 with suppress(MillpondError):  # the next round asks about the transaction again
                     self._serve(None, EndStaged(aborted.group, aborted.transaction, is_committed=False))
+            if not any(group.staged for group in self._groups.values()):
+                self._lost.clear()
+                await next_change()

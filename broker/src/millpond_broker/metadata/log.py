@@ -101,8 +101,8 @@ class MetadataLog(Protocol):
         """
 
     def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
-        """Call `callback` on the event loop with each new image in order, and when this broker starts or
-        stops to lead. It must not raise. An image may contain several commands more than the previous one.
+        """Call `callback` on the event loop with each new image in order, and when `term` or `leader`
+        changes. It must not raise. An image may contain several commands more than the previous one.
         Return a function that removes the callback.
         """
 

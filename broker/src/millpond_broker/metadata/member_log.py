@@ -48,6 +48,7 @@ from millpond_broker.storage.cluster_record import (
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.system import Blocking
+from millpond_broker.ticks import event_or_tick
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
@@ -55,7 +56,7 @@ _log: Final = logging.getLogger(__name__)
 GRACE_SECONDS: Final = 1.0
 """How long a voter may be without a leader before it becomes an observer as well. An election takes less."""
 POLL_SECONDS: Final = 0.25
-"""The interval at which the voter checks whether there is a leader."""
+"""How often a broker checks its sources of metadata, unless it votes and has a leader."""
 DOUBT_SECONDS: Final = 5.0
 """How long a voter whose metadata are outdated also observes another voter."""
 REACH_SECONDS_MAX: Final = 2.0
@@ -119,6 +120,8 @@ class MemberLog:
         self._watchers = Watchers()
         self._changing = asyncio.Lock()
         """Held while the log of a voter is created or closed."""
+        self._has_leader = False
+        """Whether this broker voted and had a leader at the last check."""
         self._wake = asyncio.Event()
         self._has_image = asyncio.Event()
         """Set once there is an image, or once it is certain that there will be none."""
@@ -398,25 +401,29 @@ class MemberLog:
             if self._is_superseded:
                 await self._record_role(DirectoryRole.SUPERSEDED)
                 raise NotADataDirectory(path=str(self._directory.path), reason=SUPERSEDED)
-            self._observer.set_wanted(wanted=self._needs_subscription())
+            is_observing = self._needs_subscription()
+            self._observer.set_wanted(wanted=is_observing)
             if self._was_removed():
                 try:
                     async with self._changing:
                         await self._retire()
                 except (StorageFull, StorageFailed) as error:  # the next round tries again
                     event(_log, logging.WARNING, "not_retired", error=str(error))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_SECONDS):
-                    await self._wake.wait()
+            if self._has_leader and not is_observing and not self._was_removed():
+                await self._wake.wait()  # the voter reports each change of its leader or image
+            else:
+                await event_or_tick(self._wake, POLL_SECONDS)
 
     def _is_voter_in(self, image: MetadataImage) -> bool:
         return is_voter_in(image, self._options.broker_id, self._directory.directory_id)
 
     def _needs_subscription(self) -> bool:
         voter, now = self._voter, self._loop.time()
+        had_leader, self._has_leader = self._has_leader, False
         if voter is None or not self._is_voter_in(voter.image):
             return True
-        if voter.leader is not None:
+        self._has_leader = voter.leader is not None
+        if had_leader or self._has_leader:
             self._led_at = now
         return now - self._led_at > self._options.grace_seconds or now < self._doubt_until
 

@@ -407,6 +407,11 @@ class ReplicaManager:
         while self._image.version < version or not self._work.is_idle:
             await self._progress.wait()
 
+    async def wait_for_topic(self, topic_id: bytes) -> None:
+        """Wait until a topic exists, which may be never."""
+        while topic_id not in self._image.topics:
+            await self._progress.wait()
+
     async def wait_for_leader(self, key: Key) -> None:
         """Wait until a partition has a leader, or is gone. The caller sets the time-out."""
         while (found := self._state_of(key)) is not None and found[1].leader is None:

@@ -371,6 +371,7 @@ def test_a_removed_voter_learns_of_its_removal_and_never_votes_again() -> None:
         await until(lambda: cluster.followed(4) is None, seconds=1.0)
         cluster.voters.behind.add(4)  # nobody sends to who is removed
         own.__class__ = Leaderless
+        own.tell()  # as a voter does when it loses its leader
         removed = decide(cluster, RemoveVoter(4))
         await until(lambda: log.image.version == removed, seconds=3.0)
         await until(lambda: log._voter is None, seconds=0.5)

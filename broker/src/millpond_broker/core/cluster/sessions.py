@@ -5,9 +5,9 @@ silence or a failed probe ends it. All events come with the time of a monotonic 
 are passed to `planner.plan`, which fences and unfences brokers. Safety does not depend on this module, but
 only on epochs: a false alarm costs an election, and a late one some seconds.
 
-There is one object for each claim of the controller. Its owner calls `tick` every `tick_ms`, after it has
-passed on all heartbeats that have arrived, so that no session expires while its heartbeat is waiting in a
-queue.
+There is one object for each claim of the controller. Its owner calls `tick` every `tick_ms`, or as `rest`
+allows. Before that it passes on all heartbeats that have arrived, so that no session expires while its
+heartbeat is waiting in a queue.
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ class SessionOptions:
     handshakes_ms: int = 10
     """For the same reason, a probe may take so much longer for each further broker."""
     tick_ms: int = 100
-    """The interval at which `tick` is called."""
+    """The interval at which `tick` is called, unless `Sessions.rest` allows a longer one."""
+    calm_ms: int = 1_000
+    """While no broker has been silent for this long, no session can end soon, and ticks may be left out."""
     tick_gap_ms_max: int = 300
     """If two ticks are further apart, the controller itself was paused and could not receive heartbeats."""
 
@@ -285,6 +287,20 @@ class Sessions:
                 ended.append(broker_id)
         self._ticked_at_ms = now_ms
         return tuple(ended)
+
+    def rest(self, pause_ms: int) -> bool:
+        """Return whether the next tick may follow the last one after `pause_ms` instead of `tick_ms`, and
+        expect it then. It may if no probe is in progress, and no session is near its end. A probe that begins
+        meanwhile reports its own time-out.
+        """
+        options = self._options
+        calm_from_ms = self._ticked_at_ms + max(options.session_ms - options.calm_ms, pause_ms)
+        for known in self._known.values():
+            is_silent = known.session is not None and known.expires_at_ms <= calm_from_ms
+            if is_silent or known.probe_ends_at_ms is not None:
+                return False
+        self._ticked_at_ms += pause_ms - options.tick_ms
+        return True
 
     @property
     def open(self) -> Mapping[int, Session]:

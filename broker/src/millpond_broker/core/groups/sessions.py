@@ -82,6 +82,10 @@ class Sessions:
         session = self._sessions.get((group, member))
         return 0 if session is None else session.renewed_at_ms
 
+    def resume(self, now_ms: int) -> None:
+        """Note that the host has left out the ticks until now on purpose, because there were no members."""
+        self._ticked_at_ms = now_ms
+
     def tick(self, now_ms: int) -> dict[str, list[str]]:
         """Return the members whose sessions ended, by group. Each is reported until it leaves the state."""
         gap_ms = now_ms - self._ticked_at_ms

@@ -57,8 +57,9 @@ _log: Final = logging.getLogger(__name__)
 IDLE_SECONDS_MIN: Final = 0.001
 """The shortest pause between two ticks. The library acts only after a time has passed, not when it is
 reached."""
-IDLE_SECONDS_MAX: Final = 0.1
-"""The longest pause between two ticks."""
+IDLE_SECONDS_MAX: Final = 0.25
+"""The longest pause between two ticks. It exceeds that between heartbeats, so that only these wake a
+follower."""
 FULL_DISK_LOG_SECONDS: Final = 60.0
 """How often a full disk is logged, since the log may be on the same disk."""
 POSTPONE_TIMEOUTS: Final = 10
