@@ -1,11 +1,12 @@
-"""Direct connections between brokers, for replication: the same messages over TCP without gRPC.
+"""Direct connections between brokers: the same messages over TCP without gRPC.
 
 A gRPC message costs many times as much as a direct one, and a replicated batch takes four of them.
 
 A stream is opened over gRPC, which authenticates both ends. In its last handshake message the server names
 the port for direct connections. The opener connects to that port, and each end presents a token derived from
 the stream's keys. Then the server passes the new connection to the handler, and the gRPC stream ends. If the
-port is unreachable, for example behind a firewall, the gRPC stream is used instead.
+port is unreachable, for example behind a firewall, the gRPC stream is used instead. Links between voters use
+the same port and tokens, but leave the event loop (`voter_direct`).
 
 If gRPC has TLS, so has the direct connection. Brokers that lack this neither ask for a port nor name one
 while they use TLS, so the handshake need not mention it.
@@ -71,6 +72,8 @@ class DirectPort:
         self._tickets = TicketPort(self._prepare, self._admit)
         self._offers: dict[bytes, Offer] = {}
         """By ticket; at most one for each gRPC stream. Also written from gRPC's threads."""
+        self._link_offers: dict[bytes, Callable[[socket.socket], bool]] = {}
+        """Likewise for the links of voters."""
         self._served: dict[DirectStream, None] = {}
         """The direct streams that are being served, oldest first."""
         self._opened: dict[DirectStream, None] = {}
@@ -92,7 +95,7 @@ class DirectPort:
 
     def offer(self, offer: Offer) -> None:
         """Allow the opener of this stream to connect to the port. Can be called on any thread."""
-        self._offers[_opener_token(offer.proven)] = offer
+        self._offers[opener_token(offer.proven)] = offer
 
     def withdraw(self, stream: GrpcPeerStream) -> None:
         """Withdraw the offer of a stream that has ended or stays on gRPC. Can be called on any thread."""
@@ -100,18 +103,30 @@ class DirectPort:
             if offer.stream is stream:
                 self._offers.pop(ticket, None)
 
+    def offer_to_link(self, proven: AuthenticatedPeer, take: Callable[[socket.socket], bool]) -> None:
+        """Allow the opener of a link between voters to connect. `take` returns whether it has answered the
+        connection and owns it, or raises OSError. Can be called on any thread.
+        """
+        self._link_offers[opener_token(proven)] = take
+
+    def withdraw_from_link(self, proven: AuthenticatedPeer) -> None:
+        """Withdraw the offer of a link that has ended. Can be called on any thread."""
+        self._link_offers.pop(opener_token(proven), None)
+
     async def _prepare(self, connection: socket.socket) -> FrameSocket:
         tls = self._encryption.peer_context(is_server=True)
         return _prepare_for_greeting(await framed(connection, TICKET_BYTES, tls))
 
     def _admit(self, ticket: bytes, connection: FrameSocket) -> bool:
         """Move the stream with this ticket to the connection. Raises OSError."""
+        if (take := self._link_offers.pop(ticket, None)) is not None:
+            return take(connection.connection)  # it is paused, so the event loop does not watch it
         offer = self._offers.pop(ticket, None)
         if offer is None or offer.stream.end_reason is not None:
             return False
         proven = offer.proven
-        _greet(connection, _server_token(proven))
-        keys = Keys(sent=_derive_frame_key(proven.answers_key), received=_derive_frame_key(proven.key))
+        _greet(connection, server_token(proven))
+        keys = Keys(sent=derive_frame_key(proven.answers_key), received=derive_frame_key(proven.key))
         stream = DirectStream(offer.stream.peer, offer.kind, keys, connection, self._served.pop)
         same = [other for other in self._served if other.peer.broker_id == stream.peer.broker_id]
         if len(same) >= SERVED_PER_PEER_MAX:
@@ -138,11 +153,11 @@ class DirectPort:
                 connection = await framed(
                     await connect(host, proven.direct_port), FRAME_BYTES_MAX, tls, route.certified_host
                 )
-                _greet(_prepare_for_greeting(connection), _opener_token(proven))
+                _greet(_prepare_for_greeting(connection), opener_token(proven))
                 receipt = await connection.receive()
-            if not hmac.compare_digest(receipt, _server_token(proven)):
+            if not hmac.compare_digest(receipt, server_token(proven)):
                 raise ConnectionRefusedError("somebody else answers there")
-            keys = Keys(sent=_derive_frame_key(proven.key), received=_derive_frame_key(proven.answers_key))
+            keys = Keys(sent=derive_frame_key(proven.key), received=derive_frame_key(proven.answers_key))
             stream = DirectStream(peer, kind, keys, connection, self._opened.pop)
             self._opened[stream] = None
         except (OSError, TimeoutError) as error:
@@ -174,14 +189,16 @@ def _set_keepalive_timeouts(connection: socket.socket) -> None:
         limit_silence(connection, SILENT_MS_MAX)
 
 
-def _opener_token(proven: AuthenticatedPeer) -> bytes:
+def opener_token(proven: AuthenticatedPeer) -> bytes:
+    """Return the ticket with which the opener of a stream begins its direct connection."""
     return hmac.digest(proven.key, b"direct ticket", "sha256")
 
 
-def _server_token(proven: AuthenticatedPeer) -> bytes:
+def server_token(proven: AuthenticatedPeer) -> bytes:
+    """Return the server's answer to the ticket."""
     return hmac.digest(proven.answers_key, b"direct receipt", "sha256")
 
 
-def _derive_frame_key(key: bytes) -> bytes:
+def derive_frame_key(key: bytes) -> bytes:
     """Derive a separate MAC key for a direct connection, because its frame numbers start over."""
     return hmac.digest(key, b"direct frames", "sha256")

@@ -28,7 +28,7 @@ class PeerPort:
         """Return the links of this broker's voter. Incoming links are refused before this call and after they
         are closed.
         """
-        return GrpcPeerLinks(events, self._secret, self._options, self._server)
+        return GrpcPeerLinks(events, self._secret, self._options, self._server, self.streams.direct_port)
 
     def locate(self, broker_id: int, address: str) -> str:
         """Return the host:port behind a peer's address, which may be a shared name; empty if unknown."""

@@ -77,6 +77,11 @@ class GrpcPeerStreams:
         self._dials: set[Dial] = set()
         """Including attempts; at most the port's `connections_max`. Each takes three threads."""
 
+    @property
+    def direct_port(self) -> DirectPort:
+        """The port for direct connections, which the links of the voter share."""
+        return self._direct
+
     # --- on the event loop -------------------------------------------------------------------------------
 
     def serve(self, purpose: Purpose, handler: Handler) -> None:

@@ -3,6 +3,9 @@
 Frames are made on the thread on which gRPC iterates over a call's requests. It takes everything that is
 queued at once, so a burst of messages needs one frame, and it waits while gRPC cannot send. If a peer does
 not read, only this queue fills up, and it is bounded.
+
+After the link has moved to a direct connection (`voter_direct`), `put` writes small messages itself, and that
+thread only writes what would make it wait.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ import grpc
 
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
-from millpond_broker.rpc.peers.discovery import Discovery
+from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.peers.discovery import Discovery, Route
 from millpond_broker.rpc.peers.frames import (
     FRAME_BYTES_MAX,
     FRAME_PAYLOAD_BYTES_MAX,
@@ -30,11 +34,13 @@ from millpond_broker.rpc.peers.frames import (
 from millpond_broker.rpc.peers.handshake import (
     DETAILS_CHARACTERS_MAX,
     NONCE_BYTES,
+    AuthenticatedPeer,
     LinkRefused,
     Opener,
     Reason,
     unreached,
 )
+from millpond_broker.rpc.peers.voter_direct import MOVED, DirectSender
 from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
@@ -53,6 +59,8 @@ STALL_SECONDS_MAX: Final = 5.0
 """How long one frame may wait to be sent. A longer wait means that the peer does not read."""
 THREAD_SECONDS_MAX: Final = 1.0
 """How long to wait for gRPC's threads after their call was cancelled."""
+AT_ONCE_BYTES_MAX: Final = 64 << 10
+"""The most that `put` writes to a direct connection itself. More would hold up the voter."""
 METHOD: Final = f"/{pb.DESCRIPTOR.services_by_name['PeerService'].full_name}/Metadata"
 
 _OPTIONS: Final = (
@@ -77,13 +85,22 @@ class Connection:
     """One attempt to connect to another voter, and the link that results. It cannot be reused."""
 
     def __init__(
-        self, peer: int, address: str, events: PeerEvents, secret: bytes, discovery: Discovery
+        self,
+        peer: int,
+        address: str,
+        events: PeerEvents,
+        secret: bytes,
+        discovery: Discovery,
+        *,
+        direct_encryption: Encryption | None,
     ) -> None:
+        """Without `direct_encryption`, the link stays on gRPC."""
         self._peer = peer
         self._address = address
         self._events = events
         self._secret = secret
         self._discovery = discovery
+        self._direct_encryption = direct_encryption
         lock = threading.Lock()
         self._changed = threading.Condition(lock)
         """Guards the following fields, and wakes the thread of the link. It is never held while other code is
@@ -98,6 +115,10 @@ class Connection:
         """The reason why the link has ended, or None. Only the first reason counts."""
         self._handed_at: float | None = None
         """Since when gRPC has had a frame that was not sent yet."""
+        self._direct: DirectSender | None = None
+        """The direct connection, once it is open."""
+        self._is_direct_free = False
+        """Whether the link has moved and its sending thread waits for work, so that `put` may write."""
         self._call: Any = None
         self._done = threading.Event()
         """Set when gRPC has ended the call."""
@@ -120,7 +141,7 @@ class Connection:
         channel = self._discovery.open_channel(route, _OPTIONS)
         try:
             stream: Any = channel.stream_stream(METHOD, None, None)
-            call = stream(self._frames())
+            call = stream(self._frames(route))
             call.add_done_callback(self._on_done)
             with self._changed:
                 self._call = call
@@ -143,6 +164,8 @@ class Connection:
             channel.close()
             for thread in self._threads - {threading.current_thread()}:
                 thread.join(THREAD_SECONDS_MAX)
+            if self._direct is not None:
+                self._direct.close()
         assert self._end is not None, "the link has ended"
         return self._end
 
@@ -190,6 +213,8 @@ class Connection:
             self._end = reason
             self._queue.clear()
             self._queued_bytes = 0
+            if self._direct is not None:
+                self._direct.interrupt()
             self._changed.notify_all()
             self._work.notify_all()
 
@@ -198,6 +223,9 @@ class Connection:
         size = sum(map(len, messages))
         with self._changed:
             if not self._proven or self._end is not None:
+                return
+            if self._is_direct_free and size <= AT_ONCE_BYTES_MAX:
+                self._send_at_once(messages)
                 return
             if (
                 self._queued_bytes + size > QUEUED_BYTES_MAX
@@ -209,7 +237,43 @@ class Connection:
                 return
             self._queue.extend(messages)
             self._queued_bytes += size
-            self._work.notify()
+            self._wake_sending_thread()
+
+    def _send_at_once(self, messages: Sequence[bytes]) -> None:
+        assert self._direct is not None, "the link has moved"
+        try:
+            self._direct.send(messages)
+        except LinkRefused as refused:
+            self._end_locked(refused)
+        if self._direct.has_unsent:
+            self._wake_sending_thread()
+
+    def _wake_sending_thread(self) -> None:
+        self._is_direct_free = False
+        self._work.notify()
+
+    # --- on a thread of its own, since a name server or a firewall may take long ---------------------------
+
+    def _connect_directly(self, route: Route, proven: AuthenticatedPeer, encryption: Encryption) -> None:
+        try:
+            direct = DirectSender(route, proven, encryption)
+        except OSError as error:
+            if self._end is None:
+                event(
+                    _log,
+                    logging.INFO,
+                    "no_direct_connection",
+                    peer=self._peer,
+                    at=route.address,
+                    error=str(error),
+                )
+            return
+        with self._changed:
+            if self._end is None:
+                self._direct = direct
+                self._work.notify()
+            else:
+                direct.close()
 
     # --- on gRPC's threads -------------------------------------------------------------------------------
 
@@ -226,11 +290,11 @@ class Connection:
             self.end(LinkRefused(Reason.REFUSED, told))
         self._done.set()
 
-    def _frames(self) -> Iterator[bytes]:
+    def _frames(self, route: Route) -> Iterator[bytes]:
         """Yield the frames to send. gRPC takes the next one when it can send it."""
         self._threads.add(threading.current_thread())
         try:
-            yield from self._handshake_and_messages()
+            yield from self._handshake_and_messages(route)
         except LinkRefused as refused:
             self.end(refused)
         except grpc.RpcError:
@@ -239,7 +303,7 @@ class Connection:
             event(_log, logging.ERROR, "peer_link_failed", peer=self._peer, trace=error)
             self.end(LinkRefused(Reason.FAILED, f"{type(error).__name__} in a link"))
 
-    def _handshake_and_messages(self) -> Iterator[bytes]:
+    def _handshake_and_messages(self, route: Route) -> Iterator[bytes]:
         with self._work:
             if not self._work.wait_for(lambda: self._call is not None, ATTEMPT_SECONDS_MAX):
                 return
@@ -250,6 +314,7 @@ class Connection:
             wanted=self._peer,
             role=pb.PEER_ROLE_METADATA,
             nonce=nonce,
+            wants_direct=self._direct_encryption is not None,
         )
         yield opener.hello().SerializeToString()
         challenge = self._next_handshake_frame()
@@ -262,13 +327,39 @@ class Connection:
         with self._changed:
             self._proven = True
             self._changed.notify_all()
-        while messages := self._take_queued_messages():
+        if proven.direct_port and self._direct_encryption is not None:
+            threading.Thread(
+                target=self._connect_directly,
+                args=(route, proven, self._direct_encryption),
+                name=f"millpond-peer-{self._peer}-direct",
+                daemon=True,
+            ).start()
+        while messages := self._wait_for_messages_on_grpc():
             for frame in splitter.cut(messages):
                 self._handed_at = time.monotonic()
                 yield frame
                 if self._end is not None:
                     return
             self._handed_at = None
+        if self._direct is not None and self._end is None:
+            self._handed_at = time.monotonic()
+            yield MOVED
+            self._handed_at = None
+            self._send_directly(self._direct)
+
+    def _send_directly(self, direct: DirectSender) -> None:
+        """Write what `put` has left, until the link ends. Raises LinkRefused."""
+        while True:
+            with self._work:
+                while not self._queue and not direct.has_unsent and self._end is None:
+                    self._is_direct_free = True
+                    self._work.wait()  # whoever notifies has reset the flag, or ended the link
+                if self._end is not None:
+                    return
+                messages = [] if direct.has_unsent else self._take_queued_messages()
+            if messages:
+                direct.send(messages)
+            direct.flush(STALL_SECONDS_MAX)
 
     def _next_handshake_frame(self) -> pb.PeerFrame:
         data = next(self._call, None)
@@ -276,15 +367,19 @@ class Connection:
             raise LinkRefused(Reason.REFUSED, "the peer has ended the stream during the handshake")
         return parse_frame(data)
 
-    def _take_queued_messages(self) -> list[bytes]:
-        """Return the queued messages for one frame, at least one; an empty list once the link has ended."""
-        taken, size = [], 0
+    def _wait_for_messages_on_grpc(self) -> list[bytes]:
+        """Return at least one queued message; an empty list once the link has ended, or can move."""
         with self._work:
-            while not self._queue and self._end is None:
+            while not self._queue and self._end is None and self._direct is None:
                 self._work.wait()  # ends when `run` ends the link
-            while self._queue and size < FRAME_PAYLOAD_BYTES_MAX:
-                message = self._queue.popleft()
-                size += len(message)
-                taken.append(message)
-            self._queued_bytes -= size
+            return self._take_queued_messages() if self._direct is None else []
+
+    def _take_queued_messages(self) -> list[bytes]:
+        """Return the queued messages for one frame. The caller holds the lock."""
+        taken, size = [], 0
+        while self._queue and size < FRAME_PAYLOAD_BYTES_MAX:
+            message = self._queue.popleft()
+            size += len(message)
+            taken.append(message)
+        self._queued_bytes -= size
         return taken

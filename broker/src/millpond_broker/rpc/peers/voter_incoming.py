@@ -12,9 +12,11 @@ import grpc
 
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
+from millpond_broker.rpc.peers.direct_port import DirectPort
 from millpond_broker.rpc.peers.frames import FrameJoiner, parse_frame
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.server import LINKS_MAX, PeerServer, abort, serve_handshake
+from millpond_broker.rpc.peers.voter_direct import MOVED, DirectReceiver
 from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
@@ -25,7 +27,9 @@ class _IncomingLink:
 
     def __init__(self, proven: AuthenticatedPeer, cancel: Callable[[], object], turn: threading.Lock) -> None:
         self.peer: Final = proven.peer.broker_id
+        self.proven: Final = proven
         self.joiner: Final = FrameJoiner(proven.key)
+        self.direct: Final = DirectReceiver(proven)
         self.cancel: Final = cancel
         self.turn: Final = turn
         """Held while `on_message` is called. All links of a peer share it, so that no message of a replaced
@@ -33,18 +37,32 @@ class _IncomingLink:
         self.over = False
         """Whether the link was replaced or closed, so that its messages are ignored."""
 
+    def messages(self, requests: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield the messages on gRPC, and then those on the direct connection. Raises LinkRefused."""
+        for data in requests:
+            if data == MOVED:
+                yield from self.direct.messages()
+                return
+            yield from self.joiner.join(parse_frame(data))
+
 
 class IncomingLinks:
     """Handles PeerService.Metadata. `served` is called for each peer that has connected."""
 
     def __init__(
-        self, events: PeerEvents, secret: bytes, port: PeerServer, served: Callable[[int], None]
+        self,
+        events: PeerEvents,
+        secret: bytes,
+        port: PeerServer,
+        served: Callable[[int], None],
+        direct: DirectPort | None,
     ) -> None:
         self._events = events
         self._secret = secret
         self._log = port.log
         self._handshakes = port.handshakes
         self._served = served
+        self._direct = direct
         self._lock = threading.Lock()
         self._links: list[_IncomingLink] = []
         """All links, including replaced ones until their streams have ended; at most LINKS_MAX."""
@@ -73,7 +91,8 @@ class IncomingLinks:
             if (refusal := self._events.admit(proven.peer)) is not None:
                 raise LinkRefused(Reason.NOT_ADMITTED, refusal)
             link = self._register_link(proven, context.cancel)
-            yield server.accept().SerializeToString()
+            direct_port = self._offer_direct_port(link, context) if server.wants_direct else 0
+            yield server.accept(direct_port).SerializeToString()
             self._log.tell(logging.INFO, "peer_came_in", peer, at=context.peer())
             self._served(peer)
             self._receive(link, requests)
@@ -111,16 +130,25 @@ class IncomingLinks:
             link.cancel()
         return new
 
+    def _offer_direct_port(self, link: _IncomingLink, context: grpc.ServicerContext) -> int:
+        """Return the port to which the link may move, or 0."""
+        if self._direct is None or not context.add_callback(link.direct.interrupt):
+            return 0
+        self._direct.offer_to_link(link.proven, link.direct.take)
+        return self._direct.port
+
     def _forget(self, link: _IncomingLink) -> None:
+        if self._direct is not None:
+            self._direct.withdraw_from_link(link.proven)
+        link.direct.close()
         with self._lock:
             self._links.remove(link)
 
     def _receive(self, link: _IncomingLink, requests: Iterator[bytes]) -> None:
-        for data in requests:
-            for message in link.joiner.join(parse_frame(data)):
-                with link.turn:
-                    if link.over:
-                        raise LinkRefused(Reason.REPLACED, "replaced by a newer link")
-                    room = self._events.on_message(link.peer, message)
-                if not room:
-                    raise LinkRefused(Reason.NO_ROOM, "the voter has no room for more messages")
+        for message in link.messages(requests):
+            with link.turn:
+                if link.over:
+                    raise LinkRefused(Reason.REPLACED, "replaced by a newer link")
+                room = self._events.on_message(link.peer, message)
+            if not room:
+                raise LinkRefused(Reason.NO_ROOM, "the voter has no room for more messages")

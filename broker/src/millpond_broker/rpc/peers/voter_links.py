@@ -2,7 +2,8 @@
 
 `handshake` and `frames` define the protocol. `voter_outgoing` maintains the link to one peer with one
 `voter_connection` after another. `voter_incoming` serves the links of other voters on the `server`, which
-limits handshakes by `handshake_limit`. The streams between brokers share the server (`port`).
+limits handshakes by `handshake_limit`. The streams between brokers share the server (`port`). Where
+it is possible, the messages of a link move to a direct connection (`voter_direct`).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final
 
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.peers.voter_port import PeerEvents
+from millpond_broker.rpc.peers.direct_port import DirectPort
 from millpond_broker.rpc.peers.frames import MESSAGE_BYTES_MAX
 from millpond_broker.rpc.peers.secret import SECRET_BYTES_MIN
 from millpond_broker.rpc.peers.server import PeerPortOptions, PeerServer
@@ -30,20 +32,29 @@ class GrpcPeerLinks:
     """The gRPC links between this voter and the others, in both directions. Implements `PeerLinks`."""
 
     def __init__(
-        self, events: PeerEvents, secret: bytes, options: PeerPortOptions, port: PeerServer | None = None
+        self,
+        events: PeerEvents,
+        secret: bytes,
+        options: PeerPortOptions,
+        port: PeerServer | None = None,
+        direct: DirectPort | None = None,
     ) -> None:
-        """`port` is a server that the caller starts and stops; None creates one for these links alone."""
+        """`port` is a server that the caller starts and stops; None creates one for these links alone.
+        Without a `direct` port, all links stay on gRPC.
+        """
         assert len(secret) >= SECRET_BYTES_MIN, "read_secret refuses shorter ones"
         self._is_alone = port is None
         self._port = port or PeerServer(options)
-        self._shared = Shared(events, secret, self._port.log, self._port.discovery)
+        may_move = direct is not None and options.is_direct
+        encryption = options.encryption if may_move else None
+        self._shared = Shared(events, secret, self._port.log, self._port.discovery, encryption)
         self._lock = threading.Lock()
         """Guards the following fields. It is never held while the voter is called."""
         self._links: dict[int, OutgoingLink] = {}
         self._given_up: dict[int, OutgoingLink] = {}
         """The last link of each peer that has none now. It may not have ended yet."""
         self._closed = False
-        self._incoming = IncomingLinks(events, secret, self._port, self._hurry)
+        self._incoming = IncomingLinks(events, secret, self._port, self._hurry, direct)
         self._port.serve(METADATA, self._incoming.serve)
 
     def start(self) -> int:

@@ -14,6 +14,7 @@ from typing import Final
 
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
+from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.discovery import Discovery
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.rpc.peers.log import PeerLog
@@ -42,6 +43,8 @@ class Shared:
     secret: bytes
     log: PeerLog
     discovery: Discovery
+    direct_encryption: Encryption | None
+    """For direct connections; None if links stay on gRPC."""
 
 
 class OutgoingLink:
@@ -138,7 +141,12 @@ class OutgoingLink:
                 if (wait := self._not_before - time.monotonic()) <= 0:
                     shared = self._shared
                     self._connection = Connection(
-                        self._peer, self._address, shared.events, shared.secret, shared.discovery
+                        self._peer,
+                        self._address,
+                        shared.events,
+                        shared.secret,
+                        shared.discovery,
+                        direct_encryption=shared.direct_encryption,
                     )
                     return self._connection
                 self._changed.wait(wait)
