@@ -26,6 +26,7 @@ from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
+from millpond_broker.peers.port import Purpose
 from millpond_broker.peers.requests import ControlClient, Unanswered
 from millpond_broker.system import Clock
 from millpond_broker.ticks import event_or_tick, seconds_to_tick
@@ -169,7 +170,9 @@ class Heartbeats:
         self.readiness: Final = Readiness(host.clock, is_alone=host.streams is None)
         self._beat_here = beat_here
         self._client = (
-            ControlClient(host.streams, host.metadata.controller_elsewhere) if host.streams else None
+            ControlClient(host.streams, host.metadata.controller_elsewhere, Purpose.HEARTBEATS)
+            if host.streams
+            else None
         )
         self._under_way = 0
         self._behind = MetadataLag()

@@ -40,15 +40,18 @@ _log: Final = logging.getLogger(__name__)
 TICKET_BYTES: Final = 32
 CONNECT_SECONDS_MAX: Final = 0.5
 """How long an opener tries to connect before it falls back to gRPC."""
+URGENT_SECONDS_MAX: Final = 0.1
+"""The same for heartbeats, whose lease runs out while they look for a new controller."""
 PAUSE_SECONDS: Final = 300.0
 """How long a broker whose port was unreachable is not tried again."""
 SILENT_MS_MAX: Final = 10_000
 """How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
 because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
 """
-SERVED_PER_PEER_MAX: Final = 8
-"""The most direct connections served for one peer: one for replication, four for questions, and some that
-have ended unnoticed. The newest is accepted, and the oldest is ended."""
+SERVED_PER_PEER_MAX: Final = 10
+"""The most direct connections served for one peer: one each for replication and heartbeats, four for
+questions, and some that have ended unnoticed.
+The newest is accepted, and the oldest is ended."""
 
 
 class Offer(NamedTuple):
@@ -79,6 +82,8 @@ class DirectPort:
         self._opened: dict[DirectStream, None] = {}
         self._paused: dict[str, float] = {}
         """When a broker that was unreachable may be tried again, by its address."""
+        self._paused_if_urgent: dict[str, float] = {}
+        """Likewise after an urgent attempt. That may only have been too short, so others still try."""
 
     def listen(self, address: str) -> None:
         """Listen on host:port; port 0 picks a free one. Raises InvalidConfig."""
@@ -139,11 +144,19 @@ class DirectPort:
     # --- outgoing connections -------------------------------------------------------------------------
 
     async def connect(
-        self, route: Route, peer: Peer, kind: StreamKind, proven: AuthenticatedPeer, seconds: float
+        self,
+        route: Route,
+        peer: Peer,
+        kind: StreamKind,
+        proven: AuthenticatedPeer,
+        seconds: float,
+        *,
+        is_urgent: bool,
     ) -> DirectStream | None:
         """Open a direct connection that a broker has offered over gRPC. Return None if it is unreachable."""
         loop, address = asyncio.get_running_loop(), route.address
-        if self._paused.get(address, 0.0) > loop.time():
+        paused = self._paused_if_urgent if is_urgent else self._paused
+        if max(self._paused.get(address, 0.0), paused.get(address, 0.0)) > loop.time():
             return None
         host = address.rpartition(":")[0].strip("[]")
         connection = stream = None
@@ -161,7 +174,7 @@ class DirectPort:
             stream = DirectStream(peer, kind, keys, connection, self._opened.pop)
             self._opened[stream] = None
         except (OSError, TimeoutError) as error:
-            self._paused[address] = loop.time() + PAUSE_SECONDS
+            paused[address] = loop.time() + PAUSE_SECONDS
             reason = str(error) or "no answer in time"
             event(_log, logging.INFO, "no_direct_connection", peer=peer.broker_id, at=address, error=reason)
         finally:

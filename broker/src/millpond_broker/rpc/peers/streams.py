@@ -31,18 +31,18 @@ from millpond_broker.peers.port import (
 )
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.dial import Dial, peer_of
-from millpond_broker.rpc.peers.direct_port import CONNECT_SECONDS_MAX, DirectPort, Offer
+from millpond_broker.rpc.peers.direct_port import CONNECT_SECONDS_MAX, URGENT_SECONDS_MAX, DirectPort, Offer
 from millpond_broker.rpc.peers.discovery import Route
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.server import PeerServer, abort, serve_handshake
-from millpond_broker.rpc.peers.stream import STREAM_KINDS, GrpcPeerStream, Keys, StreamKind
+from millpond_broker.rpc.peers.stream import STREAM_KINDS, GrpcPeerStream, Keys
 
 _log: Final = logging.getLogger(__name__)
 
 SERVED_PER_PEER_MAX: Final = 10
 """The number of streams that are served for one broker: for heartbeats, requests, replication, metadata and
 probes, and as many that have ended unnoticed. The newest is accepted, and the oldest is ended."""
-DIRECT_PURPOSES: Final = (Purpose.QUESTIONS, Purpose.REPLICATION)
+DIRECT_PURPOSES: Final = (Purpose.HEARTBEATS, Purpose.QUESTIONS, Purpose.REPLICATION)
 FIND_SHARE: Final = 0.75
 """How much of an attempt's time may go to finding the peer, so that the caller learns why it failed."""
 CLOSE_SECONDS_MAX: Final = 3.0
@@ -169,7 +169,7 @@ class GrpcPeerStreams:
             raise PeerUnreachable(f"{result.reason}: {result.detail}")
         if not offered:
             return result
-        return await self._upgrade_to_direct(result, kind, dial.route, offered[0], give_up_at)
+        return await self._upgrade_to_direct(result, purpose, dial.route, offered[0], give_up_at)
 
     def allowance(self, broker_id: int) -> float:
         """Return the seconds to add to timeouts for the network latency to this broker."""
@@ -178,7 +178,7 @@ class GrpcPeerStreams:
     async def _upgrade_to_direct(
         self,
         stream: GrpcPeerStream,
-        kind: StreamKind,
+        purpose: Purpose,
         route: Route,
         proven: AuthenticatedPeer,
         give_up_at: float,
@@ -187,8 +187,14 @@ class GrpcPeerStreams:
         moved: PeerStream | None = None
         try:
             left = give_up_at - asyncio.get_running_loop().time()
-            seconds = min(left, CONNECT_SECONDS_MAX + self.allowance(stream.peer.broker_id))
-            moved = await self._direct.connect(route, stream.peer, kind, proven, seconds) or stream
+            is_urgent = purpose is Purpose.HEARTBEATS
+            seconds = URGENT_SECONDS_MAX if is_urgent else CONNECT_SECONDS_MAX
+            seconds = min(left, seconds + self.allowance(stream.peer.broker_id))
+            kind = STREAM_KINDS[purpose.served_as]
+            moved = (
+                await self._direct.connect(route, stream.peer, kind, proven, seconds, is_urgent=is_urgent)
+                or stream
+            )
         finally:
             if moved is not stream:
                 stream.close()
