@@ -67,6 +67,9 @@ class VoterProcess:
         self._guarded(self.voter.tick)
 
     def receive(self, peer: int, message: bytes) -> None:
+        if self.voter.receive_repeat(peer, message):
+            self.host.world.count("heartbeat repeated")
+            return
         before = self.voter.image
         self._guarded(lambda: self.voter.receive(peer, message))
         if self.voter.image is not before:  # entries are applied in ticks only

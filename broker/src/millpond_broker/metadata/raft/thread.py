@@ -2,6 +2,9 @@
 
 Other threads add calls to an inbox. In each iteration, the thread takes them, runs a tick, and reports: first
 to the network, because other voters are waiting, and then to the event loop.
+
+While the thread waits, the thread of a link passes repeated heartbeats to the voter itself. Waking another
+thread for each would double the cost of an idle group. A voter that is busy or hangs answers none.
 """
 
 from __future__ import annotations
@@ -75,6 +78,8 @@ class _Inbox:
     calls: deque[Callable[[], object]] = field(default_factory=deque)
     by_peer: dict[int, _PeerBacklog] = field(default_factory=dict)
     stopping: bool = False
+    is_awaited: bool = False
+    """Whether the voter's thread waits. Whoever holds the lock then has the voter to itself."""
 
 
 class VoterThread:
@@ -173,6 +178,9 @@ class VoterThread:
     def on_message(self, broker_id: int, message: bytes) -> bool:
         inbox = self._inbox
         with inbox.ready:
+            if inbox.is_awaited and not inbox.calls and self._voter.receive_repeat(broker_id, message):
+                self._send_messages()
+                return True
             waiting = inbox.by_peer.setdefault(broker_id, _PeerBacklog())
             if waiting.messages >= INBOX_MESSAGES_MAX or waiting.size_bytes > INBOX_BYTES_MAX:
                 return False
@@ -203,7 +211,9 @@ class VoterThread:
         idle_seconds = self._voter.idle_seconds
         with inbox.ready:
             if not inbox.calls and not inbox.stopping:
+                inbox.is_awaited = True
                 inbox.ready.wait(idle_seconds)
+                inbox.is_awaited = False
             calls = [inbox.calls.popleft() for _ in range(min(len(inbox.calls), MESSAGES_PER_TURN))]
             stopping = inbox.stopping
         for call in calls:
@@ -235,11 +245,15 @@ class VoterThread:
                 if self._linked.get(peer) != address:
                     links.connect(peer, address)
             self._linked = wanted
+        self._send_messages()
+
+    def _send_messages(self) -> None:
+        assert self._links is not None, "`start` has set the links"
         by_peer: dict[int, list[bytes]] = {}
         for peer, message in self._voter.take_outgoing():
             by_peer.setdefault(peer, []).append(message)
         for peer, messages in by_peer.items():
-            links.send(peer, messages)
+            self._links.send(peer, messages)
 
     def _report_progress(self) -> None:
         voter = self._voter

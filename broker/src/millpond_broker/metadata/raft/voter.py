@@ -1,9 +1,9 @@
 """One voter of the metadata: it processes messages and time-outs, and returns messages and outcomes.
 
-It has no thread, clock, socket or randomness of its own. All methods are called on one thread, in a cycle:
+It has no thread, clock, socket or randomness of its own. Its methods are called one at a time, in a cycle:
 first the inputs (`receive`, `propose`, `peer_connected` and others), then `tick`, then `take_outgoing`. In a
 tick the library decides, committed entries are applied, and one sync makes everything durable that the
-outgoing messages rely on.
+outgoing messages rely on. Between two cycles, `receive_repeat` takes the heartbeats of an idle group.
 """
 
 from __future__ import annotations
@@ -57,9 +57,6 @@ _log: Final = logging.getLogger(__name__)
 IDLE_SECONDS_MIN: Final = 0.001
 """The shortest pause between two ticks. The library acts only after a time has passed, not when it is
 reached."""
-IDLE_SECONDS_MAX: Final = 0.25
-"""The longest pause between two ticks. It exceeds that between heartbeats, so that only these wake a
-follower."""
 FULL_DISK_LOG_SECONDS: Final = 60.0
 """How often a full disk is logged, since the log may be on the same disk."""
 POSTPONE_TIMEOUTS: Final = 10
@@ -86,6 +83,16 @@ class VoterOptions:
 
     timing: Timing = field(default_factory=Timing)
     compaction: CompactionOptions = field(default_factory=CompactionOptions)
+
+
+@dataclass(frozen=True, slots=True)
+class _Received:
+    """A heartbeat or an answer to one, as it arrived and decoded."""
+
+    data: bytes
+    message: AppendEntries | Appended
+    answer: bytes = b""
+    """For a heartbeat, the encoded answer of a follower whose log is the same as the leader's."""
 
 
 class Voter:
@@ -130,6 +137,8 @@ class Voter:
         """The last index of the latest installed snapshot. Entries up to it were not applied individually."""
         self._held_messages = HeldMessages()
         self._outgoing: list[tuple[int, bytes]] = []
+        self._last_received: dict[int, _Received] = {}  # by voter, if it may come again unchanged
+        self._is_tick_due = True  # a message was received since the last tick
         self._log_full_disk_at = 0.0
         self._connected: set[int] = set()
         self._told_address = ""  # the own address that was sent to the connected voters
@@ -212,9 +221,11 @@ class Voter:
 
     @property
     def idle_seconds(self) -> float:
-        """How long until the next tick is due, without further input."""
+        """How long until the next tick is due, without further input. A repeated heartbeat sets another time
+        for the election, which is never earlier than this.
+        """
         due_at = self._library.heartbeat_at() if self._library.is_leader else self._elections.due_at
-        return min(IDLE_SECONDS_MAX, max(IDLE_SECONDS_MIN, due_at - self._now()))
+        return min(self._options.timing.election_min, max(IDLE_SECONDS_MIN, due_at - self._now()))
 
     def identity(self) -> PeerIdentity:
         """Return the broker, directory and cluster ids that this voter presents to its peers."""
@@ -264,11 +275,38 @@ class Voter:
         VoterFailed.
         """
         message = codec.decode(data)
+        self._is_tick_due = True
+        self._remember(peer, data, message)
         with self._fail_on_error():
             try:
                 self._handle_message(peer, message)
             except StorageFull as error:
                 self._handle_full_disk(error)
+
+    def receive_repeat(self, peer: int, data: bytes) -> bool:
+        """Process a message that repeats the peer's last one, and only shows that the peer runs. It needs no
+        tick and no disk, and its answer can be taken at once. For any other message, return False without
+        having changed anything.
+        """
+        last = self._last_received.get(peer)
+        is_between_cycles = not (self._is_tick_due or self._held_messages or self._failure)
+        if last is None or last.data != data or not is_between_cycles:
+            return False
+        library, message = self._library, last.message
+        if message.term != library.term:
+            return False
+        if isinstance(message, Appended):
+            if not library.is_leader or library.match_index(peer) != message.next_index - 1:
+                return False
+            self._handle_appended(peer, message)
+            return True
+        if self.leader != peer or not self._has_applied_all_of(message):
+            return False
+        self._elections.on_leader_message(self._now())
+        self._elections.on_leader_commit(message.commit_index)
+        library.deliver_heartbeat(peer, message.term, message.commit_index)
+        self._outgoing.append((peer, last.answer))  # the tick after the first answer has synced the log
+        return True
 
     def compact_soon(self) -> None:
         """Take a snapshot in the next tick, even if other voters lag."""
@@ -302,6 +340,7 @@ class Voter:
             for peer, index in self._held_messages.take_held_back().items():
                 self._library.send_again_from(peer, index)
             self._flush()
+            self._is_tick_due = False
         self._proposals.report_outcomes()
 
     def take_outgoing(self) -> list[tuple[int, bytes]]:
@@ -326,6 +365,24 @@ class Voter:
         self._store.journal.abandon()
 
     # --- messages -----------------------------------------------------------------------------------------
+
+    def _remember(self, peer: int, data: bytes, message: Message) -> None:
+        """Keep a message for `receive_repeat`, if it is of a kind that an idle group repeats."""
+        self._last_received.pop(peer, None)
+        if peer not in self._voters:
+            return
+        if isinstance(message, AppendEntries) and not message.entries:
+            answer = Appended(message.term, message.previous_index + 1, success=True)
+            self._last_received[peer] = _Received(data, message, codec.encode(answer))
+        elif isinstance(message, Appended) and message.success:
+            self._last_received[peer] = _Received(data, message)
+
+    def _has_applied_all_of(self, heartbeat: AppendEntries) -> bool:
+        """Whether this log ends where the leader's does, and is committed and applied to that end."""
+        journal = self._store.journal
+        if (heartbeat.previous_index, heartbeat.previous_term) != (journal.last_index, journal.last_term):
+            return False
+        return heartbeat.commit_index == self._library.applied_index == journal.last_index
 
     def _handle_message(self, peer: int, message: Message) -> None:
         library = self._library
