@@ -170,7 +170,7 @@ class Heartbeats:
         self.readiness: Final = Readiness(host.clock, is_alone=host.streams is None)
         self._beat_here = beat_here
         self._client = (
-            ControlClient(host.streams, host.metadata.controller_elsewhere, Purpose.HEARTBEATS)
+            ControlClient(host.streams, host.metadata.controller_elsewhere, Purpose.CONTROLLER)
             if host.streams
             else None
         )

@@ -26,7 +26,7 @@ from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, MetadataLog
 from millpond_broker.metadata.room import MetadataRoom
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Propose, Proposed
-from millpond_broker.peers.port import PeerStreams
+from millpond_broker.peers.port import PeerStreams, Purpose
 from millpond_broker.peers.requests import ControlClient, Target, Unanswered
 
 _log: Final = logging.getLogger(__name__)
@@ -72,7 +72,9 @@ class Metadata:
         self.streams: Final = streams
         self._broker_id = broker_id
         self._proposer = incarnation
-        self._client = None if streams is None else ControlClient(streams, self.controller_elsewhere)
+        self._client = (
+            None if streams is None else ControlClient(streams, self.controller_elsewhere, Purpose.CONTROLLER)
+        )
         # The sequences of the proposals in progress. The state machine remembers PROPOSALS_IN_FLIGHT_MAX
         # results, so none may be further than that behind the latest.
         self._in_flight: dict[int, None] = {}

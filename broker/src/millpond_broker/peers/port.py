@@ -23,9 +23,9 @@ class Purpose(enum.Enum):
     """What a stream is used for. Each stream has its own connection, so that they do not delay each other."""
 
     CONTROL = "control"
-    """Requests and replies: proposals, probes, and the bootstrap of a cluster."""
-    HEARTBEATS = "heartbeats"
-    """Like QUESTIONS, but opening it hardly waits for a direct connection."""
+    """Requests and replies that are rare, such as probes and the bootstrap of a cluster."""
+    CONTROLLER = "controller"
+    """Like QUESTIONS, for heartbeats and proposals. Opening it hardly waits for a direct connection."""
     QUESTIONS = "questions"
     """Like CONTROL, for frequent requests between brokers. Older brokers treat it as CONTROL."""
     REPLICATION = "replication"
@@ -36,7 +36,7 @@ class Purpose(enum.Enum):
     @property
     def served_as(self) -> Purpose:
         """The purpose whose handler serves such a stream."""
-        return Purpose.CONTROL if self in (Purpose.HEARTBEATS, Purpose.QUESTIONS) else self
+        return Purpose.CONTROL if self in (Purpose.CONTROLLER, Purpose.QUESTIONS) else self
 
 
 @dataclass(frozen=True, slots=True)

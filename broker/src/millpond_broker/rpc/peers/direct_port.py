@@ -41,17 +41,16 @@ TICKET_BYTES: Final = 32
 CONNECT_SECONDS_MAX: Final = 0.5
 """How long an opener tries to connect before it falls back to gRPC."""
 URGENT_SECONDS_MAX: Final = 0.1
-"""The same for heartbeats, whose lease runs out while they look for a new controller."""
+"""The same for streams to the controller: leases run out while brokers look for a new one."""
 PAUSE_SECONDS: Final = 300.0
 """How long a broker whose port was unreachable is not tried again."""
 SILENT_MS_MAX: Final = 10_000
 """How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
 because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
 """
-SERVED_PER_PEER_MAX: Final = 10
-"""The most direct connections served for one peer: one each for replication and heartbeats, four for
-questions, and some that have ended unnoticed.
-The newest is accepted, and the oldest is ended."""
+SERVED_PER_PEER_MAX: Final = 12
+"""The most direct connections served for one peer: one for replication, two as the controller, four for
+questions, and some that have ended unnoticed. The newest is accepted, and the oldest is ended."""
 
 
 class Offer(NamedTuple):

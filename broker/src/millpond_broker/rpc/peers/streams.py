@@ -42,7 +42,7 @@ _log: Final = logging.getLogger(__name__)
 SERVED_PER_PEER_MAX: Final = 10
 """The number of streams that are served for one broker: for heartbeats, requests, replication, metadata and
 probes, and as many that have ended unnoticed. The newest is accepted, and the oldest is ended."""
-DIRECT_PURPOSES: Final = (Purpose.HEARTBEATS, Purpose.QUESTIONS, Purpose.REPLICATION)
+DIRECT_PURPOSES: Final = (Purpose.CONTROLLER, Purpose.QUESTIONS, Purpose.REPLICATION)
 FIND_SHARE: Final = 0.75
 """How much of an attempt's time may go to finding the peer, so that the caller learns why it failed."""
 CLOSE_SECONDS_MAX: Final = 3.0
@@ -187,7 +187,7 @@ class GrpcPeerStreams:
         moved: PeerStream | None = None
         try:
             left = give_up_at - asyncio.get_running_loop().time()
-            is_urgent = purpose is Purpose.HEARTBEATS
+            is_urgent = purpose is Purpose.CONTROLLER
             seconds = URGENT_SECONDS_MAX if is_urgent else CONNECT_SECONDS_MAX
             seconds = min(left, seconds + self.allowance(stream.peer.broker_id))
             kind = STREAM_KINDS[purpose.served_as]
