@@ -20,7 +20,7 @@ import logging
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond.wire.frame_buffer import LENGTH_BYTES
@@ -62,6 +62,16 @@ class Offer(NamedTuple):
     moved: Callable[[DirectStream], None]
 
 
+class LinkOffer(Protocol):
+    """The receiving end of a link between voters, which may move to a direct connection."""
+
+    def take(self, connection: socket.socket) -> bool:
+        """Return whether this has answered the connection, and owns it. Raises OSError."""
+
+    def interrupt(self) -> None:
+        """End the link if it has moved, and take no connection afterwards."""
+
+
 class DirectPort:
     """Accepts direct connections from `listen` to `close`, and opens them to other brokers. Runs on the event
     loop.
@@ -74,8 +84,8 @@ class DirectPort:
         self._tickets = TicketPort(self._prepare, self._admit)
         self._offers: dict[bytes, Offer] = {}
         """By ticket; at most one for each gRPC stream. Also written from gRPC's threads."""
-        self._link_offers: dict[bytes, Callable[[socket.socket], bool]] = {}
-        """Likewise for the links of voters."""
+        self._link_offers: dict[bytes, LinkOffer] = {}
+        """Likewise for the links of voters, for as long as they last."""
         self._served: dict[DirectStream, None] = {}
         """The direct streams that are being served, oldest first."""
         self._opened: dict[DirectStream, None] = {}
@@ -92,6 +102,8 @@ class DirectPort:
         """Stop listening, and end all connections."""
         self.port = 0
         await self._tickets.close()
+        for link in list(self._link_offers.values()):
+            link.interrupt()
         for stream in (*self._served, *self._opened):
             stream.end(LinkRefused(Reason.CLOSED, "this broker is stopping"))
 
@@ -107,11 +119,9 @@ class DirectPort:
             if offer.stream is stream:
                 self._offers.pop(ticket, None)
 
-    def offer_to_link(self, proven: AuthenticatedPeer, take: Callable[[socket.socket], bool]) -> None:
-        """Allow the opener of a link between voters to connect. `take` returns whether it has answered the
-        connection and owns it, or raises OSError. Can be called on any thread.
-        """
-        self._link_offers[opener_token(proven)] = take
+    def offer_to_link(self, proven: AuthenticatedPeer, offer: LinkOffer) -> None:
+        """Allow the opener of a link between voters to connect. Can be called on any thread."""
+        self._link_offers[opener_token(proven)] = offer
 
     def withdraw_from_link(self, proven: AuthenticatedPeer) -> None:
         """Withdraw the offer of a link that has ended. Can be called on any thread."""
@@ -123,8 +133,8 @@ class DirectPort:
 
     def _admit(self, ticket: bytes, connection: FrameSocket) -> bool:
         """Move the stream with this ticket to the connection. Raises OSError."""
-        if (take := self._link_offers.pop(ticket, None)) is not None:
-            return take(connection.connection)  # it is paused, so the event loop does not watch it
+        if (link := self._link_offers.get(ticket)) is not None:
+            return link.take(connection.connection)  # it is paused, so the event loop does not watch it
         offer = self._offers.pop(ticket, None)
         if offer is None or offer.stream.end_reason is not None:
             return False

@@ -4,8 +4,8 @@ Frames are made on the thread on which gRPC iterates over a call's requests. It 
 queued at once, so a burst of messages needs one frame, and it waits while gRPC cannot send. If a peer does
 not read, only this queue fills up, and it is bounded.
 
-After the link has moved to a direct connection (`voter_direct`), `put` writes small messages itself, and that
-thread only writes what would make it wait.
+After the link has moved to a direct connection (`voter_direct`), `put` writes small messages itself. Another
+thread writes what would make it wait.
 """
 
 from __future__ import annotations
@@ -117,13 +117,17 @@ class Connection:
         """Since when gRPC has had a frame that was not sent yet."""
         self._direct: DirectSender | None = None
         """The direct connection, once it is open."""
+        self._has_moved = False
+        """Whether the last frame was given to gRPC."""
+        self._has_left_grpc = False
+        """Whether the peer has read that frame, so that the link outlives the call."""
         self._is_direct_free = False
         """Whether the link has moved and its sending thread waits for work, so that `put` may write."""
         self._call: Any = None
         self._done = threading.Event()
         """Set when gRPC has ended the call."""
         self._threads: set[threading.Thread] = set()
-        """The threads of gRPC for this call, which are joined at the end."""
+        """The threads of gRPC for this call, and of the direct connection. They are joined at the end."""
         self._began_at = time.monotonic()
         self._is_hurried = False
         self._is_answered = False
@@ -149,7 +153,8 @@ class Connection:
             if self._wait_until_authenticated():
                 try:
                     connected()
-                    self._wait_until_ended()
+                    self._wait_until_ended_or_moved()
+                    self._watch_direct_connection(channel)
                 finally:
                     self.end(LinkRefused(Reason.FAILED, "the voter could not be notified"))
                     call.cancel()  # nothing may be sent after `disconnected`
@@ -186,14 +191,29 @@ class Connection:
                 self._changed.wait(wait)
             return self._end is None
 
-    def _wait_until_ended(self) -> None:
+    def _wait_until_ended_or_moved(self) -> None:
         with self._changed:
-            while self._end is None:
+            while self._end is None and not self._has_moved:
                 if self._handed_at is not None and time.monotonic() - self._handed_at > STALL_SECONDS_MAX:
                     self._end_locked(
                         LinkRefused(Reason.STALLED, f"it has not read for {STALL_SECONDS_MAX} s")
                     )
                 self._changed.wait(STALL_SECONDS_MAX / 4)
+
+    def _watch_direct_connection(self, channel: grpc.Channel) -> None:
+        """Close gRPC once the peer has read all of it, and wait until the link ends."""
+        if self._end is not None:
+            return
+        assert self._direct is not None, "the link has moved"
+        try:
+            self._direct.wait_for_sign()
+            self._has_left_grpc = True
+            self._call.cancel()
+            channel.close()
+            while self._end is None:
+                self._direct.wait_for_sign()
+        except LinkRefused as refused:
+            self.end(refused)
 
     # --- on any thread -----------------------------------------------------------------------------------
 
@@ -252,9 +272,10 @@ class Connection:
         self._is_direct_free = False
         self._work.notify()
 
-    # --- on a thread of its own, since a name server or a firewall may take long ---------------------------
+    # --- on the thread of the direct connection ----------------------------------------------------------
 
-    def _connect_directly(self, route: Route, proven: AuthenticatedPeer, encryption: Encryption) -> None:
+    def _run_direct(self, route: Route, proven: AuthenticatedPeer, encryption: Encryption) -> None:
+        """Connect, which a name server or a firewall may delay, and then write until the link ends."""
         try:
             direct = DirectSender(route, proven, encryption)
         except OSError as error:
@@ -268,12 +289,34 @@ class Connection:
                     error=str(error),
                 )
             return
-        with self._changed:
-            if self._end is None:
-                self._direct = direct
-                self._work.notify()
-            else:
+        with self._work:
+            if self._end is not None:
                 direct.close()
+                return
+            self._threads.add(threading.current_thread())
+            self._direct = direct
+            self._work.notify()
+            self._work.wait_for(lambda: self._has_moved or self._end is not None)
+        try:
+            self._send_directly(direct)
+        except LinkRefused as refused:
+            self.end(refused)
+        finally:
+            self.end(LinkRefused(Reason.FAILED, "its sending thread has failed"))
+
+    def _send_directly(self, direct: DirectSender) -> None:
+        """Write what `put` has left, until the link ends. Raises LinkRefused."""
+        while True:
+            with self._work:
+                while not self._queue and not direct.has_unsent and self._end is None:
+                    self._is_direct_free = True
+                    self._work.wait()  # whoever notifies has reset the flag, or ended the link
+                if self._end is not None:
+                    return
+                messages = [] if direct.has_unsent else self._take_queued_messages()
+            if messages:
+                direct.send(messages)
+            direct.flush(STALL_SECONDS_MAX)
 
     # --- on gRPC's threads -------------------------------------------------------------------------------
 
@@ -281,7 +324,9 @@ class Connection:
         self._threads.add(threading.current_thread())
         code, details = call.code(), call.details() or ""
         told = f"{code.name}: {details[:DETAILS_CHARACTERS_MAX]}"
-        if code is grpc.StatusCode.UNAVAILABLE:
+        if self._has_left_grpc:
+            pass  # the link goes on
+        elif code is grpc.StatusCode.UNAVAILABLE:
             self.end(unreached(details))
         elif code is grpc.StatusCode.CANCELLED and self._proven:
             # Normal: the peer is stopping, or a newer link has replaced this one.
@@ -329,7 +374,7 @@ class Connection:
             self._changed.notify_all()
         if proven.direct_port and self._direct_encryption is not None:
             threading.Thread(
-                target=self._connect_directly,
+                target=self._run_direct,
                 args=(route, proven, self._direct_encryption),
                 name=f"millpond-peer-{self._peer}-direct",
                 daemon=True,
@@ -342,24 +387,11 @@ class Connection:
                     return
             self._handed_at = None
         if self._direct is not None and self._end is None:
-            self._handed_at = time.monotonic()
+            with self._changed:
+                self._has_moved = True
+                self._changed.notify_all()
+                self._work.notify_all()
             yield MOVED
-            self._handed_at = None
-            self._send_directly(self._direct)
-
-    def _send_directly(self, direct: DirectSender) -> None:
-        """Write what `put` has left, until the link ends. Raises LinkRefused."""
-        while True:
-            with self._work:
-                while not self._queue and not direct.has_unsent and self._end is None:
-                    self._is_direct_free = True
-                    self._work.wait()  # whoever notifies has reset the flag, or ended the link
-                if self._end is not None:
-                    return
-                messages = [] if direct.has_unsent else self._take_queued_messages()
-            if messages:
-                direct.send(messages)
-            direct.flush(STALL_SECONDS_MAX)
 
     def _next_handshake_frame(self) -> pb.PeerFrame:
         data = next(self._call, None)

@@ -4,8 +4,8 @@ A link begins on gRPC, and is used at once. Meanwhile its opener connects to the
 connections (`direct_port`). If that succeeds, it sends MOVED as its last frame on gRPC, and all further
 messages directly. The receiver reads gRPC up to that frame, so the messages keep their order.
 
-The gRPC call stays open, and its keepalives still tell whether the peer runs. The link ends with either
-connection. Only accepting the connection involves the event loop.
+From then on the receiver sends a byte each second as a sign of life, like gRPC's keepalives. The first tells
+the opener that it can close the gRPC call. Only accepting the connection involves the event loop.
 """
 
 from __future__ import annotations
@@ -32,8 +32,11 @@ MOVED: Final = b""
 """The last frame on gRPC of a link that goes on over a direct connection."""
 CONNECT_SECONDS_MAX: Final = 2.0
 """The time-out of each step of connecting. Nothing waits for it, since the link works meanwhile."""
+SIGN_SECONDS: Final = 1.0
+"""The interval of the receiver's signs of life."""
 SILENT_MS_MAX: Final = 2_500
-"""How long the other host may leave data unacknowledged: as long as gRPC's keepalives take on a link."""
+"""How long the other end may be silent: as long as gRPC's keepalives allow on a link."""
+_SIGN: Final = b"."
 
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -49,7 +52,7 @@ def _broken(error: OSError) -> LinkRefused:
 
 
 class DirectSender:
-    """The opener's end. One thread at a time may send; `interrupt` is for any thread."""
+    """The opener's end. One thread at a time may send, while another waits for signs of life."""
 
     def __init__(self, route: Route, proven: AuthenticatedPeer, encryption: Encryption) -> None:
         """Connect to the port that the peer has offered. Blocks. Raises OSError."""
@@ -58,7 +61,6 @@ class DirectSender:
             connection = socket.create_connection((host, proven.direct_port), CONNECT_SECONDS_MAX)
             opened.enter_context(connection)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            limit_silence(connection, SILENT_MS_MAX)
             if (tls := encryption.peer_context(is_server=False)) is not None:
                 connection = tls.wrap_socket(connection, server_hostname=route.certified_host)
                 opened.enter_context(connection)
@@ -73,6 +75,8 @@ class DirectSender:
         self._connection = connection
         self._frames = Direction(derive_frame_key(proven.key))
         self._unsent = memoryview(b"")
+        self._lock = threading.Lock()
+        """Held during each read and write, none of which blocks. TLS allows only one at a time."""
 
     @property
     def has_unsent(self) -> bool:
@@ -103,7 +107,8 @@ class DirectSender:
 
     def _write(self) -> int:
         try:
-            sent = self._connection.send(self._unsent)
+            with self._lock:
+                sent = self._connection.send(self._unsent)
         except _NOT_NOW:
             return 0
         except OSError as error:
@@ -111,8 +116,25 @@ class DirectSender:
         self._unsent = self._unsent[sent:] or memoryview(b"")  # an empty slice would keep the bytes alive
         return sent
 
+    def wait_for_sign(self) -> None:
+        """Block until the receiver's next sign of life. Raises LinkRefused."""
+        readable = select.poll()
+        readable.register(self._connection, select.POLLIN)
+        while readable.poll(SILENT_MS_MAX):
+            try:
+                with self._lock:
+                    signs = self._connection.recv(4096)
+            except _NOT_NOW:  # a part of a TLS record
+                continue
+            except OSError as error:
+                raise _broken(error) from None
+            if not signs:
+                raise LinkRefused(Reason.CLOSED, "closed by the peer")
+            return
+        raise LinkRefused(Reason.UNREACHABLE, f"no sign of life for {SILENT_MS_MAX} ms")
+
     def interrupt(self) -> None:
-        """Let `flush` and all further sends fail."""
+        """Let all waits and further sends fail. Can be called on any thread."""
         _interrupt(self._connection)
 
     def close(self) -> None:
@@ -126,6 +148,7 @@ class DirectReceiver:
     def __init__(self, proven: AuthenticatedPeer) -> None:
         self._frames = Direction(derive_frame_key(proven.key))
         self._receipt = server_token(proven)
+        self._sign_at = float("-inf")
         self._lock = threading.Lock()
         """Guards the following fields."""
         self._connection: socket.socket | None = None
@@ -133,33 +156,44 @@ class DirectReceiver:
 
     def take(self, connection: socket.socket) -> bool:
         """Answer the connection that has presented the ticket of this link, and own it. Return False if the
-        link is over. Raises OSError.
+        link is over, or the ticket was used. Raises OSError.
         """
         with self._lock:
-            if self._is_over:
+            if self._is_over or self._connection is not None:
                 return False
             connection.sendall(self._receipt)  # the kernel has room for the first bytes
             self._connection = connection
             return True
 
     def messages(self) -> Iterator[bytes]:
-        """Yield the messages that follow MOVED, until the opener closes the link. Raises LinkRefused."""
+        """Yield the messages that follow MOVED, until the connection ends. Raises LinkRefused."""
         with self._lock:
             connection = self._connection
         if connection is None:
             raise LinkRefused(Reason.MALFORMED, "the link has moved to a connection that does not exist")
         buffer = FrameBuffer(FRAME_BYTES_MAX)
         try:
-            connection.setblocking(True)
             limit_silence(connection, SILENT_MS_MAX)
-            while count := connection.recv_into(buffer.room()):
+            while count := self._read(connection, buffer.room()):
                 for frame in buffer.received(count):
                     for _, message in self._frames.unpack(frame):
                         yield message
-        except OSError as error:
-            raise _broken(error) from None
+        except OSError:
+            return  # as usual when a broker is killed; the opener logs why its link has ended
         except ValueError as error:
             raise LinkRefused(Reason.TOO_LARGE, str(error)) from None
+
+    def _read(self, connection: socket.socket, room: memoryview) -> int:
+        """Wait for bytes, and send the signs of life that are due meanwhile. Raises OSError."""
+        while True:
+            now = time.monotonic()
+            if now >= self._sign_at:
+                connection.settimeout(SIGN_SECONDS)
+                connection.sendall(_SIGN)
+                self._sign_at = now + SIGN_SECONDS
+            connection.settimeout(self._sign_at - now)
+            with suppress(TimeoutError):  # if it is the kernel's, the next send fails
+                return connection.recv_into(room)
 
     def interrupt(self) -> None:
         """Let `messages` end."""

@@ -30,12 +30,17 @@ class _IncomingLink:
         self.proven: Final = proven
         self.joiner: Final = FrameJoiner(proven.key)
         self.direct: Final = DirectReceiver(proven)
-        self.cancel: Final = cancel
+        self._cancel_call = cancel
         self.turn: Final = turn
         """Held while `on_message` is called. All links of a peer share it, so that no message of a replaced
         link follows one of the newer link. No method of the port acquires it."""
         self.over = False
         """Whether the link was replaced or closed, so that its messages are ignored."""
+
+    def cancel(self) -> None:
+        """End the link, on whichever connection it is."""
+        self._cancel_call()
+        self.direct.interrupt()
 
     def messages(self, requests: Iterator[bytes]) -> Iterator[bytes]:
         """Yield the messages on gRPC, and then those on the direct connection. Raises LinkRefused."""
@@ -79,7 +84,7 @@ class IncomingLinks:
             link.cancel()
 
     def serve(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        """Serve one stream; called by the server."""
+        """Serve one link; called by the server. A link that has moved keeps this thread after its call."""
         link: _IncomingLink | None = None
         peer = 0
         try:
@@ -91,7 +96,7 @@ class IncomingLinks:
             if (refusal := self._events.admit(proven.peer)) is not None:
                 raise LinkRefused(Reason.NOT_ADMITTED, refusal)
             link = self._register_link(proven, context.cancel)
-            direct_port = self._offer_direct_port(link, context) if server.wants_direct else 0
+            direct_port = self._offer_direct_port(link) if server.wants_direct else 0
             yield server.accept(direct_port).SerializeToString()
             self._log.tell(logging.INFO, "peer_came_in", peer, at=context.peer())
             self._served(peer)
@@ -130,11 +135,11 @@ class IncomingLinks:
             link.cancel()
         return new
 
-    def _offer_direct_port(self, link: _IncomingLink, context: grpc.ServicerContext) -> int:
+    def _offer_direct_port(self, link: _IncomingLink) -> int:
         """Return the port to which the link may move, or 0."""
-        if self._direct is None or not context.add_callback(link.direct.interrupt):
+        if self._direct is None:
             return 0
-        self._direct.offer_to_link(link.proven, link.direct.take)
+        self._direct.offer_to_link(link.proven, link.direct)
         return self._direct.port
 
     def _forget(self, link: _IncomingLink) -> None:
