@@ -134,3 +134,12 @@ def test_a_member_that_confirms_in_time_stays():
     clocked.until_ended(limit_ms=59_000)
     clocked.host.ask(Confirm("g", "a", 99, list(clocked.host.groups["g"].revoked["a"])))
     assert clocked.until_ended() == ([], 200_000)
+
+
+def test_ticks_that_were_left_out_on_purpose_extend_no_session():
+    """Rule G3: a coordinator without members rests, and the first member's heartbeat may precede its tick."""
+    clocked = Clocked("a")
+    clocked.now_ms += 3_600_000
+    assert clocked.renew("a")
+    clocked.sessions.resume(clocked.now_ms)
+    assert clocked.until_ended("a") == (["a"], SESSION_MS)
