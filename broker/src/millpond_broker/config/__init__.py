@@ -146,8 +146,8 @@ class ClusterConfig:
     needs it only for others to be able to join."""
 
     direct_port: int = _integer_setting(-1, 65535, default=0)
-    """The port, on the host of `peer_listen`, for direct replication. It bypasses gRPC, which saves
-    CPU time. 0 picks a free port, -1 opens none. Brokers that cannot reach it use `peer_listen` alone.
+    """The port, on the host of `peer_listen`, for direct connections of brokers. They bypass gRPC, which
+    saves CPU time. 0 picks a free port, -1 opens none. Brokers that cannot reach it use `peer_listen` alone.
     """
 
     def is_discovered(self, broker_id: int) -> bool:
