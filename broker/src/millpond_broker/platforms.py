@@ -15,6 +15,7 @@ import os
 import platform
 import re
 import resource
+import select
 import signal
 import socket
 import stat
@@ -323,6 +324,13 @@ def room_for_files(connection: socket.socket) -> int | None:
             (queued,) = struct.unpack("i", fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
             return max(0, connection.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) - int(queued))
     return None
+
+
+def wait_for_socket(connection: socket.socket, seconds: float, *, to_write: bool) -> bool:
+    """Block until a socket can be read, or written, or has ended. Return False after the time-out."""
+    poll = select.poll()  # `select.select` refuses descriptors above 1023
+    poll.register(connection, select.POLLOUT if to_write else select.POLLIN)
+    return bool(poll.poll(1000 * seconds))
 
 
 def limit_silence(connection: socket.socket, silent_ms_max: int) -> None:

@@ -7,12 +7,16 @@ import os
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
+from millpond._local.certificates import Authority
+from millpond_broker.access.certificates import CertificateFiles, TlsFiles
 from millpond_broker.core.replication.messages import Acknowledgement, Push
 from millpond_broker.peers.control_messages import Asked, Ping, Pong, Replied
 from millpond_broker.peers.port import Peer, PeerStream, Purpose
 from millpond_broker.peers.replication_messages import Acknowledged, Pushed
+from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.server import PeerPortOptions
 from tests.integration.peers.voters import SECRET, WAIT_SECONDS, sockets
@@ -73,6 +77,13 @@ class Broker:
     async def _keep(self, stream: PeerStream) -> None:
         self.came.put_nowait(stream)
         await self._released.wait()
+
+
+def encryption(directory: Path, *, trusts: Path | None = None, is_optional: bool = False) -> Encryption:
+    issued = Authority(directory).broker(["broker"])
+    authority = Authority(trusts or directory).certificate
+    files = TlsFiles(certificate=issued.certificate, key=issued.key, authority=authority, authority_key="ca")
+    return Encryption(CertificateFiles(files, try_handshake), is_optional=is_optional)
 
 
 def question(number: int) -> Asked:

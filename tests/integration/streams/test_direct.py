@@ -9,15 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from millpond._local.certificates import Authority
-from millpond_broker.access.certificates import CertificateFiles, TlsFiles
 from millpond_broker.peers.port import Purpose, StreamClosed, deliver
-from millpond_broker.rpc.encryption import Encryption, try_handshake
+from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.direct_port import SERVED_PER_PEER_MAX, TICKET_BYTES
 from millpond_broker.rpc.peers.direct_stream import DirectStream
 from millpond_broker.rpc.peers.stream import QUEUED_BYTES_MAX, RECEIVED_BYTES_MAX, GrpcPeerStream
 from millpond_broker.rpc.ticket_port import GREETINGS_MAX
-from tests.integration.streams.brokers import Broker, acknowledged, push, question, receive
+from tests.integration.streams.brokers import Broker, acknowledged, encryption, push, question, receive
 from tests.integration.streams.conftest import MakeBroker
 from tests.integration.streams.draining import taken_until_the_end
 from tests.support.waiting import until
@@ -70,13 +68,6 @@ async def test_the_messages_of_one_slow_turn_share_a_frame(
         assert near._outgoing._number == before + 2, "the first ones do not wait"
         assert await receive(far, len(sent)) == sent
         assert near._outgoing._number == before + 3
-
-
-def encryption(directory, *, trusts=None, is_optional=False):
-    issued = Authority(directory).broker(["broker"])
-    authority = Authority(trusts or directory).certificate
-    files = TlsFiles(certificate=issued.certificate, key=issued.key, authority=authority, authority_key="ca")
-    return Encryption(CertificateFiles(files, try_handshake), is_optional=is_optional)
 
 
 async def test_with_tls_the_direct_connection_has_it_too(broker: MakeBroker, tmp_path: Path) -> None:

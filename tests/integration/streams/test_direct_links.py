@@ -14,9 +14,8 @@ import pytest
 from millpond_broker.rpc.peers import voter_connection, voter_direct
 from millpond_broker.rpc.peers.frames import MESSAGE_BYTES_MAX
 from tests.integration.peers.voters import Recorder
-from tests.integration.streams.brokers import Broker
+from tests.integration.streams.brokers import Broker, encryption
 from tests.integration.streams.conftest import MakeBroker
-from tests.integration.streams.test_direct import encryption
 from tests.support.waiting import until
 
 

@@ -11,7 +11,6 @@ the opener that it can close the gRPC call. Only accepting the connection involv
 from __future__ import annotations
 
 import hmac
-import select
 import socket
 import ssl
 import threading
@@ -21,7 +20,7 @@ from contextlib import ExitStack, suppress
 from typing import Final
 
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
-from millpond_broker.platforms import limit_silence
+from millpond_broker.platforms import limit_silence, wait_for_socket
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX, Direction
 from millpond_broker.rpc.peers.direct_port import derive_frame_key, opener_token, server_token
@@ -95,12 +94,10 @@ class DirectSender:
 
     def flush(self, stall_seconds_max: float) -> None:
         """Block until the kernel has taken everything. Raises LinkRefused."""
-        writable = select.poll()
-        writable.register(self._connection, select.POLLOUT)
         moved_at = time.monotonic()
         while self._unsent:
             left_seconds = moved_at + stall_seconds_max - time.monotonic()
-            if left_seconds <= 0 or not writable.poll(1000 * left_seconds):
+            if left_seconds <= 0 or not wait_for_socket(self._connection, left_seconds, to_write=True):
                 raise LinkRefused(Reason.STALLED, f"it has not read for {stall_seconds_max} s")
             if self._write():
                 moved_at = time.monotonic()
@@ -118,9 +115,7 @@ class DirectSender:
 
     def wait_for_sign(self) -> None:
         """Block until the receiver's next sign of life. Raises LinkRefused."""
-        readable = select.poll()
-        readable.register(self._connection, select.POLLIN)
-        while readable.poll(SILENT_MS_MAX):
+        while wait_for_socket(self._connection, SILENT_MS_MAX / 1000, to_write=False):
             try:
                 with self._lock:
                     signs = self._connection.recv(4096)
