@@ -150,7 +150,7 @@ class Cleaner:
 
     async def _clean_if_due(self, partition: Partition, *, is_forced: bool = False) -> None:
         try:
-            result = await self.clean(partition, is_forced=is_forced)
+            result = await self.clean(partition, is_forced=is_forced, needs_sure_time=True)
         except MillpondError as error:
             event(_log, logging.WARNING, "not_cleaned", log=str(partition.name), error=str(error))
             pause = min(RETRY_SECONDS, max(SOON_SECONDS, _lag_seconds_max(partition) / 4))
@@ -160,10 +160,16 @@ class Cleaner:
                 event(_log, logging.INFO, "log_cleaned", log=str(partition.name), **result._asdict())
 
     async def clean(
-        self, partition: Partition, *, is_forced: bool = False, is_dry: bool = False
+        self,
+        partition: Partition,
+        *,
+        is_forced: bool = False,
+        is_dry: bool = False,
+        needs_sure_time: bool = False,
     ) -> PassResult | None:
         """Clean the log of a partition now. Return None if it is not worth it; with `is_forced`, everything
         removable is removed. With `is_dry`, nothing changes, and the result says what would be removed.
+        If it `needs_sure_time`, return None while the cluster's time is in doubt (rule 45).
 
         Raises InvalidRequest unless the topic is compacted, StorageFailed, StorageFull and CorruptBatch, and
         BrokerNotReady if the log was truncated or closed meanwhile.
@@ -171,6 +177,8 @@ class Cleaner:
         async with self._turn:
             if partition.log is not None and (rules := partition.log.options.compaction) and rules.lag_ms_min:
                 await partition.warmth.wait_for_time(self._clock.now_ms() - rules.lag_ms_min)
+            if needs_sure_time and self._clock.is_in_doubt():  # it may have jumped during these waits
+                return None
             log = partition.log
             if log is None or not _is_compacted(partition):
                 if is_forced or is_dry:
