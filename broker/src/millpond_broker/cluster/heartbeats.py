@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
@@ -27,8 +26,10 @@ from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
+from millpond_broker.peers.port import Purpose
 from millpond_broker.peers.requests import ControlClient, Unanswered
 from millpond_broker.system import Clock
+from millpond_broker.ticks import event_or_tick, seconds_to_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -169,7 +170,9 @@ class Heartbeats:
         self.readiness: Final = Readiness(host.clock, is_alone=host.streams is None)
         self._beat_here = beat_here
         self._client = (
-            ControlClient(host.streams, host.metadata.controller_elsewhere) if host.streams else None
+            ControlClient(host.streams, host.metadata.controller_elsewhere, Purpose.CONTROLLER)
+            if host.streams
+            else None
         )
         self._under_way = 0
         self._behind = MetadataLag()
@@ -208,11 +211,8 @@ class Heartbeats:
                 self._is_proven = False
             if self._under_way < UNDER_WAY_MAX:
                 tasks.create_task(self._beat(lag), name="heartbeat")
-            due = self._clock.monotonic() + BEAT_SECONDS
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BEAT_SECONDS):
-                    await self._wake.wait()
-                    due = self._clock.monotonic()
+            due = self._clock.monotonic() + seconds_to_tick(BEAT_SECONDS)
+            await event_or_tick(self._wake, BEAT_SECONDS)
             self._wake.clear()
 
     def unheard_seconds(self) -> float:

@@ -32,6 +32,7 @@ from millpond_broker.storage.replacing import remove_outputs
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import segment_path
 from millpond_broker.system import Blocking, ClusterClock
+from millpond_broker.ticks import next_tick
 
 _log: Final = logging.getLogger(__name__)
 
@@ -123,7 +124,7 @@ class Cleaner:
         """Compact the logs that are due, until cancelled."""
         look_at = self._clock.monotonic() + POLL_SECONDS
         while True:
-            await asyncio.sleep(min(SOON_SECONDS, POLL_SECONDS))
+            await next_tick(min(SOON_SECONDS, POLL_SECONDS))
             now = self._clock.monotonic()
             self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
             due = [partition for partition in partitions() if _lag_seconds_max(partition) < math.inf]
@@ -149,7 +150,7 @@ class Cleaner:
 
     async def _clean_if_due(self, partition: Partition, *, is_forced: bool = False) -> None:
         try:
-            result = await self.clean(partition, is_forced=is_forced)
+            result = await self.clean(partition, is_forced=is_forced, needs_sure_time=True)
         except MillpondError as error:
             event(_log, logging.WARNING, "not_cleaned", log=str(partition.name), error=str(error))
             pause = min(RETRY_SECONDS, max(SOON_SECONDS, _lag_seconds_max(partition) / 4))
@@ -159,10 +160,16 @@ class Cleaner:
                 event(_log, logging.INFO, "log_cleaned", log=str(partition.name), **result._asdict())
 
     async def clean(
-        self, partition: Partition, *, is_forced: bool = False, is_dry: bool = False
+        self,
+        partition: Partition,
+        *,
+        is_forced: bool = False,
+        is_dry: bool = False,
+        needs_sure_time: bool = False,
     ) -> PassResult | None:
         """Clean the log of a partition now. Return None if it is not worth it; with `is_forced`, everything
         removable is removed. With `is_dry`, nothing changes, and the result says what would be removed.
+        If it `needs_sure_time`, return None while the cluster's time is in doubt (rule 45).
 
         Raises InvalidRequest unless the topic is compacted, StorageFailed, StorageFull and CorruptBatch, and
         BrokerNotReady if the log was truncated or closed meanwhile.
@@ -170,6 +177,8 @@ class Cleaner:
         async with self._turn:
             if partition.log is not None and (rules := partition.log.options.compaction) and rules.lag_ms_min:
                 await partition.warmth.wait_for_time(self._clock.now_ms() - rules.lag_ms_min)
+            if needs_sure_time and self._clock.is_in_doubt():  # it may have jumped during these waits
+                return None
             log = partition.log
             if log is None or not _is_compacted(partition):
                 if is_forced or is_dry:

@@ -1,11 +1,12 @@
-"""Direct connections between brokers, for replication: the same messages over TCP without gRPC.
+"""Direct connections between brokers: the same messages over TCP without gRPC.
 
 A gRPC message costs many times as much as a direct one, and a replicated batch takes four of them.
 
 A stream is opened over gRPC, which authenticates both ends. In its last handshake message the server names
 the port for direct connections. The opener connects to that port, and each end presents a token derived from
 the stream's keys. Then the server passes the new connection to the handler, and the gRPC stream ends. If the
-port is unreachable, for example behind a firewall, the gRPC stream is used instead.
+port is unreachable, for example behind a firewall, the gRPC stream is used instead. Links between voters use
+the same port and tokens, but leave the event loop (`voter_direct`).
 
 If gRPC has TLS, so has the direct connection. Brokers that lack this neither ask for a port nor name one
 while they use TLS, so the handshake need not mention it.
@@ -19,7 +20,7 @@ import logging
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond.wire.frame_buffer import LENGTH_BYTES
@@ -39,15 +40,17 @@ _log: Final = logging.getLogger(__name__)
 TICKET_BYTES: Final = 32
 CONNECT_SECONDS_MAX: Final = 0.5
 """How long an opener tries to connect before it falls back to gRPC."""
+URGENT_SECONDS_MAX: Final = 0.1
+"""The same for streams to the controller: leases run out while brokers look for a new one."""
 PAUSE_SECONDS: Final = 300.0
 """How long a broker whose port was unreachable is not tried again."""
 SILENT_MS_MAX: Final = 10_000
 """How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
 because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
 """
-SERVED_PER_PEER_MAX: Final = 8
-"""The most direct connections served for one peer: one for replication, four for questions, and some that
-have ended unnoticed. The newest is accepted, and the oldest is ended."""
+SERVED_PER_PEER_MAX: Final = 12
+"""The most direct connections served for one peer: one for replication, two as the controller, four for
+questions, and some that have ended unnoticed. The newest is accepted, and the oldest is ended."""
 
 
 class Offer(NamedTuple):
@@ -57,6 +60,16 @@ class Offer(NamedTuple):
     kind: StreamKind
     proven: AuthenticatedPeer
     moved: Callable[[DirectStream], None]
+
+
+class LinkOffer(Protocol):
+    """The receiving end of a link between voters, which may move to a direct connection."""
+
+    def take(self, connection: socket.socket) -> bool:
+        """Return whether this has answered the connection, and owns it. Raises OSError."""
+
+    def interrupt(self) -> None:
+        """End the link if it has moved, and take no connection afterwards."""
 
 
 class DirectPort:
@@ -71,11 +84,15 @@ class DirectPort:
         self._tickets = TicketPort(self._prepare, self._admit)
         self._offers: dict[bytes, Offer] = {}
         """By ticket; at most one for each gRPC stream. Also written from gRPC's threads."""
+        self._link_offers: dict[bytes, LinkOffer] = {}
+        """Likewise for the links of voters, for as long as they last."""
         self._served: dict[DirectStream, None] = {}
         """The direct streams that are being served, oldest first."""
         self._opened: dict[DirectStream, None] = {}
         self._paused: dict[str, float] = {}
         """When a broker that was unreachable may be tried again, by its address."""
+        self._paused_if_urgent: dict[str, float] = {}
+        """Likewise after an urgent attempt. That may only have been too short, so others still try."""
 
     def listen(self, address: str) -> None:
         """Listen on host:port; port 0 picks a free one. Raises InvalidConfig."""
@@ -85,6 +102,8 @@ class DirectPort:
         """Stop listening, and end all connections."""
         self.port = 0
         await self._tickets.close()
+        for link in list(self._link_offers.values()):
+            link.interrupt()
         for stream in (*self._served, *self._opened):
             stream.end(LinkRefused(Reason.CLOSED, "this broker is stopping"))
 
@@ -92,7 +111,7 @@ class DirectPort:
 
     def offer(self, offer: Offer) -> None:
         """Allow the opener of this stream to connect to the port. Can be called on any thread."""
-        self._offers[_opener_token(offer.proven)] = offer
+        self._offers[opener_token(offer.proven)] = offer
 
     def withdraw(self, stream: GrpcPeerStream) -> None:
         """Withdraw the offer of a stream that has ended or stays on gRPC. Can be called on any thread."""
@@ -100,18 +119,28 @@ class DirectPort:
             if offer.stream is stream:
                 self._offers.pop(ticket, None)
 
+    def offer_to_link(self, proven: AuthenticatedPeer, offer: LinkOffer) -> None:
+        """Allow the opener of a link between voters to connect. Can be called on any thread."""
+        self._link_offers[opener_token(proven)] = offer
+
+    def withdraw_from_link(self, proven: AuthenticatedPeer) -> None:
+        """Withdraw the offer of a link that has ended. Can be called on any thread."""
+        self._link_offers.pop(opener_token(proven), None)
+
     async def _prepare(self, connection: socket.socket) -> FrameSocket:
         tls = self._encryption.peer_context(is_server=True)
         return _prepare_for_greeting(await framed(connection, TICKET_BYTES, tls))
 
     def _admit(self, ticket: bytes, connection: FrameSocket) -> bool:
         """Move the stream with this ticket to the connection. Raises OSError."""
+        if (link := self._link_offers.get(ticket)) is not None:
+            return link.take(connection.connection)  # it is paused, so the event loop does not watch it
         offer = self._offers.pop(ticket, None)
         if offer is None or offer.stream.end_reason is not None:
             return False
         proven = offer.proven
-        _greet(connection, _server_token(proven))
-        keys = Keys(sent=_derive_frame_key(proven.answers_key), received=_derive_frame_key(proven.key))
+        _greet(connection, server_token(proven))
+        keys = Keys(sent=derive_frame_key(proven.answers_key), received=derive_frame_key(proven.key))
         stream = DirectStream(offer.stream.peer, offer.kind, keys, connection, self._served.pop)
         same = [other for other in self._served if other.peer.broker_id == stream.peer.broker_id]
         if len(same) >= SERVED_PER_PEER_MAX:
@@ -124,11 +153,19 @@ class DirectPort:
     # --- outgoing connections -------------------------------------------------------------------------
 
     async def connect(
-        self, route: Route, peer: Peer, kind: StreamKind, proven: AuthenticatedPeer, seconds: float
+        self,
+        route: Route,
+        peer: Peer,
+        kind: StreamKind,
+        proven: AuthenticatedPeer,
+        seconds: float,
+        *,
+        is_urgent: bool,
     ) -> DirectStream | None:
         """Open a direct connection that a broker has offered over gRPC. Return None if it is unreachable."""
         loop, address = asyncio.get_running_loop(), route.address
-        if self._paused.get(address, 0.0) > loop.time():
+        paused = self._paused_if_urgent if is_urgent else self._paused
+        if max(self._paused.get(address, 0.0), paused.get(address, 0.0)) > loop.time():
             return None
         host = address.rpartition(":")[0].strip("[]")
         connection = stream = None
@@ -138,15 +175,15 @@ class DirectPort:
                 connection = await framed(
                     await connect(host, proven.direct_port), FRAME_BYTES_MAX, tls, route.certified_host
                 )
-                _greet(_prepare_for_greeting(connection), _opener_token(proven))
+                _greet(_prepare_for_greeting(connection), opener_token(proven))
                 receipt = await connection.receive()
-            if not hmac.compare_digest(receipt, _server_token(proven)):
+            if not hmac.compare_digest(receipt, server_token(proven)):
                 raise ConnectionRefusedError("somebody else answers there")
-            keys = Keys(sent=_derive_frame_key(proven.key), received=_derive_frame_key(proven.answers_key))
+            keys = Keys(sent=derive_frame_key(proven.key), received=derive_frame_key(proven.answers_key))
             stream = DirectStream(peer, kind, keys, connection, self._opened.pop)
             self._opened[stream] = None
         except (OSError, TimeoutError) as error:
-            self._paused[address] = loop.time() + PAUSE_SECONDS
+            paused[address] = loop.time() + PAUSE_SECONDS
             reason = str(error) or "no answer in time"
             event(_log, logging.INFO, "no_direct_connection", peer=peer.broker_id, at=address, error=reason)
         finally:
@@ -174,14 +211,16 @@ def _set_keepalive_timeouts(connection: socket.socket) -> None:
         limit_silence(connection, SILENT_MS_MAX)
 
 
-def _opener_token(proven: AuthenticatedPeer) -> bytes:
+def opener_token(proven: AuthenticatedPeer) -> bytes:
+    """Return the ticket with which the opener of a stream begins its direct connection."""
     return hmac.digest(proven.key, b"direct ticket", "sha256")
 
 
-def _server_token(proven: AuthenticatedPeer) -> bytes:
+def server_token(proven: AuthenticatedPeer) -> bytes:
+    """Return the server's answer to the ticket."""
     return hmac.digest(proven.answers_key, b"direct receipt", "sha256")
 
 
-def _derive_frame_key(key: bytes) -> bytes:
+def derive_frame_key(key: bytes) -> bytes:
     """Derive a separate MAC key for a direct connection, because its frame numbers start over."""
     return hmac.digest(key, b"direct frames", "sha256")
