@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from millpond._streams.lending import Exchange
+from millpond._transport.lending import Exchange
 from millpond._transport.lone_keys import take_route
 from tests.support.waiting import block_until
 

@@ -223,6 +223,20 @@ def lowest_ephemeral_port() -> int | None:
         return None
 
 
+HAS_POLL: Final = hasattr(select, "poll")
+
+
+def poller(connection: socket.socket) -> Callable[[float], object]:
+    """Return a function that blocks for at most the given milliseconds, and returns something true if the
+    socket can be read. Needs `HAS_POLL`.
+    """
+    if sys.platform == "win32":
+        raise NotImplementedError
+    poll = select.poll()
+    poll.register(connection, select.POLLIN)
+    return poll.poll
+
+
 def can_poll(descriptor: int) -> bool:
     """Whether `is_ready`, `is_hung_up` and an event loop can watch this descriptor.
 

@@ -12,7 +12,7 @@ from itertools import count
 
 import pytest
 
-from millpond._streams.lending import LentSocket
+from millpond._transport.lending import LentSocket
 from millpond.errors import ClientClosed, ForkedClient, QueueFull, UnknownTopic, VersionConflict
 from millpond.testing import LocalCluster
 from millpond.wire.errors import Outcome

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from millpond._streams.lending import Exchange, LentSocket
+from millpond._transport.lending import Exchange, LentSocket
 from millpond.tasks import App, JobFailed
 from tests.integration.tasks.conftest import working
 from tests.support.short_way import exchanges, warm_app

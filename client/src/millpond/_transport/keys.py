@@ -19,11 +19,11 @@ from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.keys.router import Call, LostRound, Message, Router
 from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
-from millpond._streams.lending import LentSockets
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.lending import LentSockets
 from millpond._transport.lone_keys import KeySocket
 from millpond._transport.producer import pipeline
 from millpond._transport.stream_pump import StreamPump

@@ -10,9 +10,9 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.keys.router import LostRound
-from millpond._streams.lending import WAIT_SECONDS, Exchange, LentSocket, LentSockets
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.lending import WAIT_SECONDS, Exchange, LentSocket, LentSockets
 from millpond._transport.producer.pipeline import new_producer_id
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import Outcome

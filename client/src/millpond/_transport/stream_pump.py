@@ -24,7 +24,6 @@ from google.protobuf.message_factory import GetMessageClass
 from millpond._runner import forks
 from millpond._runtime.tasks import Tasks, end
 from millpond._streams.frame_socket import FrameSocket
-from millpond._streams.lending import LentSockets
 from millpond._streams.notices import (
     ALIVE,
     END_FRAME,
@@ -41,6 +40,7 @@ from millpond._streams.outlet import Outlet
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport.channel import MESSAGE_BYTES_MAX, NOTHING, WRITE_ERRORS, Link, read_within
+from millpond._transport.lending import LentSockets
 from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
 from millpond._transport.watch import METADATA
@@ -294,7 +294,8 @@ class StreamPump:
         """Give the direct connection to callers (rule N6). Its owner keeps this stream open until the result
         is done, since the broker serves the connection only that long.
         """
-        assert self._socket is not None and self._direct_ended is not None, "it can lend"  # noqa: PT018
+        assert self._socket is not None, "it can lend"
+        assert self._direct_ended is not None, "it can lend"
         self._direct_ended.set()
         self._remove_lent = partial(sockets.remove, broker)
         return sockets.add(broker, *self._socket.detach())

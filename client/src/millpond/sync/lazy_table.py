@@ -11,7 +11,7 @@ from millpond._core.keys.entries import Entry, Write, checked_version
 from millpond._core.keys.router import LostRound
 from millpond._core.retry import Deadline
 from millpond._runtime.loop_thread import LoopThread
-from millpond._streams.lending import VALUE_BYTES_MAX, WAIT_SECONDS
+from millpond._transport.lending import VALUE_BYTES_MAX, WAIT_SECONDS
 from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, take_route
 from millpond.sync.closing import Closing
 from millpond.wire.batch import BODY_BYTES_MAX

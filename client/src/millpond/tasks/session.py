@@ -17,7 +17,7 @@ from millpond._core.timestamps import seconds
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
-    from millpond.tasks.backends.short_way import ShortWay
+    from millpond.tasks.backends._short_way import ShortWay
     from millpond.tasks.outbox import Outbox
 
 T = TypeVar("T")

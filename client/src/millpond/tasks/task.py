@@ -207,7 +207,7 @@ class Bound(Generic[P, R]):
 
     def _submit(self, call: Call, lone: LoneSend | None = None) -> Work[Enqueued]:
         if lone is not None and lone.is_in_doubt:
-            from millpond.tasks.backends.short_way import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
+            from millpond.tasks.backends._short_way import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
 
             return partial(finish_enqueueing, call, lone)
         return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)

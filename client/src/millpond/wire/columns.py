@@ -115,7 +115,7 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     if is_lone and type(value := values[0]) is bytes:  # most batches of a web application
         if keys is None:
             return Attributes.COLUMNS, _LENGTH.pack(len(value)) + value
-        if type(key := keys[0]) is bytes:
+        if len(keys) == 1 and type(key := keys[0]) is bytes:
             return _WITH_KEYS, _TWO_LENGTHS.pack(len(value), len(key)) + key + value
     flags = Attributes.COLUMNS
     lengths, null_values, value_blobs = _encode_lengths("values", values)

@@ -589,11 +589,11 @@ class TopicIntake:
         if queue is None or (
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
         ):
-            queue = self._sticky = self.accumulator.queue(self.view, self.partition_in_turn())
+            queue = self._sticky = self.accumulator.queue(self.view, self._partition_in_turn())
             self._sticky_since = now
         return queue
 
-    def partition_in_turn(self) -> int:
+    def _partition_in_turn(self) -> int:
         """Partitions take turns, so that each gets its share. The first is random, so that producers do not
         all choose the same one.
         """

@@ -27,8 +27,8 @@ from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import clock_of
-from millpond._streams.lending import LentSockets
 from millpond._transport.connection import Connection
+from millpond._transport.lending import LentSockets
 from millpond._transport.producer import short_way
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ACKS, ProduceStreams

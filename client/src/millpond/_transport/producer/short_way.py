@@ -14,8 +14,8 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.producer.accumulator import Partitioner, Preferred
 from millpond._core.producer.batch import Ack, Columns, Position
 from millpond._core.producer.partition_queue import SEQUENCE_MODULUS
-from millpond._streams.lending import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, LentSocket
 from millpond._transport.convert import error_of
+from millpond._transport.lending import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, LentSocket
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import Outcome, OutOfOrderSequence, ProducerFenced
@@ -45,7 +45,7 @@ def lone_send(
     """Prepare to send a record the short way, or return None. Raises as `TopicIntake.add`."""
     pipeline, view = topic.pipeline, topic.view
     accumulator = pipeline.accumulator
-    is_allowed = topic.has_short_way and topic.is_current and pipeline.sender.acked_in is None
+    is_allowed = topic._has_short_way and topic._is_current and pipeline.sender.acked_in is None
     if accumulator.unsettled or not is_allowed:
         return None
     if callable(asked) and type(asked) is not Preferred:  # a program's partitioner runs under the lock
@@ -56,7 +56,7 @@ def lone_send(
         return None
     partition = topic.partition_of(value, key, asked)
     if partition is None:
-        partition = topic.partition_in_turn()
+        partition = topic._partition_in_turn()
     is_view_replaced = topic.view is not view  # by the loop, since the line that read it
     if is_view_replaced or not accumulator.is_quiet(view, partition):
         return None

@@ -20,11 +20,11 @@ from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender,
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import Part
-from millpond._streams.lending import WAIT_SECONDS, LentSockets
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.lending import WAIT_SECONDS, LentSockets
 from millpond._transport.search import COMPARE_SECONDS
 from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_ended
 from millpond.v1 import produce_pb2

@@ -60,7 +60,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self.is_transactional: Final = pipeline.sender.options.is_transactional
         sending = pipeline.sender.options
         has_plain_sends = sending.answered and sending.linger is None and not self.is_transactional
-        self.has_short_way = has_plain_sends and pipeline.accumulator.options.partitioner is None
+        self._has_short_way = has_plain_sends and pipeline.accumulator.options.partitioner is None
         """Whether the producer's options allow the short way (rule N6)."""
         self._key_encode = key_encode
         self._value_encode = value_encode
@@ -94,7 +94,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
                 self._hot_allowed = False  # each value must be serialized first
 
     @property
-    def is_current(self) -> bool:
+    def _is_current(self) -> bool:
         """Whether the topic is known, by the connection's current view."""
         return self._seen is self.pipeline.connection.view and bool(self.view.topic_id)
 

@@ -12,7 +12,7 @@ from millpond.tasks.context import Current
 from millpond.tasks.session import now_ms
 
 if TYPE_CHECKING:
-    from millpond.tasks.backends.short_way import ShortWay
+    from millpond.tasks.backends._short_way import ShortWay
 
 PAUSE_SECONDS: Final = 0.0005
 """A job that begins sooner after another has waited in a backlog. Its slot is needed, and must not wait."""

@@ -38,6 +38,7 @@ from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.producer import Producer
+from millpond.tasks.backends._short_way import IN_TURN, ShortWay
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
     LOST_WAITS,
@@ -50,7 +51,6 @@ from millpond.tasks.backends.base import (
     writes_of,
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
-from millpond.tasks.backends.short_way import IN_TURN, ShortWay
 from millpond.tasks.session import worker_name
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, Priority, companion
 from millpond.wire.errors import (

@@ -26,7 +26,7 @@ from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, 
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
-    from millpond.tasks.backends.short_way import ShortWay
+    from millpond.tasks.backends._short_way import ShortWay
 
 T = TypeVar("T")
 

@@ -32,20 +32,43 @@ async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothin
     assert told.is_set()
 
 
+def a_pause(*, credit, ready=0, is_ordered=False, has_outcome=True):
+    """Return the streams of a worker that handles 200 messages a second, a pause of its one stream, and a
+    list that notes each time the stream's writer is woken.
+    """
+    prefetcher = Prefetcher(1, Reading(), loop=None, wake=lambda: None)
+    prefetcher._pace = 200.0
+    if has_outcome:
+        prefetcher.inbox.messages.append(object())
+    stream = Stream(prefetcher.tiers[0], 1, 0.0, credit=credit)
+    stream.tier.is_ordered, stream.tier.ready.count = is_ordered, ready
+    connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
+    working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
+    woken = []
+    working._outlets[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
+    return working, working._pause_between_requests(stream), woken
+
+
+async def test_a_pause_sets_no_timer_until_there_is_something_to_send():
+    working, pause, woken = a_pause(credit=5, has_outcome=False)
+    assert next(pause) is None
+    working.wake()
+    working.wake()
+    assert len(woken) == 1
+    assert next(pause) == 0.04
+
+
+async def test_the_pause_is_shortest_if_handlers_would_run_out_of_messages_in_it():
+    _, pause, _ = a_pause(credit=0, ready=3)
+    assert next(pause) == 0.003
+
+
 @pytest.mark.parametrize(
     ("credit", "is_ordered", "is_hurried", "pause_s"),
     [(5, False, False, 0.04), (5, False, True, 0.02), (0, False, False, 0.02), (5, True, False, 0.02)],
 )
 async def test_only_outcomes_on_which_nothing_waits_gather_longer(credit, is_ordered, is_hurried, pause_s):
-    prefetcher = Prefetcher(1, Reading(), loop=None, wake=lambda: None)
-    prefetcher._pace = 200.0
-    stream = Stream(prefetcher.tiers[0], 1, 0.0, credit=credit)
-    stream.tier.is_ordered = is_ordered
-    connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
-    working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
-    woken = []
-    working._outlets[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
-    pause = working._pause_between_requests(stream)
+    working, pause, woken = a_pause(credit=credit, ready=5, is_ordered=is_ordered)
     next(pause)
     working.wake()
     if is_hurried:

@@ -11,10 +11,10 @@ from millpond._core.tasks.call import Call, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import JOB
-from millpond._streams.lending import VALUE_BYTES_MAX
 from millpond._tracing.current import current_trace
 from millpond._transport.connection import Connection
 from millpond._transport.keys import KeyStreams
+from millpond._transport.lending import VALUE_BYTES_MAX
 from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, take_route
 from millpond._transport.producer.short_way import LoneSend, lone_send
 from millpond._transport.producer.topic import BoundTopic

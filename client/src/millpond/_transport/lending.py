@@ -8,7 +8,6 @@ interrupted its caller.
 from __future__ import annotations
 
 import asyncio
-import select
 import socket
 import ssl
 import weakref
@@ -47,8 +46,7 @@ class LentSocket:
         self._connection = connection
         self._buffer = buffer
         self._is_encrypted = isinstance(connection, ssl.SSLSocket)
-        self._poll = select.poll()
-        self._poll.register(connection, select.POLLIN)
+        self._poll = _system.poller(connection)
         self.close: Final = weakref.finalize(self, _close, connection, on_closed)
         self.close.atexit = False
 
@@ -60,7 +58,7 @@ class LentSocket:
 
     def wait(self, seconds: float) -> bool:
         """Block until bytes have come, and return True, or for this long."""
-        return bool(self._poll.poll(1000 * seconds))
+        return bool(self._poll(1000 * seconds))
 
     def receive(self, take: Callable[[memoryview], None]) -> None:
         """Pass on the messages that have come. Raises OSError at the end of the stream."""
@@ -102,7 +100,7 @@ class LentSockets(Generic[Lent]):
         self._idle: dict[int, Lent] = {}
         self._lent: dict[int, weakref.ref[Lent]] = {}
         """The idle ones, and those that callers have."""
-        self._can_lend = hasattr(select, "poll") and not process.is_green()
+        self._can_lend = _system.HAS_POLL and not process.is_green()
 
     # --- in any thread ----------------------------------------------------------------------------------
 
