@@ -13,6 +13,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import cache
 from typing import Any, Final, Protocol, TypeAlias
 
 from millpond import _system
@@ -63,6 +64,19 @@ def _rest(parts: Sequence[Part], start: int) -> list[memoryview]:
             )
         start = max(0, start - size)
     return rest
+
+
+@cache
+def _unused_context() -> ssl.SSLContext:
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+
+def forget_tls_errors() -> None:
+    """Empty this thread's queue of OpenSSL's errors, as a new TLS object does. Call it after a TLS socket has
+    failed. Some versions of Python leave a broken pipe there, and then raise it for each other TLS socket of
+    the thread that has nothing to read (CPython's issue 148594).
+    """
+    _unused_context().wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="unused")
 
 
 class FrameSocket:
@@ -265,6 +279,8 @@ class FrameSocket:
             with suppress(OSError):  # closing tells the peer nothing while a forked child has the socket too
                 self.connection.shutdown(socket.SHUT_WR)
         self.connection.close()
+        if self._tls is not None:
+            forget_tls_errors()
         # The callbacks refer to the owner. That cycle would keep its gRPC call, and the buffer, alive.
         on_closed, self.buffer = self.on_closed, FrameBuffer(0)
         self.on_frame = self.on_part = self.on_writable = self.on_closed = _ignore

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
 
+from millpond._streams.frame_socket import forget_tls_errors
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 from millpond_broker.platforms import limit_silence, wait_for_socket
 from millpond_broker.rpc.encryption import Encryption
@@ -47,6 +48,7 @@ def _interrupt(connection: socket.socket) -> None:
 
 
 def _broken(error: OSError) -> LinkRefused:
+    forget_tls_errors()  # the thread may serve other links
     return LinkRefused(Reason.UNREACHABLE, f"the direct connection has broken: {error}")
 
 
