@@ -53,6 +53,7 @@ from millpond_broker.queues.flush_timer import (
     BUSY_MS,
     NEEDED_MS,
     TRICKLE_MESSAGES,
+    UNHURRIED_MS,
     FlushTimer,
 )
 from millpond_broker.queues.key_reader import KeyReader
@@ -284,6 +285,8 @@ class Dispatcher:
             self.flush_timer.hurry(AWAITED_MS)
         elif table.is_in_order or table.is_full or pending.leased_to or pending.posting is not None:
             self.flush_timer.hurry(NEEDED_MS)
+        elif table.settings.depth is not None:  # a stored outcome makes room for a send (rule Q13)
+            self.flush_timer.hurry(UNHURRIED_MS)
 
     # --- life -----------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
+from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS, UNHURRIED_MS
 from millpond_broker.queues.worker_stream import NOTHING, Start, WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
@@ -179,20 +179,20 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
         assert [each.caller for each in (await taken(session, NOTHING)).settled] == [7]
 
 
-@pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting"])
+@pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting", "depth"])
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
     pending = SimpleNamespace(moves=[], has_claims=False, again={}, leased_to=0, posting=None)
     state = SimpleNamespace(
         parked=SimpleNamespace(count=0), is_urgent=False, is_in_order=False, is_full=False
     )
-    state.changes = SimpleNamespace(pending=pending)
+    state.changes, state.settings = SimpleNamespace(pending=pending), SimpleNamespace(depth=None)
     table, asked = broker.dispatchers.of("g", TOPIC, 0), []
     table.flush_timer.hurry = asked.append
     table._store_soon(state)
     assert asked == []
-    setattr(state if hasattr(state, what) else pending, what, 1)
+    setattr(next(each for each in (state, pending, state.settings) if hasattr(each, what)), what, 1)
     table._store_soon(state)
-    assert asked == [NEEDED_MS]
+    assert asked == [UNHURRIED_MS if what == "depth" else NEEDED_MS]
 
 
 async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monkeypatch):
