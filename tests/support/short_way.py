@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from millpond._transport.lending import Exchange
+from millpond._transport.lending import Exchange, LentSocket
 from millpond._transport.lone_keys import take_route
 from tests.support.waiting import block_until
 
@@ -67,3 +69,22 @@ def warm_table(table):
         return table._sockets._idle
 
     block_until(is_lent)
+
+
+@contextmanager
+def held_send(monkeypatch, call, is_in_doubt):
+    """Run a call in a thread, and yield its future while its lone send waits for a fifth of a second."""
+    send, has_begun = LentSocket.send, threading.Event()
+
+    def send_late(lent, frame):
+        has_begun.set()
+        threading.Event().wait(0.2)
+        send(lent, frame)
+        if is_in_doubt:
+            raise ConnectionResetError
+
+    with monkeypatch.context() as patch, ThreadPoolExecutor(1) as pool:
+        patch.setattr(LentSocket, "send", send_late)
+        sending = pool.submit(call)
+        assert has_begun.wait(30)
+        yield sending

@@ -13,11 +13,18 @@ from itertools import count
 import pytest
 
 from millpond._transport.lending import LentSocket
-from millpond.errors import ClientClosed, ForkedClient, QueueFull, UnknownTopic, VersionConflict
+from millpond.errors import (
+    ClientClosed,
+    ForkedClient,
+    InvalidRecord,
+    QueueFull,
+    UnknownTopic,
+    VersionConflict,
+)
 from millpond.testing import LocalCluster
 from millpond.wire.errors import Outcome
 from millpond.wire.keys import ABSENT
-from tests.support.short_way import exchanges, warm_producer, warm_table
+from tests.support.short_way import exchanges, held_send, warm_producer, warm_table
 from tests.support.waiting import block_until
 
 FILES = ("lending.py", "short_way.py", "sync/producer.py")
@@ -238,3 +245,27 @@ def test_lone_sends_go_on_when_their_leader_fails(fault):
         failing.join()
         cluster.kill(leader) if fault == "pause" else None
         assert [value for value in lone.values() if value != b"warm"] == values
+
+
+@pytest.mark.parametrize("has_refusal", [False, True])
+def test_records_without_a_key_are_spread_evenly_whichever_way_each_takes(lone, name, has_refusal):
+    topic = f"{name}-spread"
+    lone.client.admin.create_topic(topic, partitions=2)
+    if has_refusal:  # its partition cannot take the short way until the usual way has written there
+        with pytest.raises(InvalidRecord):
+            lone.producer.send(topic, b"early", timestamp=7_000_000_000_000)
+    else:
+        lone.producer._pipeline.lent._can_lend = False
+        lone.producer._pipeline.lent._idle.popitem()[1].close()
+    partitions = [lone.producer.send(topic, b"v").partition for _ in range(20)]
+    assert partitions.count(0) == 10
+
+
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+@pytest.mark.parametrize("call", ["flush", "close"])
+def test_flush_and_close_wait_for_a_lone_send_of_another_thread(lone, monkeypatch, call, is_in_doubt):
+    lone.send(b"before")
+    with held_send(monkeypatch, lambda: lone.send(b"held"), is_in_doubt) as sending:
+        getattr(lone.producer, call)()
+        assert lone.values() == [b"before", b"held"]
+        assert sending.result().offset == 1

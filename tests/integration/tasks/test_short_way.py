@@ -11,7 +11,7 @@ import pytest
 from millpond._transport.lending import Exchange, LentSocket
 from millpond.tasks import App, JobFailed
 from tests.integration.tasks.conftest import working
-from tests.support.short_way import exchanges, warm_app
+from tests.support.short_way import exchanges, held_send, warm_app
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 KINDS = ["LoneRead", "LoneSend", "LoneWrite"]
@@ -144,3 +144,12 @@ def test_a_job_in_doubt_makes_its_deleted_queue_again(shop, millpond_cluster, na
 
     monkeypatch.setattr(LentSocket, "send", delete_first)
     assert shop.invert.enqueue(2).result(WAIT_SECONDS) == 0.5
+
+
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+def test_closing_an_app_waits_for_a_lone_enqueue_and_stays_closed(shop, monkeypatch, is_in_doubt):
+    with held_send(monkeypatch, lambda: shop.invert.enqueue(2), is_in_doubt) as sending:
+        shop.caller.close()
+        job = sending.result()
+    assert shop.caller.session._connection is None
+    assert (job.result(WAIT_SECONDS), shop.runs) == (0.5, [2])

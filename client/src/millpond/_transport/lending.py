@@ -17,6 +17,7 @@ from typing import Final, Generic, TypeVar
 
 from millpond import _system
 from millpond._runtime import process
+from millpond._streams.frame_socket import forget_tls_errors
 from millpond._streams.notices import END_FRAME
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
@@ -28,7 +29,6 @@ VALUE_BYTES_MAX: Final = 15 << 10
 """With its framing, such a value fits one record of TLS, and the buffer of an idle socket."""
 FIRST_ID: Final = 1 << 61
 """The ids of requests begin here, since late answers to the loop's own may still come."""
-RETURN_POLL_SECONDS: Final = 0.002
 
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -84,6 +84,8 @@ class LentSocket:
 
 def _close(connection: socket.socket, on_closed: Callable[[], None]) -> None:
     connection.close()
+    if isinstance(connection, ssl.SSLSocket):
+        forget_tls_errors()
     on_closed()
 
 
@@ -147,13 +149,6 @@ class LentSockets(Generic[Lent]):
         if (idle := self._idle.pop(broker, None)) is not None:
             idle.close()
 
-    async def wait_until_idle(self, seconds: float) -> None:
-        """Wait until no caller has a socket, for at most this long."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while self._lent.keys() - self._idle.copy().keys():  # noqa: ASYNC110 - callers tell nobody
-                    await asyncio.sleep(RETURN_POLL_SECONDS)
-
 
 class Exchange:
     """One request on a lent socket, and the wait for its answer. It raises no error of its own: afterwards
@@ -164,7 +159,13 @@ class Exchange:
         self.is_answered = False
         self._lent = lent
         self._request = request
-        self._until = _system.monotonic() + min(seconds, WAIT_SECONDS)
+        self._began = _system.monotonic()
+        self._until = self._began + min(seconds, WAIT_SECONDS)
+
+    @property
+    def spent_s(self) -> float:
+        """The seconds since it began."""
+        return _system.monotonic() - self._began
 
     def run(self) -> None:
         """Block until there is an answer, or a reason to stop waiting."""

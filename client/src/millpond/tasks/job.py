@@ -74,18 +74,18 @@ class Job(Generic[R]):
         Raises JobFailed if it has failed, was cancelled or has expired, and OperationTimeout, which is a
         TimeoutError, after `timeout`.
         """
-        waiting, view = self._waiting(timeout), None
+        waiting, view, spent_s = self._waiting(timeout), None, 0.0
         if (lone := self._lone_read(timeout)) is not None:
             lone.run()
-            view = self._view_if_done(lone)
-        return self._result_of(view or self._app.session.wait(waiting, timeout), timeout)
+            view, spent_s = self._view_if_done(lone), lone.spent_s
+        return self._result_of(view or self._app.session.wait(waiting, timeout, spent_s), timeout)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
-        waiting, view = self._waiting(timeout), None
+        waiting, view, spent_s = self._waiting(timeout), None, 0.0
         if (lone := self._lone_read(timeout)) is not None:
             await lone.arun()
-            view = self._view_if_done(lone)
-        return self._result_of(view or await self._app.session.await_(waiting, timeout), timeout)
+            view, spent_s = self._view_if_done(lone), lone.spent_s
+        return self._result_of(view or await self._app.session.await_(waiting, timeout, spent_s), timeout)
 
     def _lone_read(self, timeout: Duration | None) -> LoneRead | None:
         """Prepare the short way for a job that this process has just sent (rule N6)."""

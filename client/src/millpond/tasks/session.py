@@ -16,6 +16,8 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.timestamps import seconds
 
 if TYPE_CHECKING:
+    from millpond._core.tasks.call import Call
+    from millpond._core.tasks.jobs import Enqueued
     from millpond.tasks.app import App
     from millpond.tasks.backends._short_way import ShortWay
     from millpond.tasks.outbox import Outbox
@@ -75,17 +77,27 @@ class Session:
         """The same as `call`, in a coroutine."""
         raise NotImplementedError
 
-    def wait(self, work: Work[T], timeout: Duration | None) -> T:
-        """Run `work` that waits for up to `timeout`. It ends then even if the backend does not answer."""
+    def enqueue(self, _call: Call, work: Work[Enqueued]) -> Enqueued:
+        """Enqueue a job without a chosen id: the short way if there is one, or else by `work`."""
+        return self.call(work)
+
+    async def aenqueue(self, _call: Call, work: Work[Enqueued]) -> Enqueued:
+        """The same as `enqueue`, in a coroutine."""
+        return await self.acall(work)
+
+    def wait(self, work: Work[T], timeout: Duration | None, spent_s: float = 0.0) -> T:
+        """Run `work` that waits for up to `timeout`, of which `spent_s` have passed. It ends then even if the
+        backend does not answer.
+        """
         return self.call(work, repeats=True)
 
-    async def await_(self, work: Work[T], timeout: Duration | None) -> T:
+    async def await_(self, work: Work[T], timeout: Duration | None, spent_s: float = 0.0) -> T:
         """The same as `wait`, in a coroutine."""
         return await self.acall(work, repeats=True)
 
     @property
     def short_way(self) -> ShortWay | None:
-        """For a lone `enqueue` or `result`, if this session is open on a cluster."""
+        """For a lone `result` or the result of a lone job, if this session is open on a cluster."""
         return None
 
     def close(self) -> None:

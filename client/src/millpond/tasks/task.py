@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from functools import cached_property, partial, update_wrapper
+from functools import cached_property, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeVar
 
@@ -29,7 +29,6 @@ from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
-    from millpond._transport.producer.short_way import LoneSend
     from millpond.tasks.app import App
 
 P = ParamSpec("P")
@@ -124,26 +123,20 @@ class Bound(Generic[P, R]):
         if self._deferral is not None:
             await self._deferral.aadd(deferred := self._deferred([call]))
             return deferred.jobs[0]
-        if (lone := self._lone_send(call)) is not None:
-            await lone.arun()
-            if lone.finish() is not None:
-                return self._job(call, Enqueued(call.id, is_new=True))
-        return self._job(call, await self._task.app.session.acall(self._submit(call, lone)))
+        session = self._task.app.session
+        if self._options.id is not None:
+            return self._job(call, await session.acall(self._submit(call)))
+        return self._job(call, await session.aenqueue(call, self._submit(call)))
 
     def submit(self, call: Call) -> Job[R]:
         # Adapters call this with the call of a prepared job.
         if self._deferral is not None:
             self._deferral.add(deferred := self._deferred([call]))
             return deferred.jobs[0]
-        if (lone := self._lone_send(call)) is not None:
-            lone.run()
-            if lone.finish() is not None:
-                return self._job(call, Enqueued(call.id, is_new=True))
-        return self._job(call, self._task.app.session.call(self._submit(call, lone)))
-
-    def _lone_send(self, call: Call) -> LoneSend | None:
-        short_way = self._task.app.session.short_way
-        return None if short_way is None or self._options.id is not None else short_way.enqueueing(call)
+        session = self._task.app.session
+        if self._options.id is not None:
+            return self._job(call, session.call(self._submit(call)))
+        return self._job(call, session.enqueue(call, self._submit(call)))
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
         """Check the arguments and choose the id, without sending anything. A delay counts from now."""
@@ -205,11 +198,7 @@ class Bound(Generic[P, R]):
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
         return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
 
-    def _submit(self, call: Call, lone: LoneSend | None = None) -> Work[Enqueued]:
-        if lone is not None and lone.is_in_doubt:
-            from millpond.tasks.backends._short_way import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
-
-            return partial(finish_enqueueing, call, lone)
+    def _submit(self, call: Call) -> Work[Enqueued]:
         return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
 
     def _job(self, call: Call, job: Enqueued) -> Job[R]:

@@ -341,15 +341,18 @@ class Accumulator:
         queue = self.queues.get((topic.topic_id, partition, 0))
         return queue is None or queue.is_fenced
 
-    def adopt(self, topic: TopicView, partition: int, columns: Columns, position: Position) -> PendingBatch:
+    def adopt(
+        self, topic: TopicView, partition: int, columns: Columns, position: Position, spent_s: float = 0.0
+    ) -> PendingBatch:
         """Queue a record that the short way has sent without a clear answer (rule N6). It needs no room,
-        since each lent socket leaves at most one.
+        since each lent socket leaves at most one. `spent_s` of its delivery timeout have passed.
         """
         self.tick()
         self.cool()
         queue = self.queue(topic, partition)
         queue.close_open()
         batch = self.new_batch(queue)
+        batch.deadline -= spent_s
         batch.columns = columns
         batch.position = position
         batch.unknown = True
@@ -590,6 +593,7 @@ class TopicIntake:
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
         ):
             queue = self._sticky = self.accumulator.queue(self.view, self._partition_in_turn())
+            self._end_turn()
             self._sticky_since = now
         return queue
 
@@ -598,8 +602,13 @@ class TopicIntake:
         all choose the same one.
         """
         leaders = self._leaders
-        turn = self._turn = self.accumulator.choose(len(leaders)) if self._turn is None else self._turn + 1
-        return leaders[turn % len(leaders)]
+        if self._turn is None:
+            self._turn = self.accumulator.choose(len(leaders))
+        return leaders[self._turn % len(leaders)]
+
+    def _end_turn(self) -> None:
+        """Note that the partition in turn has got records."""
+        self._turn = (self._turn or 0) + 1
 
     # --- columns ----------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
+from millpond import _system
 from millpond._core.cluster_view import ClusterView
 from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions
@@ -41,6 +42,7 @@ from millpond.wire.errors import (
     caused,
 )
 
+LONE_POLL_SECONDS: Final = 0.002
 YIELD_SECONDS: Final = 0.003
 """How long a task may send without a wait until `enqueue` lets others run. Any sooner, and batches would
 leave before they are full.
@@ -89,7 +91,10 @@ class Pipeline:
         self.closed = False
         """The producer accepts no more records."""
         self.lent: Final = LentSockets(short_way.ProduceSocket)
+        self.lone_sends: Final[dict[int, float]] = {}
+        """By broker: when the lone send began that is under way to it. Callers' threads change it."""
         self.acks_code: Final = ACKS[acks]
+        self._is_stopped = False
         self._acks = acks
         self._producing: ProduceStreams | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -142,10 +147,13 @@ class Pipeline:
 
     def adopt(self, sent: short_way.LoneSend) -> PendingBatch:
         """Go on with a record whose outcome the short way has left in doubt. Call it on the event loop."""
-        if self.closed or self.connection.closed:
+        sent.leave()
+        if self._is_stopped or self.connection.closed:
             raise ClientClosed(what="producer", outcome=Outcome.UNKNOWN)
         with self.lock:
-            batch = self.accumulator.adopt(sent.view, sent.partition, sent.columns, sent.position)
+            batch = self.accumulator.adopt(
+                sent.view, sent.partition, sent.columns, sent.position, sent.spent_s
+            )
             self.sender.follow(self.connection.view)  # its topic may be gone
         return batch
 
@@ -226,8 +234,24 @@ class Pipeline:
         return unsettled
 
     async def flush(self, timeout: float | None) -> None:
-        """Wait until all current batches are settled. Raises OperationTimeout after `timeout` seconds."""
+        """Wait until all current records are settled. Raises OperationTimeout after `timeout` seconds."""
         self.connection.check_place()
+        try:
+            async with asyncio.timeout(timeout):
+                await self._wait_for_lone_sends()
+                await self._wait_for_batches()
+        except TimeoutError:
+            assert timeout is not None, "only a wait with a timeout can time out"
+            late = OperationTimeout(what="flush", timeout=timeout, reason=self.sender.awaited_broker())
+            raise caused(late, self.sender.trouble())  # noqa: B904 - `caused` chains it
+
+    async def _wait_for_lone_sends(self) -> None:
+        for broker, began in self.lone_sends.copy().items():
+            until = began + short_way.HAND_OVER_SECONDS
+            while self.lone_sends.get(broker) == began and _system.monotonic() < until:  # noqa: ASYNC110 - callers tell nobody
+                await asyncio.sleep(LONE_POLL_SECONDS)
+
+    async def _wait_for_batches(self) -> None:
         loop = asyncio.get_running_loop()
         done = loop.create_future()
         wake = partial(resolve, done)
@@ -241,12 +265,7 @@ class Pipeline:
         self._producing.wake()
         telling = loop.call_later(WARN_AFTER_SECONDS, self._warn_of_slow_flush)
         try:
-            async with asyncio.timeout(timeout):
-                await done
-        except TimeoutError:
-            assert timeout is not None, "only a wait with a timeout can time out"
-            late = OperationTimeout(what="flush", timeout=timeout, reason=self.sender.awaited_broker())
-            raise caused(late, self.sender.trouble())  # noqa: B904 - `caused` chains it
+            await done
         finally:
             telling.cancel()
             with self.lock:
@@ -301,6 +320,7 @@ class Pipeline:
 
     async def stop(self, seconds: float | None) -> None:
         """Close the streams, within `seconds` if given. Unsettled records fail with ClientClosed."""
+        self._is_stopped = True
         try:
             if self._producing is not None:
                 await self._producing.close(seconds)

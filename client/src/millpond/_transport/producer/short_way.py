@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from millpond import _system
 from millpond._core.cluster_view import TopicView
 from millpond._core.producer.accumulator import Partitioner, Preferred
 from millpond._core.producer.batch import Ack, Columns, Position
@@ -26,6 +25,9 @@ if TYPE_CHECKING:
 
 Record = tuple[bytes | None, bytes | None, Headers, int | None]
 """Value, key, headers and timestamp, as `BoundTopic.record` returns them."""
+
+HAND_OVER_SECONDS: Final = 2 * WAIT_SECONDS
+"""A lone send that has neither an outcome nor been adopted after this long was given up by its caller."""
 
 _parse_response: Final[Any] = produce_pb2.ProduceResponse.FromString
 
@@ -54,16 +56,22 @@ def lone_send(
     value, key, headers, _ = record
     if topic.measure(value, key, headers) > VALUE_BYTES_MAX:
         return None
-    partition = topic.partition_of(value, key, asked)
-    if partition is None:
-        partition = topic._partition_in_turn()
+    placed = topic.partition_of(value, key, asked)
+    partition = topic._partition_in_turn() if placed is None else placed
     is_view_replaced = topic.view is not view  # by the loop, since the line that read it
     if is_view_replaced or not accumulator.is_quiet(view, partition):
         return None
     broker = view.partitions[partition].leader
     if broker is None or (lent := pipeline.lent.take(broker)) is None:
         return None
-    return LoneSend(topic, view, partition, broker, lent, record=record)
+    lone = LoneSend(topic, view, partition, broker, lent, record=record)
+    if pipeline.closed:  # since the check above, so its flush has not seen this send
+        lone.is_in_doubt = False
+        lone.finish()
+        return None
+    if placed is None:
+        topic._end_turn()
+    return lone
 
 
 class LoneSend(Exchange):
@@ -96,9 +104,14 @@ class LoneSend(Exchange):
         self._broker = broker
         self._socket = lent
         self._offset: int | None = None
-        self._began = _system.monotonic()
         lent.last_id += 1
         super().__init__(lent, self._encode_request(), WAIT_SECONDS)
+        self._pipeline.lone_sends[broker] = self._began
+
+    def leave(self) -> None:
+        """Tell a flush that the record has its outcome, or is one of the sender's now."""
+        if self._pipeline.lone_sends.get(self._broker) == self._began:
+            self._pipeline.lone_sends.pop(self._broker, None)
 
     def _encode_request(self) -> bytes:
         values, keys, headers, _ = self.columns
@@ -146,8 +159,10 @@ class LoneSend(Exchange):
         if self._offset is not None:
             following = (self.position.sequence + 1) % SEQUENCE_MODULUS
             lent.sequences[self.view.topic_id, self.partition] = following
+        if not self.is_in_doubt:
+            self.leave()
         self._pipeline.lent.give_back(self._broker, lent)
         if self._offset is None:
             return None
-        self._pipeline.connection.telemetry.counters.sent(1, _system.monotonic() - self._began)
+        self._pipeline.connection.telemetry.counters.sent(1, self.spent_s)
         return Ack(self.view.name, self.partition, self._offset, self.timestamp)

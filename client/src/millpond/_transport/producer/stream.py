@@ -24,7 +24,7 @@ from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.lending import WAIT_SECONDS, LentSockets
+from millpond._transport.lending import LentSockets
 from millpond._transport.search import COMPARE_SECONDS
 from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_ended
 from millpond.v1 import produce_pb2
@@ -149,7 +149,6 @@ class ProduceStreams:
         self._closing = True
         self._wake.set()
         try:
-            await self._lent.wait_until_idle(WAIT_SECONDS if seconds is None else min(WAIT_SECONDS, seconds))
             await self.end_streams(seconds)
         finally:
             await self._tasks.stop()

@@ -23,6 +23,7 @@ from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds
 from millpond._runtime.process import check_clock
 from millpond._transport.admin.topics import create_companion
+from millpond._transport.lending import WAIT_SECONDS
 from millpond._transport.producer.delivery import Delivery, SendResult, claim
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of
@@ -60,7 +61,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self.is_transactional: Final = pipeline.sender.options.is_transactional
         sending = pipeline.sender.options
         has_plain_sends = sending.answered and sending.linger is None and not self.is_transactional
-        self._has_short_way = has_plain_sends and pipeline.accumulator.options.partitioner is None
+        has_time = pipeline.delivery_timeout >= WAIT_SECONDS
+        self._has_short_way = (
+            has_plain_sends and has_time and pipeline.accumulator.options.partitioner is None
+        )
         """Whether the producer's options allow the short way (rule N6)."""
         self._key_encode = key_encode
         self._value_encode = value_encode

@@ -12,10 +12,12 @@ import atexit
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from millpond._core.durations import Duration
-from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._runtime import at_exit  # noqa: F401 - its exit handler has to run after the one below
 from millpond._runtime.loop_thread import LoopThread
 from millpond._runtime.tasks import Tasks
@@ -25,6 +27,7 @@ from millpond.tasks.session import Session, Work
 from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, Outcome
 
 if TYPE_CHECKING:
+    from millpond._transport.producer.short_way import LoneSend
     from millpond.tasks.app import App
     from millpond.tasks.backends._short_way import ShortWay
 
@@ -63,6 +66,11 @@ class _Connection:
     def survives_fork(self) -> bool:
         return self._app.directory is None and self._jobs is not None
 
+    def lone_send(self, call: Call) -> LoneSend | None:
+        """In a caller's thread: prepare to send a job the short way (rule N6)."""
+        short_way = self.short_way
+        return None if short_way is None or self.thread.is_current else short_way.enqueueing(call)
+
     async def run(self, work: Work[T]) -> T:
         task = asyncio.current_task()
         assert task is not None, "the thread runs it as one"
@@ -78,9 +86,9 @@ class _Connection:
         finally:
             self._running.discard(task)
 
-    async def run_within(self, work: Work[T], seconds: float | None) -> T:
+    async def run_within(self, work: Work[T], seconds: float | None, spent_s: float) -> T:
         """Run a wait of this length. One of no length is a plain question, with the app's timeout."""
-        limit = asyncio.timeout(seconds + LAST_LOOK_SECONDS if seconds else None)
+        limit = asyncio.timeout(seconds - spent_s + LAST_LOOK_SECONDS if seconds else None)
         try:
             async with limit:
                 return await self.run(work)
@@ -129,6 +137,13 @@ class _Connection:
                 await self._backend.close()
 
 
+def _rest_of(call: Call, lone: LoneSend, usual: Work[Enqueued]) -> Work[Enqueued]:
+    """Return what is left to do for a job that the short way has sent without an acknowledgement."""
+    from millpond.tasks.backends._short_way import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
+
+    return partial(finish_enqueueing, call, lone) if lone.is_in_doubt else usual
+
+
 class ThreadSession(Session):
     """Opens the backend at the first call."""
 
@@ -169,16 +184,37 @@ class ThreadSession(Session):
             with self._used(repeats=repeats) as connection:
                 return await connection.thread.run_async(lambda: connection.run(work))
 
-    def wait(self, work: Work[T], timeout: Duration | None) -> T:
-        while True:
-            with self._used(repeats=True) as connection:
-                return connection.thread.run(lambda: connection.run_within(work, self.seconds_of(timeout)))
+    def enqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
+        with self._used(repeats=False) as connection:
+            if (lone := connection.lone_send(call)) is not None:
+                lone.run()
+                if lone.finish() is not None:
+                    return Enqueued(call.id, is_new=True)
+                work = _rest_of(call, lone, work)
+            return connection.thread.run(lambda: connection.run(work))
 
-    async def await_(self, work: Work[T], timeout: Duration | None) -> T:
+    async def aenqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
+        with self._used(repeats=False) as connection:
+            if (lone := connection.lone_send(call)) is not None:
+                await lone.arun()
+                if lone.finish() is not None:
+                    return Enqueued(call.id, is_new=True)
+                work = _rest_of(call, lone, work)
+            return await connection.thread.run_async(lambda: connection.run(work))
+
+    def wait(self, work: Work[T], timeout: Duration | None, spent_s: float = 0.0) -> T:
         seconds = self.seconds_of(timeout)
         while True:
             with self._used(repeats=True) as connection:
-                return await connection.thread.run_async(lambda: connection.run_within(work, seconds))
+                return connection.thread.run(lambda: connection.run_within(work, seconds, spent_s))
+
+    async def await_(self, work: Work[T], timeout: Duration | None, spent_s: float = 0.0) -> T:
+        seconds = self.seconds_of(timeout)
+        while True:
+            with self._used(repeats=True) as connection:
+                return await connection.thread.run_async(
+                    lambda: connection.run_within(work, seconds, spent_s)
+                )
 
     @property
     def short_way(self) -> ShortWay | None:
