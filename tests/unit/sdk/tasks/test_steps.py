@@ -783,6 +783,12 @@ def test_asyncio_logs_no_suspension_of_a_branch_that_nobody_awaits(app, caplog):
     assert {it.exc_info[0] for it in caplog.records if it.name == "asyncio"} == {KeyError}
 
 
+def test_a_plain_job_does_not_refer_to_itself(app):
+    """It would keep its arguments until the next collection, and those cost a worker a tenth of its time."""
+    task = app.task(lambda: any(each is current() for each in gc.get_referents(current())))
+    assert task.enqueue().result() is False
+
+
 def test_a_signal_after_its_deadline_is_refused_although_no_worker_has_looked(app, millpond_tasks):
     job = app.task(lambda: current().wait("go", timeout=60)).enqueue()
     millpond_tasks.drain()

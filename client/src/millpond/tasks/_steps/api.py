@@ -8,7 +8,18 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    NoReturn,
+    ParamSpec,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from msgspec.structs import replace
 
@@ -51,11 +62,16 @@ _NO_OPTIONS: Final = _Options()
 class StepCalls:
     """The calls for functions and children. `current()` has them, and `current().using(…)` with options."""
 
-    __slots__ = ("_job", "_options")
+    __slots__ = ("_options", "_other")
 
-    def __init__(self, job: Steps, options: _Options) -> None:
-        self._job = job
+    def __init__(self, job: Steps | None, options: _Options) -> None:
+        """`job` is None in the job itself. A cycle would keep each job until the next collection."""
+        self._other = job
         self._options = options
+
+    @property
+    def _job(self) -> Steps:
+        return cast("Steps", self) if self._other is None else self._other
 
     def using(self, *, retries: Retries | None = None, timeout: Duration | None = None) -> StepCalls:
         """Return these calls with options. Raises InvalidConfig.
@@ -163,7 +179,7 @@ class Steps(StepCalls):
     __slots__ = ("_app", "_call")
 
     def __init__(self, app: App, call: Call) -> None:
-        super().__init__(self, _NO_OPTIONS)
+        super().__init__(None, _NO_OPTIONS)
         self._app = app
         self._call = call
 
