@@ -58,6 +58,19 @@ async def test_a_thread_past_its_time_limit_is_replaced():
         never.set()
 
 
+async def test_each_thread_has_its_own_time_limit_whichever_began_first():
+    never = threading.Event()
+    async with Runner(lambda event: event.wait(60), concurrency=3) as runner:
+        long, second, first = (
+            asyncio.create_task(runner.call(never, time_limit=limit)) for limit in (60, 0.05, 0.01)
+        )
+        for call, limit in (first, r"0\.01"), (second, r"0\.05"):
+            with pytest.raises(TimeoutError, match=f"time limit of {limit} s"):
+                await call
+        never.set()
+        assert await long
+
+
 async def test_a_process_gives_results_and_failures_and_is_replaced_after_a_crash():
     async with Runner(functions.act, run_in="process") as runner:
         first = await runner.call("pid")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -59,7 +60,10 @@ class ThreadCalls:
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[Call, Context]] = deque()
         """Calls without a thread. Their callers wait, which bounds them."""
-        self._running: dict[Call, None] = {}
+        self._running: dict[Call, float] = {}
+        """With the time at which each is overdue."""
+        self._timer: asyncio.TimerHandle | None = None
+        """Due no later than the first of them. A timer for each call would cost a short one a twentieth."""
         self._abandoned: dict[Call, None] = {}
         self._inbox: SimpleQueue[tuple[Call, Context] | None] = SimpleQueue()
         self._threads = 0
@@ -84,6 +88,8 @@ class ThreadCalls:
         for call in (*self._running, *(call for call, _ in self._waiting)):
             call.end(None, ClientClosed(what="runner"))
         self._waiting.clear()
+        if self._timer is not None:
+            self._timer.cancel()
         for _ in range(self._threads):
             self._inbox.put(None)
 
@@ -98,8 +104,9 @@ class ThreadCalls:
                 except (RuntimeError, OperationTimeout) as error:
                     call.end(None, error)
                     continue
-            self._running[call] = None
-            call.begin(self._abandon)
+            overdue_at = math.inf if call.limit_s is None else self._loop.time() + call.limit_s
+            self._running[call] = overdue_at
+            self._look_by(overdue_at)
             self._inbox.put(item)
 
     def _start_thread(self, call: Call) -> None:
@@ -109,16 +116,28 @@ class ThreadCalls:
         threading.Thread(target=self._run, name=f"millpond-runner-{self._threads + 1}", daemon=True).start()
         self._threads += 1
 
-    def _abandon(self, call: Call) -> None:
-        self._abandoned[call] = self._running.pop(call)
-        call.end(None, call.time_limit_error())
+    def _look_by(self, overdue_at: float) -> None:
+        timer = self._timer
+        if overdue_at < (math.inf if timer is None else timer.when()):
+            if timer is not None:
+                timer.cancel()
+            self._timer = self._loop.call_at(overdue_at, self._abandon_overdue, overdue_at, context=Context())
+
+    def _abandon_overdue(self, timer_at: float) -> None:
+        self._timer = None
+        for call in [call for call, overdue_at in self._running.items() if overdue_at <= timer_at]:
+            del self._running[call]
+            self._abandoned[call] = None
+            call.end(None, call.time_limit_error())
+        self._look_by(min(self._running.values(), default=math.inf))
         self._start_waiting()
 
     def _collect(self) -> None:
         self._is_woken = False
         while self._ended:
             call, result, error = self._ended.popleft()
-            del (self._running if call in self._running else self._abandoned)[call]
+            if self._running.pop(call, None) is None:
+                del self._abandoned[call]
             call.end(result, error)
         self._start_waiting()
 

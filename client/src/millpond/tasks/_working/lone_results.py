@@ -39,13 +39,15 @@ class LoneResults:
     def begin(self) -> bool:
         """Count an attempt, and return whether it is alone."""
         self._running += 1
-        has_paused = _system.monotonic() - self._ended_at >= PAUSE_SECONDS
-        return self._short_way is not None and self._running == 1 and has_paused
+        if self._short_way is None or self._running > 1:
+            return False
+        return _system.monotonic() - self._ended_at >= PAUSE_SECONDS
 
     def end(self) -> None:
         """Note that an attempt no longer takes a slot."""
         self._running -= 1
-        self._ended_at = _system.monotonic()
+        if not self._running:
+            self._ended_at = _system.monotonic()
 
     def store(self, lone: LoneJob, job: Current, ending: Ending) -> Ending:
         """Try to store a plain result, if its job is still alone. Returns the ending, with `stored_ms` if
