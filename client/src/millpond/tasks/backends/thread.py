@@ -66,10 +66,12 @@ class _Connection:
     def survives_fork(self) -> bool:
         return self._app.directory is None and self._jobs is not None
 
-    def lone_send(self, call: Call) -> LoneSend | None:
-        """In a caller's thread: prepare to send a job the short way (rule N6)."""
-        short_way = self.short_way
-        return None if short_way is None or self.thread.is_current else short_way.enqueueing(call)
+    def free_short_way(self, workers: int) -> ShortWay | None:
+        """In a caller's thread: return the short way (rule N6), unless other calls are under way. Those share
+        messages, which is cheaper. Each of the `workers` is a call that lasts.
+        """
+        is_alone = len(self._running) <= workers
+        return self.short_way if is_alone and not self.thread.is_current else None
 
     async def run(self, work: Work[T]) -> T:
         task = asyncio.current_task()
@@ -186,7 +188,7 @@ class ThreadSession(Session):
 
     def enqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
-            if (lone := connection.lone_send(call)) is not None:
+            if (lone := self._lone_send(connection, call)) is not None:
                 lone.run()
                 if lone.finish() is not None:
                     return Enqueued(call.id, is_new=True)
@@ -195,7 +197,7 @@ class ThreadSession(Session):
 
     async def aenqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
-            if (lone := connection.lone_send(call)) is not None:
+            if (lone := self._lone_send(connection, call)) is not None:
                 await lone.arun()
                 if lone.finish() is not None:
                     return Enqueued(call.id, is_new=True)
@@ -219,9 +221,11 @@ class ThreadSession(Session):
     @property
     def short_way(self) -> ShortWay | None:
         connection = self._connection
-        if connection is None:
-            return None
-        return None if connection.thread.is_current else connection.short_way
+        return None if connection is None else connection.free_short_way(self.workers)
+
+    def _lone_send(self, connection: _Connection, call: Call) -> LoneSend | None:
+        short_way = connection.free_short_way(self.workers)
+        return None if short_way is None else short_way.enqueueing(call)
 
     @property
     def tasks(self) -> Tasks | None:
