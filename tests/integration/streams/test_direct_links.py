@@ -7,6 +7,9 @@ import os
 import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -167,3 +170,34 @@ async def test_a_ticket_opens_one_connection(voter: MakeVoter) -> None:
     writer.close()
     one.links.send(2, [b"still"])
     await until(lambda: two.told.got(1) == [b"still"])
+
+
+def test_a_broken_link_with_tls_does_not_end_the_next_one_of_its_thread(tmp_path) -> None:
+    """Only some builds of Python and OpenSSL keep the error."""
+    contexts = encryption(tmp_path)
+    serving, opening = contexts.peer_context(is_server=True), contexts.peer_context(is_server=False)
+    proven = SimpleNamespace(key=bytes(32), answers_key=bytes(32))
+
+    def link(opened: ExitStack):
+        with socket.create_server(("127.0.0.1", 0)) as port, ThreadPoolExecutor(2) as pool:
+            near = socket.create_connection(port.getsockname())
+            opener = pool.submit(opening.wrap_socket, near, server_hostname="127.0.0.1")
+            server = pool.submit(serving.wrap_socket, port.accept()[0], server_side=True)
+        receiver = voter_direct.DirectReceiver(proven)
+        opened.callback(receiver.close)
+        assert receiver.take(server.result())
+        return opened.enter_context(opener.result()), receiver
+
+    def signs_until_the_end(opener, receiver) -> bytes:
+        opener.recv(4096)  # the receipt
+        signs = opener.recv(1) + opener.recv(1)
+        receiver.interrupt()
+        return signs
+
+    with ExitStack() as opened, ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(voter_direct, "SIGN_SECONDS", 0.01)
+        for opener, receiver in [link(opened), link(opened)]:
+            opener.settimeout(5)
+            signs = pool.submit(signs_until_the_end, opener, receiver)
+            assert list(receiver.messages()) == []
+            assert signs.result() == b".."

@@ -381,6 +381,8 @@ async def framed(
         return FrameSocket(connection, frame_bytes_max)
     except BaseException:  # also after a cancellation, nothing may stay open
         connection.close()
+        if tls is not None:
+            forget_tls_errors()
         raise
 
 

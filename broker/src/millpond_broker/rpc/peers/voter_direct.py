@@ -126,6 +126,7 @@ class DirectSender:
             except OSError as error:
                 raise _broken(error) from None
             if not signs:
+                forget_tls_errors()
                 raise LinkRefused(Reason.CLOSED, "closed by the peer")
             return
         raise LinkRefused(Reason.UNREACHABLE, f"no sign of life for {SILENT_MS_MAX} ms")
@@ -179,6 +180,8 @@ class DirectReceiver:
             return  # as usual when a broker is killed; the opener logs why its link has ended
         except ValueError as error:
             raise LinkRefused(Reason.TOO_LARGE, str(error)) from None
+        finally:
+            forget_tls_errors()  # the thread will serve other links
 
     def _read(self, connection: socket.socket, room: memoryview) -> int:
         """Wait for bytes, and send the signs of life that are due meanwhile. Raises OSError."""
