@@ -351,8 +351,9 @@ class Accumulator:
         self.cool()
         queue = self.queue(topic, partition)
         queue.close_open()
+        latest = max((each.deadline for each in self.unsettled.values()), default=-math.inf)
         batch = self.new_batch(queue)
-        batch.deadline -= spent_s
+        batch.deadline = max(batch.deadline - spent_s, latest)  # batches stay ordered by deadline
         batch.columns = columns
         batch.position = position
         batch.unknown = True
