@@ -132,6 +132,12 @@ def test_a_record_is_written_once_wherever_its_socket_fails(lone, monkeypatch, p
 
 
 def test_an_interrupt_at_any_line_neither_doubles_nor_reorders_nor_loses_later_records(lone):
+    # A tracer that raises at an `except` leaves its thread handling that exception for good.
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(interrupt_at_each_line, lone).result()
+
+
+def interrupt_at_each_line(lone):
     acknowledged = []
     for line in count():
         lines = count()
