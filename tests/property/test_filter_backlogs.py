@@ -42,6 +42,11 @@ def test_backlogs_in_many_partitions_hold_up_neither_the_loop_nor_a_short_one(mo
 
 async def fill_a_slow_disk(world, client, partitions):
     """Give each partition a backlog that takes seconds to read, and whose last record matches."""
+    # On the slow disk, creating the coordinators' logs would take most of the second that a count waits.
+    await client.admin.create_topic("first", partitions=1)
+    async with client.worker("first", group="first"):
+        await asyncio.sleep(1)
+    await client.admin.delete_topic("first")
     await client.admin.create_topic("events", partitions=partitions)
     async with client.producer(compression="none") as producer:
         for number in range(partitions):
