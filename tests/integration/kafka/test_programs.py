@@ -259,7 +259,7 @@ def test_a_program_does_its_job_through_faults(run: Run, program: Program):
         by_key[key].append((value, *map(int, count)))
     for number in range(KEYS):
         rows, values = by_key[f"k{number}"], run.sent[number::KEYS]
-        assert list(dict.fromkeys(row[0] for row in rows)) == values, "each key's records keep their order"
+        assert list(dict.fromkeys(row[0] for row in rows)) == values, f"out of order, with counts: {rows}"
         if program.counts and program.guarantee == "exactly-once":
             assert [count for _, count in rows] == list(range(1, len(values) + 1))
         elif program.counts:
