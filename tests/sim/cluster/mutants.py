@@ -165,6 +165,19 @@ def _empties_at_once(self: Any) -> Any:
     return follower.FollowerEffects(empty_at=self.position.log_start)
 
 
+def _followers_find_damage(simulated: Run) -> None:
+    """Random flips seldom strike bytes that a follower reads, so one broker's followers are told of some."""
+    world = simulated.world
+    simulated.workload.begin()
+    world.run(3.0)
+    host = world.hosts[1]
+    assert host.broker is not None, "nothing has stopped it"
+    for each in host.broker._running_replicas():
+        if each.following is not None:
+            world.loop.call_soon(each.following.log_corrupt, context=host.owner.context)
+    world.run(3.0)
+
+
 async def _recovers_in_silence(self: Any) -> Any:
     return replace(await _recover(self), cuts=())
 
@@ -345,9 +358,8 @@ MUTANTS: Final = (
         "corrupt",
         _empties_at_once,
         ("isr-reaches-hw", "leader-completeness"),
-        found_by=1,
-        kinds=("flip", "kill", "stop"),
-        every_seconds=0.4,
+        found_by=0,
+        story=_followers_find_damage,
     ),
     Mutant(
         "nobody is told what a start had to cut (rule 15)",
