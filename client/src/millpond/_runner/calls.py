@@ -61,9 +61,9 @@ class ThreadCalls:
         self._waiting: deque[tuple[Call, Context]] = deque()
         """Calls without a thread. Their callers wait, which bounds them."""
         self._running: dict[Call, float] = {}
-        """With the time at which each is overdue."""
+        """The calls in threads, with the time at which each is overdue."""
         self._timer: asyncio.TimerHandle | None = None
-        """Due no later than the first of them. A timer for each call would cost a short one a twentieth."""
+        """Fires no later than the first call is overdue. A timer for each call would slow short calls."""
         self._abandoned: dict[Call, None] = {}
         self._inbox: SimpleQueue[tuple[Call, Context] | None] = SimpleQueue()
         self._threads = 0

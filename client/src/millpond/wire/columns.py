@@ -35,7 +35,7 @@ assert array(_I64).itemsize == 8, "the type code means 64 bits here"
 _LENGTH: Final = struct.Struct("<I")
 _TWO_LENGTHS: Final = struct.Struct("<II")
 _WITH_KEYS: Final = Attributes.COLUMNS | Attributes.KEYS
-_LAYOUT_BITS: Final = (
+_COLUMNS_BESIDES_VALUES: Final = (
     Attributes.KEYS
     | Attributes.NULL_KEYS
     | Attributes.NULL_VALUES
@@ -43,6 +43,7 @@ _LAYOUT_BITS: Final = (
     | Attributes.TIMESTAMP_DELTAS
     | Attributes.OFFSET_DELTAS
 )
+"""The attribute bits of all columns other than the values."""
 
 PART_ITEMS: Final = 1 << 13
 PART_BYTES: Final = 1 << 20
@@ -158,7 +159,7 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
 
 def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these."""
-    if count == 1 and flags & _LAYOUT_BITS == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
+    if count == 1 and flags & _COLUMNS_BESIDES_VALUES == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
         value_bytes, key_bytes = _TWO_LENGTHS.unpack_from(body)
         if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):  # a lone job
             return Columns([body[value_at:]], [body[_TWO_LENGTHS.size : value_at]])
@@ -263,17 +264,6 @@ def _within(indexes: Sequence[int], part: slice) -> list[int]:
     """Return the sorted indexes that fall into a part, counted from its start."""
     inside = indexes[bisect_left(indexes, part.start) : bisect_left(indexes, part.stop)]
     return [index - part.start for index in inside]
-
-
-_COLUMNS_BESIDES_VALUES: Final = (
-    Attributes.KEYS
-    | Attributes.NULL_KEYS
-    | Attributes.NULL_VALUES
-    | Attributes.HEADERS
-    | Attributes.TIMESTAMP_DELTAS
-    | Attributes.OFFSET_DELTAS
-)
-"""The attribute bits of all columns other than the values."""
 
 
 def decode_values(flags: int, count: int, body: bytes, positions: Sequence[int]) -> list[bytes | None]:
