@@ -26,7 +26,7 @@ from millpond_gateway.http.gateway import Gateway, Gateways
 from millpond_gateway.http.readers import OPEN_MAX
 from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server
-from millpond_gateway.mqtt.hubs import Options
+from millpond_gateway.mqtt.session_pools import Options
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
 from millpond_gateway.shared.listener import BACKLOG
@@ -55,7 +55,7 @@ class Kafka:
 
 @dataclass(frozen=True, kw_only=True)
 class Mqtt:
-    """The address and settings of the MQTT port; see `mqtt.hubs.Options`."""
+    """The address and settings of the MQTT port; see `mqtt.session_pools.Options`."""
 
     address: str
     certificate_file: str | None = None

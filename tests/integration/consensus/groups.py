@@ -22,7 +22,7 @@ from millpond_broker.metadata.store import format_directory, format_joiner
 from millpond_broker.metadata.voter_group import GroupMetadataLog, GroupOptions
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import DiskThread
-from tests.integration.consensus.hub import Hub
+from tests.integration.consensus.network import Network
 from tests.support.waiting import until
 
 CLUSTER: Final = b"cluster of tests"
@@ -41,7 +41,7 @@ class Group:
 
     def __init__(self, root: Path, count: int, options: GroupOptions | None = None) -> None:
         self.root = root
-        self.hub = Hub()
+        self.network = Network()
         self.options = options or GroupOptions(voter=VoterOptions(timing=STEADY), hand_over_seconds=2.0)
         self.logs: dict[int, GroupMetadataLog] = {}
         self.disk = DiskThread("disk of tests")
@@ -71,7 +71,7 @@ class Group:
                 directory_id=voter(broker_id).directory_id,
                 new_id=lambda: uuid.uuid4().bytes,
                 run_blocking=self.disk.run,
-                make_links=self.hub.join,
+                make_links=self.network.join,
                 configured=self.configured,
                 options=self.options,
             )

@@ -96,13 +96,13 @@ async def test_an_isolated_leader_steps_down_and_confirms_no_command(
     leader = await three.controller()
     lonely = three.id_of(leader)
     registered = await three.do(leader, registration(1))
-    three.hub.isolate(lonely)
+    three.network.isolate(lonely)
     outcome = await leader.propose(AllocateProducerIds(1, registered.index, 10), SECONDS_MAX)
     assert isinstance(outcome, Unknown)
     successor = await three.controller(besides=lonely)
     assert successor.term > 0
     await until(lambda: leader.term == 0)
-    three.hub.heal()
+    three.network.heal()
     await three.do(successor, AllocateProducerIds(1, registered.index, 10))
     await three.same()
     assert leader.image.next_producer_id == 10
@@ -170,10 +170,10 @@ async def test_a_dead_voter_is_replaced(three: Group) -> None:
     assert 4 in leader.image.voters
     # Now the group needs the new one: without the old leader, it and the other are the majority.
     old = three.id_of(leader)
-    three.hub.isolate(old)
+    three.network.isolate(old)
     successor = await three.controller(besides=old)
     await three.do(successor, registration(4))
-    three.hub.heal()
+    three.network.heal()
     await three.same()
 
 
@@ -196,7 +196,9 @@ async def test_a_blank_disk_does_not_become_an_old_voter(tmp_path: Path) -> None
     await group.start(1, 2)
     await group.controller()
     impostor = voter(3)
-    reason = group.hub.voters[1].admit(type(group.hub.voters[1].identity())(3, "another disk", CLUSTER))
+    reason = group.network.voters[1].admit(
+        type(group.network.voters[1].identity())(3, "another disk", CLUSTER)
+    )
     assert reason is not None
     assert impostor.directory_id in reason
     await group.stop()
@@ -252,9 +254,9 @@ async def test_a_lone_broker_becomes_the_first_of_three_voters(tmp_path: Path) -
     await group.same()
     assert list(first.image.voters) == [1, 2, 3]
     assert first.image.brokers[1].epoch == before.index
-    group.hub.isolate(1)
+    group.network.isolate(1)
     await group.controller(besides=1)
-    group.hub.heal()
+    group.network.heal()
     await group.same()
     await group.stop()
     group.disk.close()

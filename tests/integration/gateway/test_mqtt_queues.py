@@ -78,7 +78,7 @@ class Device:
         return await self.start(message)
 
     def start(self, message: Publish) -> Awaitable[Answer]:
-        """Hand a message to the queues as a hub does."""
+        """Hand a message to the queues as a session pool does."""
         return self._queues.start_job(self, message) or self._queues.publish(self, message)
 
     async def ok(self, topic: str, payload: bytes | str = b"", **properties: object) -> None:

@@ -1,4 +1,4 @@
-"""Real connections in a pool that has room for one credential."""
+"""Real connections in a gateway that has room for one credential."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 from millpond.errors import BrokerNotReady
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.framing import MqttLink
-from millpond_gateway.mqtt.hub import Hub
-from millpond_gateway.mqtt.hubs import Hubs, Options
 from millpond_gateway.mqtt.packets import Connect, Version, Will
 from millpond_gateway.mqtt.packets.codec import encode
 from millpond_gateway.mqtt.queues import WorkQueues
+from millpond_gateway.mqtt.session_pool import SessionPool
+from millpond_gateway.mqtt.session_pools import Options, SessionPools
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
 from tests.support.gateway import running
@@ -30,40 +30,46 @@ def secured() -> Iterator[LocalCluster]:
         yield found
 
 
-async def test_a_second_credential_gets_a_hub_only_when_the_first_is_idle(secured):
+async def test_a_second_credential_gets_a_session_pool_only_when_the_first_is_idle(secured):
     async with secured.client() as client:
         tokens = [secured.admin_token, *[await client.admin.create_token("admin") for _ in range(2)]]
     first, second, third = (
         Connect(client_id="c", user_name="any", password=each.encode()) for each in tokens
     )
-    async with Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)) as hubs:
-        async with hubs.use_hub(first) as old:
+    async with SessionPools(
+        partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)
+    ) as pools:
+        async with pools.use_pool(first) as old:
             with pytest.raises(BrokerNotReady, match="too many credentials"):
-                async with hubs.use_hub(second):
+                async with pools.use_pool(second):
                     pass
-        async with hubs.use_hub(third) as new:
-            assert [await runner.wait_for_hub() for runner in hubs] == [new]
+        async with pools.use_pool(third) as new:
+            assert [await runner.wait_for_pool() for runner in pools] == [new]
         await old.cluster.stopping.wait()
 
 
-async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_stored(secured, monkeypatch):
+async def test_a_session_pool_is_not_replaced_before_the_will_of_its_last_client_is_stored(
+    secured, monkeypatch
+):
     begun, allowed, stored = asyncio.Event(), asyncio.Event(), []
-    publish_will = Hub.publish_will
+    publish_will = SessionPool.publish_will
 
-    async def slowly(hub, will):
+    async def slowly(pool, will):
         begun.set()
         await allowed.wait()
-        await publish_will(hub, will)
+        await publish_will(pool, will)
         stored.append(will.topic)
 
-    monkeypatch.setattr(Hub, "publish_will", slowly)
+    monkeypatch.setattr(SessionPool, "publish_will", slowly)
     async with secured.client() as client:
         other = Connect(client_id="d", password=(await client.admin.create_token("admin")).encode())
     leaving = Connect(client_id="c", password=secured.admin_token.encode(), will=Will("gone", b"c"))
     port = socket.create_server(("127.0.0.1", 0))
     async with (
-        Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)) as hubs,
-        Listener(partial(MqttLink, hubs, None), None, None, "--certificate").accepting(port),
+        SessionPools(
+            partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)
+        ) as pools,
+        Listener(partial(MqttLink, pools, None), None, None, "--certificate").accepting(port),
     ):
         reader, writer = await asyncio.open_connection(*port.getsockname())
         writer.write(encode(leaving, Version.V5_0))
@@ -72,11 +78,11 @@ async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_store
         await begun.wait()
         try:
             with pytest.raises(BrokerNotReady, match="too many credentials"):
-                async with hubs.use_hub(other):
+                async with pools.use_pool(other):
                     pass
         finally:
             allowed.set()
-        await until(lambda: not any(runner.is_busy for runner in hubs))
+        await until(lambda: not any(runner.is_busy for runner in pools))
         assert stored == ["gone"]
 
 

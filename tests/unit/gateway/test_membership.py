@@ -1,4 +1,4 @@
-"""The failure detector that Kafka gateways and MQTT hubs share."""
+"""The failure detector that Kafka gateways and MQTT session pools share."""
 
 from __future__ import annotations
 

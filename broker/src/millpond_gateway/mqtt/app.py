@@ -9,8 +9,8 @@ from functools import partial
 from typing import Final, Self
 
 from millpond_gateway.mqtt.framing import MqttLink
-from millpond_gateway.mqtt.hubs import Hubs, Options
 from millpond_gateway.mqtt.queues import WorkQueues
+from millpond_gateway.mqtt.session_pools import Options, SessionPools
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
 
@@ -31,25 +31,25 @@ class MqttGateway:
         key: str | None = None,
         origins: Collection[str] | None = None,
     ) -> None:
-        self._hubs: Final = Hubs(
+        self._pools: Final = SessionPools(
             partial(Cluster, bootstrap, delivery_s),
             partial(WorkQueues, creates=options.creates_queues),
             options,
         )
         self._listener: Final = Listener(
-            partial(MqttLink, self._hubs, origins), certificate, key, "--mqtt-certificate"
+            partial(MqttLink, self._pools, origins), certificate, key, "--mqtt-certificate"
         )
         self._stopping = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        await self._hubs.__aenter__()
-        if not self._hubs.options.is_on_demand:
-            await self._hubs.warm_up()
+        await self._pools.__aenter__()
+        if not self._pools.options.is_on_demand:
+            await self._pools.warm_up()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self.stop()
-        await self._hubs.__aexit__(None, None, None)
+        await self._pools.__aexit__(None, None, None)
         self._listener.abort_all()  # clients that have sent no CONNECT, or have not closed their side
 
     async def run_on(self, port: socket.socket) -> None:
@@ -60,4 +60,4 @@ class MqttGateway:
     def stop(self) -> None:
         """Stop accepting clients, and leave the sessions of connected ones to other gateways."""
         self._stopping.set()
-        self._hubs.close()
+        self._pools.close()

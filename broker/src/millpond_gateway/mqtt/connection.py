@@ -57,8 +57,8 @@ from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Link
 
 if TYPE_CHECKING:
-    from millpond_gateway.mqtt.hub import Hub
-    from millpond_gateway.mqtt.hubs import Hubs
+    from millpond_gateway.mqtt.session_pool import SessionPool
+    from millpond_gateway.mqtt.session_pools import SessionPools
 
 CONNECT_SECONDS: Final = 10.0
 """How long a client may take to send its CONNECT, and then the cluster to accept the client."""
@@ -93,15 +93,15 @@ class Connection:
     session: Session
     """The client's session. It is set while the CONNECT is handled, before the CONNACK."""
 
-    def __init__(self, link: Link, hubs: Hubs) -> None:
+    def __init__(self, link: Link, pools: SessionPools) -> None:
         self._link = link
-        self._hubs = hubs
+        self._pools = pools
         self._loop = asyncio.get_running_loop()
-        self._reader = Reader(hubs.options.packet_bytes_max)
-        self._hub: Hub | None = None
+        self._reader = Reader(pools.options.packet_bytes_max)
+        self._pool: SessionPool | None = None
         self._connect: Connect | None = None
         self.login = UNRESTRICTED
-        """The client's rights, if its hub has more than it may use."""
+        """The client's rights, if its session pool has more than it may use."""
         self.will: Message | None = None
         self.heard_at = self._loop.time()
         self._has_begun = False
@@ -157,18 +157,18 @@ class Connection:
 
     @property
     def cluster(self) -> Cluster:
-        """The connection to the cluster of this client's hub."""
-        return self.hub.cluster
+        """The connection to the cluster of this client's pool."""
+        return self.pool.cluster
 
     @property
     def _requested_client_id(self) -> str:
         return "" if self._connect is None else self._connect.client_id
 
     @property
-    def hub(self) -> Hub:
-        """The hub that serves this client."""
-        assert self._hub is not None, "it is connected"
-        return self._hub
+    def pool(self) -> SessionPool:
+        """The pool that serves this client."""
+        assert self._pool is not None, "it is connected"
+        return self._pool
 
     # --- bytes --------------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class Connection:
 
     def received(self, data: bytes) -> None:
         """Handle bytes from the client."""
-        if self.is_ended or self._is_input_over or self._hubs.is_closed:
+        if self.is_ended or self._is_input_over or self._pools.is_closed:
             return
         self._has_begun = True
         self.heard_at = self._loop.time()
@@ -218,7 +218,7 @@ class Connection:
 
     def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a task for this client. Cleanup after a disconnect waits for it."""
-        task = self._hubs.background.start(work, name)
+        task = self._pools.background.start(work, name)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         return task
@@ -272,7 +272,7 @@ class Connection:
         """Record that the client has stopped reading, or has resumed."""
         self._is_stalled, self._stalled_at = is_stalled, self._loop.time()
         self._wake_senders()
-        if not self.is_ended and self._hub is not None:
+        if not self.is_ended and self._pool is not None:
             self.send_queued()
             self._pause_or_resume_reading()
 
@@ -290,7 +290,7 @@ class Connection:
             self.end(Answer(ReasonCode.KEEP_ALIVE_TIMEOUT))  # [MQTT-3.1.2-22]
 
     def _on_connect_timeout(self) -> None:
-        if self._hub is None:
+        if self._pool is None:
             self._close()
 
     def _end_as_malformed(self, error: Malformed) -> None:
@@ -303,7 +303,7 @@ class Connection:
         if self.is_ended:
             return
         properties = Properties(reason_string=answer.text) if answer.text else NO_PROPERTIES
-        if self._hub is not None:
+        if self._pool is not None:
             if error is None and self._backlog and isinstance(goodbye := self._backlog[-1], Disconnect):
                 with suppress(Malformed):  # the cluster has failed the client, which left in good order
                     self._accept_disconnect(goodbye)
@@ -353,27 +353,27 @@ class Connection:
         self.is_ended = True
         self._late.cancel()
         self._wake_senders()
-        if self._hub is not None:
-            self._hub.on_client_left(self, is_clean=self._is_clean)
+        if self._pool is not None:
+            self._pool.on_client_left(self, is_clean=self._is_clean)
 
     # --- packets ------------------------------------------------------------------------------------------
 
     def _try_handle_now(self, packet: Packet) -> bool:
         """Handle a packet at once, or return False if it has to wait for the cluster. Raises Malformed."""
-        if type(packet) is Publish and self._hub is not None:
+        if type(packet) is Publish and self._pool is not None:
             if self.session.incoming.must_wait(packet) or self._could_overtake(packet):
                 return False
             self._handle_publish(packet)
             return True
         match packet:
-            case Puback() | Pubrec() | Pubcomp() if self._hub is not None:
+            case Puback() | Pubrec() | Pubcomp() if self._pool is not None:
                 answer = self.session.acknowledge(packet)
                 if answer is not None:
                     self._send_pubrel_or_pubcomp(answer)
                 if self._room:
                     self._wake_senders()
                 self.send_queued()
-            case Pubrel() if self._hub is not None:
+            case Pubrel() if self._pool is not None:
                 if self.session.incoming.held.get(packet.packet_id) is False:
                     return False  # the client has not waited for the PUBREC
                 self._send_pubrel_or_pubcomp(self.session.release(packet.packet_id))
@@ -409,16 +409,16 @@ class Connection:
             case Subscribe():
                 await self._handle_subscribe(packet)
             case Unsubscribe():
-                reasons = await self.hub.unsubscribe(self, packet.filters)
+                reasons = await self.pool.unsubscribe(self, packet.filters)
                 self.send(Unsuback(packet.packet_id, tuple(reasons)))  # [MQTT-3.10.4-4] and -5
 
     async def _wait_for_earlier_messages(self) -> None:
-        """Wait until the client's messages are refused, or stored and offered to this hub's clients."""
+        """Wait until the client's messages are refused, or stored and offered to this pool's clients."""
         if self._is_storing:
             assert self._acknowledging is not None, "that task is storing"
             await asyncio.wait([self._acknowledging])
         if self.order.logged is not None:
-            await self.hub.log.wait_until_dispatched(*self.order.logged)
+            await self.pool.log.wait_until_dispatched(*self.order.logged)
 
     def _accept_disconnect(self, packet: Disconnect) -> None:
         self.session.change_expiry(packet.properties.session_expiry_s)
@@ -435,10 +435,10 @@ class Connection:
         client_id = connect.client_id or f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         will = connect.will
         try:
-            async with asyncio.timeout(CONNECT_SECONDS), self._hubs.admit(connect) as (hub, login):
+            async with asyncio.timeout(CONNECT_SECONDS), self._pools.admit(connect) as (pool, login):
                 self.login = login
                 self.will = None if will is None else Message.of(will, client_id, now_ms())
-                is_present = await hub.open_session(self, client_id, connect)
+                is_present = await pool.open_session(self, client_id, connect)
         except Unauthenticated as error:
             self.end(Answer(ReasonCode.BAD_USER_NAME_OR_PASSWORD, error.reason))
             return
@@ -448,15 +448,15 @@ class Connection:
         except (TimeoutError, MillpondError) as error:
             self.end(Answer(ReasonCode.SERVER_UNAVAILABLE, str(error) or "the cluster does not answer"))
             return
-        self._hub = hub
+        self._pool = pool
         self._late.cancel()
         if self.is_ended:  # the client left while its session was opened
-            hub.on_client_left(self, is_clean=False)
+            pool.on_client_left(self, is_clean=False)
             return
         self.send(Connack(ReasonCode.SUCCESS, is_present, self._connack_properties(connect, client_id)))
         for data in self.session.pubrels_to_resend():
             self._write(data)
-        hub.on_client_joined(self)
+        pool.on_client_joined(self)
 
     def change_login(self, login: Login) -> None:
         """Apply the client's current rights. The connection ends if it relies on one that it has lost."""
@@ -476,7 +476,7 @@ class Connection:
         """Return the CONNACK's properties: this server's limits, and an assigned client id."""
         if connect.version is not Version.V5_0:
             return NO_PROPERTIES
-        options = self._hubs.options
+        options = self._pools.options
         keep_alive_s = None
         if connect.keep_alive_s > options.keep_alive_s_max:
             keep_alive_s = self.session.keep_alive_s = options.keep_alive_s_max  # [MQTT-3.2.2-21] and -22
@@ -491,22 +491,22 @@ class Connection:
     # --- SUBSCRIBE ----------------------------------------------------------------------------------------
 
     async def _handle_subscribe(self, packet: Subscribe) -> None:
-        hub = self.hub
-        answers = await hub.subscribe(self, packet)
+        pool = self.pool
+        answers = await pool.subscribe(self, packet)
         text = "; ".join(answer.text for answer in answers if answer.text)
         properties = Properties(reason_string=text) if text else NO_PROPERTIES
         reasons = tuple(answer.reason for answer in answers)
         self.send(Suback(packet.packet_id, reasons, properties))  # [MQTT-3.8.4-1], -2, -5 and -6
         if self.session.owes_retained and not self._is_sending_retained:
             self._is_sending_retained = True
-            hub.start_task(self._send_retained(), "mqtt-retained")
+            pool.start_task(self._send_retained(), "mqtt-retained")
 
     async def _send_retained(self) -> None:
         """Send retained messages as fast as the client takes them, for one subscription after the other."""
         dues = (
             due
             for held in self.session.take_owed_retained()
-            for due in self.hub.retained_messages_for(self, held)
+            for due in self.pool.retained_messages_for(self, held)
         )
         try:
             for index, due in enumerate(dues):
@@ -531,7 +531,7 @@ class Connection:
             return False
         if self._is_storing:
             return True
-        return path is Path.LIVE and logged is not None and not self.hub.log.has_dispatched(*logged)
+        return path is Path.LIVE and logged is not None and not self.pool.log.has_dispatched(*logged)
 
     def _handle_publish(self, packet: Publish) -> None:
         """Store a message, or forward one with QoS 0."""
@@ -541,7 +541,7 @@ class Connection:
                 self.send(Pubrec(packet.packet_id))
             return
         self.order.path = path_of(publish, is_persistent=self.session.is_persistent) or self.order.path
-        stored = self.hub.publish(self, publish)
+        stored = self.pool.publish(self, publish)
         if stored is None:
             return
         self._storing.append((publish, stored))
@@ -580,7 +580,7 @@ class Connection:
             outcome = await stored
             if isinstance(outcome, Ack):
                 self.order.logged = outcome.partition, outcome.offset + 1
-            answer, is_final = self.hub.answer_of(outcome), True
+            answer, is_final = self.pool.answer_of(outcome), True
             if answer.reason == 0 or (self.is_v5 and publish.qos):
                 return answer  # otherwise only the log can tell that it was refused
         except Unavailable as error:
@@ -608,7 +608,7 @@ class Connection:
             self.send_message(due)
             return
         if self.session.behind:  # in all partitions, or later messages would overtake those that it lacks
-            self.session.fall_behind(self.hub.log.ends)
+            self.session.fall_behind(self.pool.log.ends)
         self.send_queued()
 
     @property
@@ -644,7 +644,7 @@ class Connection:
             for due, data in session.take_sendable(now_ms()):
                 self._write_publish(due, data)
         if session.behind and session.outgoing.is_drained:
-            self.hub.catching_up.add(self)
+            self.pool.catching_up.add(self)
 
     async def deliver(self, delivery: Delivery) -> None:
         """Send a message of a queue or shared subscription, once the client has room. Raises Gone and
@@ -722,7 +722,7 @@ class Connection:
         self._needs_saving = True
         if not self._is_saving:
             self._is_saving = True
-            self._hubs.background.start(self._save_session_and_send(), "mqtt-save")
+            self._pools.background.start(self._save_session_and_send(), "mqtt-save")
 
     async def _save_session_and_send(self) -> None:
         while self._unsaved and not self.is_ended:
@@ -730,7 +730,7 @@ class Connection:
             needs_saving, self._needs_saving = self._needs_saving, False
             try:
                 if needs_saving:
-                    await self.hub.sessions.save(self)
+                    await self.pool.sessions.save(self)
             except MillpondError as error:
                 self.end(answer_for_error(error))
                 return

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from millpond_gateway.mqtt.connection import Connection
-from millpond_gateway.mqtt.hubs import Hubs
+from millpond_gateway.mqtt.session_pools import SessionPools
 from millpond_gateway.mqtt.websocket import WebSocket
 from millpond_gateway.shared.listener import Link
 
@@ -21,16 +21,16 @@ UNSENT_BYTES_MAX: Final = 256 << 10
 class MqttLink(Link):
     """The socket of an MQTT client."""
 
-    def __init__(self, hubs: Hubs, origins: Collection[str] | None) -> None:
+    def __init__(self, pools: SessionPools, origins: Collection[str] | None) -> None:
         """`origins`: the hosts whose pages may open a WebSocket; None for all."""
         super().__init__(UNSENT_BYTES_MAX)
-        self._hubs = hubs
+        self._pools = pools
         self._origins = origins
         self._websocket: WebSocket | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._connection = Connection(self, self._hubs)
+        self._connection = Connection(self, self._pools)
 
     def eof_received(self) -> bool:
         """Keep the other direction open for the answers to the client's last packets, unless it has TLS."""

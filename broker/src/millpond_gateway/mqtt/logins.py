@@ -1,4 +1,4 @@
-"""Checks with the brokers who the clients of a hub are, and keeps their rights and its own up to date."""
+"""Asks the brokers who a session pool's clients are, and keeps their rights and its own up to date."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ TURN_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.5
 """How often logins are compared with the version of the metadata, which costs no call."""
 ASK_SECONDS: Final = 5.0
-"""How often brokers are asked even without new metadata, since the hub's own token may have expired."""
+"""How often brokers are asked even without new metadata, since the pool's own token may have expired."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 class Logins:
-    """The logins of one hub. `own` is that of its connection to the cluster."""
+    """The logins of one pool. `own` is that of its connection to the cluster."""
 
     def __init__(self, client: millpond.Client) -> None:
         self._client = client
@@ -38,7 +38,7 @@ class Logins:
         self._changed_version = 0
 
     async def open(self) -> None:
-        """Ask for the hub's own rights. Older brokers do not tell, and refuse later what is not allowed."""
+        """Ask for the pool's own rights. Older brokers do not tell, and refuse later what is not allowed."""
         try:
             self.own = (await check_logins(self._client)).own
         except UnsupportedFormat:
@@ -68,7 +68,7 @@ class Logins:
 
     async def follow(self, clients: Callable[[], Iterable[Connection]]) -> None:
         """Apply changed credentials and rules to clients, until cancelled. While no broker answers, they keep
-        their rights. Raises MillpondError if the hub's own rights change, so that it starts anew.
+        their rights. Raises MillpondError if the pool's own rights change, so that it starts anew.
         """
         loop = asyncio.get_running_loop()
         version, asked_at = -1, 0.0

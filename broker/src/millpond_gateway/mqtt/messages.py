@@ -40,7 +40,7 @@ _TEXTS: Final = MappingProxyType({CONTENT_TYPE: "content_type", RESPONSE_TOPIC: 
 
 class Mark(NamedTuple):
     """Names a publisher's earlier message: in the log by its partition and the offset after it, and if it was
-    forwarded, by its hub and its number there.
+    forwarded, by its session pool and its number there.
     """
 
     place: str
@@ -101,9 +101,9 @@ class Message:
         self.partition = partition
         self.offset = offset
         self.served: frozenset[str] = frozenset()
-        """The shared subscriptions that another hub has already served. Only for messages with QoS 0."""
+        """The shared subscriptions that another pool has already served. Only for messages with QoS 0."""
         self.after: Mark | None = None
-        """The message of the same publisher that other hubs have to deliver before this one."""
+        """The message of the same publisher that other pools have to deliver before this one."""
         self._encoded: dict[tuple[Version, int, bool], tuple[bytes, bytes]] = {}
 
     @classmethod

@@ -1,5 +1,5 @@
-"""Tables for a hub whose credential may not read the cluster's, such as that of a device that only publishes.
-They have the methods of `millpond.Table` that a hub uses.
+"""Tables for a session pool whose credential may not read the cluster's, such as that of a device that only
+publishes. They have the methods of `millpond.Table` that a pool uses.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import millpond
 
 
 class MemoryTable(dict[bytes, bytes]):
-    """A table that only this hub knows, and that ends with it."""
+    """A table that only this pool knows, and that ends with it."""
 
     def __init__(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
         super().__init__()
@@ -28,7 +28,7 @@ class MemoryTable(dict[bytes, bytes]):
 
 
 class WriteOnlyTable(dict[bytes, bytes]):
-    """A table of the cluster that this hub sees as empty. Writes raise Forbidden unless they are allowed."""
+    """A table of the cluster that this pool sees as empty. Writes raise Forbidden unless they are allowed."""
 
     def __init__(self, producer: millpond.Producer[bytes, bytes], topic: str) -> None:
         super().__init__()

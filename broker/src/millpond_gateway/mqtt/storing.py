@@ -1,4 +1,4 @@
-"""Stores ordinary messages for a hub: in the log, as retained messages, and in the queues that bind them."""
+"""Stores ordinary messages for a session pool: in the log, as retained messages, and in bound queues."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from millpond_gateway.shared.tasks import Background, result_of
 
 
 class MessageStore:
-    """Writes the messages of one hub's clients, in the order in which it gets them."""
+    """Writes the messages of one pool's clients, in the order in which it gets them."""
 
     def __init__(
         self,

@@ -70,13 +70,13 @@ async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> 
 
     async with Background() as background:
         link = Link()
-        hubs = SimpleNamespace(
+        pools = SimpleNamespace(
             options=SimpleNamespace(packet_bytes_max=1000), background=background, is_closed=False
         )
-        client = Connection(link, hubs)
+        client = Connection(link, pools)
         client.session = Session("c", Connect(client_id="c", version=version))
         client._reader.version = version
-        client._hub = SimpleNamespace(
+        client._pool = SimpleNamespace(
             publish=lambda *_: stored(), answer_of=lambda answer: answer, on_client_left=lambda *_, **__: None
         )
         client.received(encode(Publish("t", b"x", qos, packet_id=1), version))
@@ -123,7 +123,7 @@ async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnecte
     link, loop = Link(), asyncio.get_running_loop()
     client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
     client.session = Session("c", Connect(client_id="c", version=V5))
-    client._hub = SimpleNamespace(on_client_left=lambda *_, **__: None)
+    client._pool = SimpleNamespace(on_client_left=lambda *_, **__: None)
     before = loop.time()
     client.set_stalled(is_stalled=True)
     client.enforce_timeouts(before)

@@ -1,4 +1,4 @@
-"""What a hub does with sessions of hubs that have gone."""
+"""What a session pool does with sessions of pools that have gone."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ class Sessions:
     async def count_uptime(self):
         pass
 
-    async def adopt_from_dead_hubs(self):
+    async def adopt_from_dead_pools(self):
         self.attempts += 1
         if self.attempts < 3:
             raise ExceptionGroup("stored", [BrokerNotReady(reason="there is no leader")])
         self.are_stored.set()
 
 
-async def test_sessions_that_could_not_be_taken_from_a_dead_hub_are_tried_again(monkeypatch):
+async def test_sessions_that_could_not_be_taken_from_a_dead_session_pool_are_tried_again(monkeypatch):
     monkeypatch.setattr(keeper, "POLL_SECONDS", 0)
     peers, sessions = Peers("b"), Sessions()
     for second in range(int(DEAD_SECONDS) + 1):

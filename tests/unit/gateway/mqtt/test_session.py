@@ -332,7 +332,7 @@ def test_a_stored_session_is_read_as_it_was():
     will = message(qos=1)
     will.partition = will.offset = -1
     stored = StoredSession(
-        hub="h",
+        pool_id="h",
         epoch=7,
         expiry_s=60,
         subscriptions={"a/+": held("a/+", identifier=3)},

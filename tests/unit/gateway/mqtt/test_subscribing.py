@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from millpond_gateway.mqtt.connection import Connection
-from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import (
     Connect,
@@ -24,6 +23,7 @@ from millpond_gateway.mqtt.packets import (
     Version,
 )
 from millpond_gateway.mqtt.packets.codec import Reader, encode
+from millpond_gateway.mqtt.session_pool import SessionPool
 from millpond_gateway.mqtt.sessions import outgoing, session
 from millpond_gateway.shared.tasks import Background
 
@@ -42,18 +42,18 @@ class Client:
         self._reader = Reader(1000, V5)
         self._answers: asyncio.Queue[Packet] = asyncio.Queue()
         self.messages: asyncio.Queue[Packet] = asyncio.Queue()
-        hub = Hub(None, SimpleNamespace(owns=lambda _: False), background)
+        pool = SessionPool(None, SimpleNamespace(owns=lambda _: False), background)
         retained = {"r": [Message.of(Publish("r", b"x", 1, retain=True), "", 0)]}
-        hub._retained = SimpleNamespace(matching=lambda name: retained.get(name, ()))
-        hub._log = SimpleNamespace(current_offsets=tuple)
-        hub.on_client_left = lambda *_, **__: None
+        pool._retained = SimpleNamespace(matching=lambda name: retained.get(name, ()))
+        pool._log = SimpleNamespace(current_offsets=tuple)
+        pool.on_client_left = lambda *_, **__: None
         options = SimpleNamespace(packet_bytes_max=1000)
-        hubs = SimpleNamespace(options=options, background=background, is_closed=False)
-        self.connection = Connection(self, hubs)
+        pools = SimpleNamespace(options=options, background=background, is_closed=False)
+        self.connection = Connection(self, pools)
         connect = Connect(client_id="c", version=V5, properties=Properties(receive_max=1))
         self.connection.session = session.Session("c", connect)
         self.connection._reader.version = V5
-        self.connection._hub = hub
+        self.connection._pool = pool
 
     def write(self, data: bytes) -> None:
         for packet in self._reader.feed(data):

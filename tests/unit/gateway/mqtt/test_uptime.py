@@ -15,8 +15,8 @@ from millpond_gateway.mqtt.sessions.session import V3_EXPIRY_SECONDS, Session
 from millpond_gateway.shared import membership
 
 
-class Hub:
-    """The parts of a hub that keep offline sessions, with clocks that a test moves."""
+class SessionPool:
+    """The parts of a session pool that keep offline sessions, with clocks that a test moves."""
 
     def __init__(self) -> None:
         self.now_ms = time.time_ns() // 1_000_000
@@ -52,38 +52,38 @@ class Hub:
 
 
 @pytest.fixture
-def hub(monkeypatch):
-    made = Hub()
+def pool(monkeypatch):
+    made = SessionPool()
     monkeypatch.setattr(membership, "STEP_SECONDS_MAX", DAY_MS / 1000)  # a heartbeat a day
     for module in (table, keeper):
         monkeypatch.setattr(module, "now_ms", lambda: made.now_ms)
     return made
 
 
-async def test_only_days_with_a_gateway_and_a_cluster_count_and_they_add_up_over_restarts(hub):
-    hub.leave("old", Version.V3_1_1)
-    hub.leave("new", Version.V5_0, session_expiry_s=V3_EXPIRY_SECONDS)
-    await hub.start()
-    await hub.run_for(20)
-    assert hub.kept() == [b"old", b"new"]
-    hub.now_ms += 100 * DAY_MS
-    await hub.start()
-    await hub.run_for(1)
-    assert hub.kept() == [b"old"]
-    await hub.run_for(100, has_cluster=False)
-    await hub.run_for(23)
-    assert hub.kept() == [b"old"]
-    await hub.run_for(2)
-    assert hub.kept() == []
+async def test_only_days_with_a_gateway_and_a_cluster_count_and_they_add_up_over_restarts(pool):
+    pool.leave("old", Version.V3_1_1)
+    pool.leave("new", Version.V5_0, session_expiry_s=V3_EXPIRY_SECONDS)
+    await pool.start()
+    await pool.run_for(20)
+    assert pool.kept() == [b"old", b"new"]
+    pool.now_ms += 100 * DAY_MS
+    await pool.start()
+    await pool.run_for(1)
+    assert pool.kept() == [b"old"]
+    await pool.run_for(100, has_cluster=False)
+    await pool.run_for(23)
+    assert pool.kept() == [b"old"]
+    await pool.run_for(2)
+    assert pool.kept() == []
 
 
 @pytest.mark.parametrize("stored", [b"{", b"7", b"[[1]]", b"[[0,Infinity]]"])
-async def test_an_uptime_that_cannot_be_read_begins_again(hub, stored):
-    hub.leave("old", Version.V3_1_1)
-    hub.table[table.UPTIME] = stored
-    hub.now_ms += 100 * DAY_MS
-    await hub.start()
-    await hub.run_for(44)
-    assert hub.kept() == [b"old"]
-    await hub.run_for(2)
-    assert hub.kept() == []
+async def test_an_uptime_that_cannot_be_read_begins_again(pool, stored):
+    pool.leave("old", Version.V3_1_1)
+    pool.table[table.UPTIME] = stored
+    pool.now_ms += 100 * DAY_MS
+    await pool.start()
+    await pool.run_for(44)
+    assert pool.kept() == [b"old"]
+    await pool.run_for(2)
+    assert pool.kept() == []

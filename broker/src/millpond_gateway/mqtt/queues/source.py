@@ -126,7 +126,7 @@ class _Reserved:
 
 
 class Source:
-    """The worker that a hub's subscribers of one queue and group share. It opens on first use."""
+    """The worker that a session pool's subscribers of one queue and group share. It opens on first use."""
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ POLL_SECONDS: Final = 1.0
 
 
 class Subscribers:
-    """The subscriptions of a hub's clients to queues and reports. `start` runs a background task."""
+    """The subscriptions of a session pool's clients to queues and reports. `start` runs a background task."""
 
     def __init__(
         self, cluster: Cluster, catalog: Catalog, maker: QueueAdmin, start: Start, *, creates: bool

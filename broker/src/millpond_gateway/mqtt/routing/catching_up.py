@@ -1,8 +1,8 @@
 """Replays the log for clients that are behind, because they were offline or could not take more.
 
-Clients that wait at the same time share one pass. Most of them miss the last moments only, which the hub
-still has in memory. Partitions are merged by time, so that the latest message of a topic comes last, whoever
-published it.
+Clients that wait at the same time share one pass. Most of them miss the last moments only, which the session
+pool still has in memory. Partitions are merged by time, so that the latest message of a topic comes last,
+whoever published it.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class _Cursor:
         batch = await anext(self._batches, None)
         if batch is None:
             self._batches, self.read_offset = None, max(self.read_offset, self._stop_offset)
-        else:  # otherwise the hub would dispatch these messages again
+        else:  # otherwise the pool would dispatch these messages again
             await log.wait_until_dispatched(partition, batch.next_offset)
         return batch
 

@@ -1,4 +1,4 @@
-"""Forwards messages with QoS 0 between hubs, in the topic `mqtt.live`, without acknowledgements."""
+"""Forwards messages with QoS 0 between session pools, in the topic `mqtt.live`, without acknowledgements."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ from millpond_gateway.mqtt.routing.order import partition_of
 LIVE: Final = "mqtt.live"
 PARTITIONS: Final = 2
 FROM: Final = "mqtt-hub"
-"""The header that names the sending hub, whose own clients already have the message."""
+"""The header that names the sending session pool, whose own clients already have the message."""
 MARK: Final = "mqtt-mark"
-"""The header that numbers the messages of a hub."""
+"""The header that numbers the messages of a pool."""
 LATE_SECONDS: Final = 1.0
 """How long the log waits for a forwarded message, which may be lost."""
-HUBS_MAX: Final = 10_000
+POOLS_MAX: Final = 10_000
 
 _log: Final = logging.getLogger("millpond")
 
 
 class LiveForwarder:
-    """Forwards this hub's messages with QoS 0 to the other hubs, and reads theirs."""
+    """Forwards this pool's messages with QoS 0 to the other pools, and reads theirs."""
 
     def __init__(
         self, client: millpond.Client, own: str, dispatch: Callable[[Batch], Awaitable[None]]
     ) -> None:
         self._client = client
         self.own: Final = (FROM, own.encode())
-        """The header on this hub's messages."""
+        """The header on this pool's messages."""
         self._dispatch = dispatch
         self._sent = Mark(own, 0)
         self._passed: dict[str, int] = {}
-        """For each hub, the number of its last message that was dispatched here."""
+        """For each pool, the number of its last message that was dispatched here."""
         self._advanced = asyncio.Event()
         self._is_read = False
         self.lost = 0
@@ -67,13 +67,13 @@ class LiveForwarder:
                 self._record_passed(mark)
 
     def _record_passed(self, mark: Mark) -> None:
-        if len(self._passed) >= HUBS_MAX:
+        if len(self._passed) >= POOLS_MAX:
             self._passed.clear()
         self._passed[mark.place] = max(mark.number, self._passed.get(mark.place, 0))
         self._advanced.set()
 
     def has_passed(self, mark: Mark) -> bool:
-        """Whether this hub's clients have been offered a forwarded message, or never will be."""
+        """Whether this pool's clients have been offered a forwarded message, or never will be."""
         if not self._is_read:
             return True
         return mark.place == self._sent.place or self._passed.get(mark.place, 0) >= mark.number
@@ -89,7 +89,7 @@ class LiveForwarder:
             self._record_passed(mark)
 
     def send(self, message: Message, served: Iterable[str]) -> Mark:
-        """Forward a message to the other hubs, and return its mark. `served`: the shared subscriptions that
+        """Forward a message to the other pools, and return its mark. `served`: the shared subscriptions that
         already have it.
         """
         self._sent = Mark(self._sent.place, self._sent.number + 1)

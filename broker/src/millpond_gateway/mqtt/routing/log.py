@@ -1,8 +1,8 @@
-"""The log of messages with QoS 1 and 2, `mqtt.messages`. Each hub reads it once, for all its clients.
+"""The log of messages with QoS 1 and 2, `mqtt.messages`. A session pool reads it once for all its clients.
 
 A new leader may lack the last records of a partition, and gives their offsets to others (rule 3). So before
-the first batch of a new leader epoch is dispatched, all offsets in the hub's memory are cut back to where
-that batch begins. Offsets that are stored have the hub's `epochs` beside them.
+the first batch of a new leader epoch is dispatched, all offsets in the pool's memory are cut back to where
+that batch begins. Offsets that are stored have the pool's `epochs` beside them.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ class Log:
         self.ends: list[int] = []
         """For each partition the offset after the last record that was dispatched."""
         self.stored: list[int] = []
-        """For each partition the offset after the last record that this hub knows to be acknowledged."""
+        """For each partition the offset after the last record that this pool knows to be acknowledged."""
         self.epochs: list[int] = []
-        """For each partition the leader epoch that belongs to the offsets in the hub's memory."""
+        """For each partition the leader epoch that belongs to the offsets in the pool's memory."""
         self._resumed_to: dict[int, int] = {}
         """By partition, the highest offset that a resumed session has brought along."""
         self._new_epoch_at_ms: dict[int, int] = {}
@@ -87,7 +87,7 @@ class Log:
         return NO_EPOCH if epoch is None else epoch
 
     async def open_for_writing(self) -> None:
-        """Only learn the number of partitions, for a hub that may not read."""
+        """Only learn the number of partitions, for a pool that may not read."""
         self._is_read = False
         self._ensure_partition(len((await find_topic(self._client, MESSAGES)).partitions) - 1)
 
@@ -135,7 +135,7 @@ class Log:
         """Return by partition how far offsets that were stored with these leader epochs are still valid.
         Raises MillpondError.
 
-        Only epochs before the hub's own are looked up. It has yet to read what follows the others.
+        Only epochs before the pool's own are looked up. It has yet to read what follows the others.
         """
         found = {}
         for partition, (epoch, own) in enumerate(zip(epochs, self.epochs, strict=False)):
@@ -154,7 +154,7 @@ class Log:
         return end
 
     def record_resumed(self, offsets: Mapping[int, int]) -> None:
-        """Note the highest offsets of a session that is resumed here. They may be past the hub's own."""
+        """Note the highest offsets of a session that is resumed here. They may be past the pool's own."""
         for partition, offset in offsets.items():
             self._resumed_to[partition] = max(offset, self._resumed_to.get(partition, 0))
 
@@ -213,7 +213,7 @@ class Log:
         except OffsetOutOfRange as error:
             if error.offset <= error.log_end:
                 raise
-            return  # the records are lost, which the hub learns with the next one
+            return  # the records are lost, which the pool learns with the next one
         try:
             async for batch in consumer.batches():
                 yield batch

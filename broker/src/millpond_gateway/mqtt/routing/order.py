@@ -1,7 +1,8 @@
 """Keeps each publisher's messages in order, across topics and QoS. It does no I/O.
 
 Messages with QoS 1 and 2 are in order because they go to one partition of the log. Those with QoS 0 take a
-faster path, so a message that changes paths waits for the earlier ones. Other hubs read the two paths
+faster path, so a message that changes paths waits for the earlier ones. Other session pools read the two
+paths
 separately: for them, a message names the last one that took the other path.
 """
 
@@ -15,7 +16,7 @@ from millpond_gateway.mqtt.messages import Mark
 from millpond_gateway.mqtt.packets import Publish
 
 FORWARDED_MS: Final = 5000
-"""A message with QoS 0 is taken to have reached the other hubs, or to be lost, after this long."""
+"""A message with QoS 0 is taken to have reached the other pools, or to be lost, after this long."""
 
 
 class Path(Enum):
@@ -54,11 +55,13 @@ class PublisherOrder:
         self._forwarded_at_ms = 0
 
     def changes_path(self, path: Path | None) -> bool:
-        """Whether a message on this path could overtake earlier ones. This hub delivers live ones at once."""
+        """Whether a message on this path could overtake earlier ones. This pool delivers live ones at
+        once.
+        """
         return path is not None and path is not self.path and self.path is not Path.LIVE
 
     def record_forwarded(self, mark: Mark, now_ms: int) -> None:
-        """Record that a message with QoS 0 was forwarded to the other hubs."""
+        """Record that a message with QoS 0 was forwarded to the other pools."""
         self._forwarded, self._forwarded_at_ms = mark, now_ms
 
     def cut_from(self, partition: int, end: int) -> None:

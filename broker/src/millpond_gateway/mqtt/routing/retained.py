@@ -1,4 +1,4 @@
-"""Retained MQTT messages. The compacted topic `mqtt.retained` stores them; each hub keeps a copy."""
+"""Retained MQTT messages. The compacted topic `mqtt.retained` stores them; each session pool keeps a copy."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Devices republish at round intervals, so an odd duration makes a removal unlikel
 """
 
 CATCH_UP_SECONDS: Final = 2.0
-"""How long the table may take to catch up. Then new subscribers get what this hub has."""
+"""How long the table may take to catch up. Then new subscribers get what this pool has."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -57,7 +57,7 @@ class RetainedMessages:
                 await asyncio.sleep(0)
 
     async def catch_up(self) -> None:
-        """Wait until this hub has what any hub stored before the call. Calls may share a request."""
+        """Wait until this pool has what any pool stored before the call. Calls may share a request."""
         started = self._catch_ups_started
         async with self._catching_up:
             if started == self._catch_ups_started and isinstance(self._table, millpond.Table):
@@ -68,7 +68,7 @@ class RetainedMessages:
                     _log.debug("retained MQTT messages may be out of date: %s", error)
 
     def on_table_changed(self, key: bytes, value: bytes | None) -> None:
-        """Record that any hub has replaced or removed a topic's message."""
+        """Record that any pool has replaced or removed a topic's message."""
         topic = key.decode(errors="replace")
         expires_ms = None
         if value is not None:
@@ -82,7 +82,7 @@ class RetainedMessages:
         self._agenda.set(topic, expires_ms)
 
     async def remove_expired(self, now_ms: int) -> None:
-        """Remove up to REMOVALS_MAX messages that expired over LINGER_MS ago. One hub does this for all."""
+        """Remove up to REMOVALS_MAX messages that expired over LINGER_MS ago. One pool does this for all."""
         expired = self._agenda.take(now_ms - LINGER_MS, REMOVALS_MAX)
         try:
             async with asyncio.TaskGroup() as tasks:

@@ -1,8 +1,8 @@
 """Shared subscriptions (section 4.8.2): each message goes to one of the clients that share them.
 
-The hubs whose clients share a subscription form a consumer group of the log, so each partition is served by
-one of them. An unacknowledged message is redelivered to another client, even after the loss of a gateway.
-While all clients with persistent sessions are away, messages wait.
+The session pools whose clients share a subscription form a consumer group of the log, so each partition is
+served by one of them. An unacknowledged message is redelivered to another client, even after the loss of a
+gateway. While all clients with persistent sessions are away, messages wait.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ COMMIT_SECONDS: Final = 1.0
 BUSY_SECONDS: Final = 0.05
 """How long to wait before looking again for a client with room."""
 REVOKE_SECONDS: Final = 3.0
-"""How long clients may take to acknowledge the messages of a partition that moves to another hub."""
+"""How long clients may take to acknowledge the messages of a partition that moves to another pool."""
 SHARES_MAX: Final = 500
-"""The limit of shared subscriptions in one hub. Each has its own consumer of the log."""
+"""The limit of shared subscriptions in one pool. Each has its own consumer of the log."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -62,7 +62,7 @@ class _Delivery:
 
 
 class Share:
-    """One shared subscription at this hub: a consumer of the log that hands messages to clients in turn."""
+    """One shared subscription at this pool: a consumer of the log that hands messages to clients in turn."""
 
     def __init__(self, name: str, topic_filter: str, background: Background) -> None:
         self.name: Final = name
@@ -95,7 +95,7 @@ class Share:
         ]
 
     async def close(self) -> None:
-        """Commit and leave the group. Unacknowledged messages go to other hubs, or to the next subscriber."""
+        """Commit and leave the group. Unacknowledged messages go to other pools or the next subscriber."""
         for task in self._tasks:
             task.cancel()
         with suppress(MillpondError):
@@ -227,7 +227,7 @@ class Share:
             self._committed |= new
 
     async def _commit_before_revocation(self, partitions: list[TopicPartition]) -> None:
-        """Wait briefly for acknowledgements and commit, before these partitions move to another hub."""
+        """Wait briefly for acknowledgements and commit, before these partitions move to another pool."""
         gone = {partition for _, partition in partitions}
         with suppress(TimeoutError):
             async with asyncio.timeout(REVOKE_SECONDS):
@@ -242,7 +242,7 @@ class Share:
 
 
 class Shares:
-    """All shared subscriptions of a hub's clients."""
+    """All shared subscriptions of a pool's clients."""
 
     def __init__(
         self,
@@ -251,7 +251,7 @@ class Shares:
         is_kept: Callable[[str], bool],
         changed: Callable[[], None],
     ) -> None:
-        """`is_kept` says whether another hub or an offline client has a shared subscription. `changed` is
+        """`is_kept` says whether another pool or an offline client has a shared subscription. `changed` is
         called when `names` changes.
         """
         self._client = client
@@ -264,7 +264,7 @@ class Shares:
 
     @property
     def names(self) -> Collection[str]:
-        """The shared subscriptions that this hub's clients have."""
+        """The shared subscriptions that this pool's clients have."""
         return self._shares.keys()
 
     async def subscribe(self, client: Connection, held: HeldSubscription) -> Answer:
@@ -316,7 +316,7 @@ class Shares:
     async def _close_share(self, share: Share) -> None:
         await share.close()
         if not self._is_kept(share.name) and share.name not in self._shares:
-            with suppress(MillpondError):  # another hub has just joined it, or it was never stored
+            with suppress(MillpondError):  # another pool has just joined it, or it was never stored
                 await self._client.admin.delete_group(group_of(share.name))
 
     async def close(self) -> None:

@@ -1,6 +1,7 @@
-"""Maintains offline sessions: publishes their wills, expires them, and adopts those of dead hubs.
+"""Maintains offline sessions: publishes their wills, expires them, and adopts those of dead session pools.
 
-Every hub knows what is due when. The hub with the lowest rank acts first, and the others follow if it fails.
+Every pool knows what is due when. The pool with the lowest rank acts first, and the others follow if it
+fails.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from millpond.errors import MillpondError
 from millpond_gateway.mqtt.peers import Peers
 from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
 from millpond_gateway.mqtt.sessions.stored import StoredSession
-from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, TOGETHER, WITH_HUB, Sessions, now_ms
+from millpond_gateway.mqtt.sessions.table import CLIENT, POOL, TOGETHER, WITH_POOL, Sessions, now_ms
 
 POLL_SECONDS: Final = 0.25
 """How often deadlines are checked, and so how late a will may be."""
 RANK_DELAY_MS: Final = 2000
-"""How long each hub waits for the one before it, which may have died a moment ago."""
+"""How long each pool waits for the one before it, which may have died a moment ago."""
 RETRY_MS: Final = 5000
 SLICE: Final = 1000
 
@@ -27,7 +28,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class SessionKeeper:
-    """Maintains the offline sessions for one hub."""
+    """Maintains the offline sessions for one pool."""
 
     def __init__(self, sessions: Sessions, peers: Peers) -> None:
         self._sessions = sessions
@@ -49,7 +50,7 @@ class SessionKeeper:
     def _next_deadline_ms(self, value: bytes | None) -> int | None:
         """Return when a stored offline session's will or expiry is next due, in ms, or None."""
         times = list[int]()
-        if value is not None and not value.startswith(WITH_HUB):  # the session is offline
+        if value is not None and not value.startswith(WITH_POOL):  # the session is offline
             with suppress(ValueError, KeyError, TypeError, AttributeError):  # `stored_session` logs it
                 left = StoredSession.from_bytes(value)
                 end_ms = self._sessions.earliest_end_ms(left, now_ms())
@@ -57,7 +58,7 @@ class SessionKeeper:
         return min(times, default=None)
 
     async def run(self) -> None:
-        """Publish due wills, expire sessions and adopt those of dead hubs, until cancelled."""
+        """Publish due wills, expire sessions and adopt those of dead pools, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -73,22 +74,22 @@ class SessionKeeper:
         if rank is None:
             return
         if rank == 0:
-            dead = self._peers.dead_hubs()
+            dead = self._peers.dead_pools()
             if self._peers.should_adopt():
                 await (
                     self._adopt_sessions()
-                )  # needs the values of the dead hubs, so they are deleted afterwards
-            for hub in dead:
-                await self._sessions.table.delete(HUB + hub.encode())
-                self._peers.forget(hub)
+                )  # needs the values of the dead pools, so they are deleted afterwards
+            for pool_id in dead:
+                await self._sessions.table.delete(POOL + pool_id.encode())
+                self._peers.forget(pool_id)
         while names := self._agenda.take(now_ms() - rank * RANK_DELAY_MS, TOGETHER):
             await self._expire_sessions(names)
 
     async def _adopt_sessions(self) -> None:
-        """Adopt the sessions of hubs that are gone, and schedule another attempt if that fails."""
+        """Adopt the sessions of pools that are gone, and schedule another attempt if that fails."""
         is_done = False
         try:
-            await self._sessions.adopt_from_dead_hubs()
+            await self._sessions.adopt_from_dead_pools()
             is_done = True
         finally:
             if not is_done:

@@ -88,7 +88,7 @@ class Session:
         self.behind: Final[dict[int, int]] = {}
         """For each partition in which the client is behind, the offset from which to replay the log."""
         self.is_apart = False
-        """Whether only this session's own offsets count, and not those in its hub's heartbeat."""
+        """Whether only this session's own offsets count, and not those in its session pool's heartbeat."""
         self.retained_again: Final[list[UnacknowledgedMessage]] = []
         """Retained messages that were unsent or unacknowledged when an earlier connection ended."""
         self._resent: dict[tuple[int, int], UnacknowledgedMessage] = {}
@@ -341,7 +341,7 @@ class Session:
 
     @property
     def is_lagging(self) -> bool:
-        """Whether the session would hold back its hub's settled offsets, and so needs offsets of its own."""
+        """Whether the session would hold back its pool's settled offsets, and so needs offsets of its own."""
         return bool(self.behind) or self._stuck_ticks >= STUCK_TICKS
 
     def tick(self) -> None:
@@ -352,7 +352,9 @@ class Session:
         self._firsts = firsts
 
     def resume_offsets(self, ends: Sequence[int]) -> tuple[int, ...]:
-        """Return each partition's first offset that the client may lack. `ends`: how far the hub has read."""
+        """Return each partition's first offset that the client may lack. `ends`: how far the pool has
+        read.
+        """
         firsts = self.progress.first_unacknowledged
         return tuple(
             min(end, firsts.get(partition, end), self.behind.get(partition, end))
@@ -360,9 +362,9 @@ class Session:
         )
 
     def to_stored(
-        self, hub: str, ends: Sequence[int], epochs: Sequence[int], will: Message | None
+        self, pool_id: str, ends: Sequence[int], epochs: Sequence[int], will: Message | None
     ) -> StoredSession:
-        """Return the state that another gateway needs to resume the session. `epochs`: those of the hub."""
+        """Return the state that another gateway needs to resume the session. `epochs`: those of the pool."""
         epochs = tuple(epochs) if self.is_persistent else ()
         sent = [
             _to_sent_entry(due)
@@ -371,7 +373,7 @@ class Session:
         ]
         waiting = [_to_sent_entry(due) for due in self.outgoing.waiting if due.qos and due.message.offset < 0]
         return StoredSession(
-            hub=hub,
+            pool_id=pool_id,
             owner=self.owner,
             epoch=self.epoch,
             expiry_s=self.expiry_s,

@@ -54,8 +54,8 @@ class UnacknowledgedMessage(NamedTuple):
 class StoredSession:
     """The part of a session that outlives its connection."""
 
-    hub: str = ""
-    """The id of the hub that has the connection; empty if the client is offline."""
+    pool_id: str = ""
+    """The id of the session pool that has the connection, stored as `hub`; empty if the client is offline."""
     owner: str = ""
     """The principal that has opened the session; empty if the cluster does not require security."""
     epoch: float = 0
@@ -76,7 +76,7 @@ class StoredSession:
     """The leader epochs that belong to all other offsets, likewise."""
     is_apart: bool = False
     """While the client is connected: whether only `at` counts. Otherwise the client also has everything below
-    its hub's settled offsets.
+    its pool's settled offsets.
     """
     done: tuple[tuple[int, int], ...] = ()
     sent: tuple[UnacknowledgedMessage, ...] = ()
@@ -98,10 +98,10 @@ class StoredSession:
         return None if self.expiry_s == FOREVER_SECONDS else self.away_since_ms + 1000 * self.expiry_s
 
     def advance(self, settled: Sequence[int], epochs: Sequence[int]) -> None:
-        """Move `at` on to a hub's settled offsets. An offset of a later leader epoch counts as further."""
+        """Move `at` on to a pool's settled offsets. An offset of a later leader epoch counts as further."""
         own = zip_longest(self.at_epochs[: len(self.at)], self.at, fillvalue=-1)
-        hubs = zip_longest(epochs[: len(settled)], settled, fillvalue=-1)
-        furthest = [max(pair) for pair in zip_longest(own, hubs, fillvalue=(-1, 0))]
+        of_pool = zip_longest(epochs[: len(settled)], settled, fillvalue=-1)
+        furthest = [max(pair) for pair in zip_longest(own, of_pool, fillvalue=(-1, 0))]
         self.at_epochs = tuple(epoch for epoch, _ in furthest)
         self.at = tuple(offset for _, offset in furthest)
 
@@ -136,7 +136,7 @@ class StoredSession:
         """Encode the session as JSON, without empty fields."""
         held = [_subscription_to_json(each) for each in self.subscriptions.values()]
         found: dict[str, Any] = {
-            "hub": self.hub,
+            "hub": self.pool_id,
             "owner": self.owner,
             "epoch": self.epoch,
             "expiry": self.expiry_s,
@@ -164,7 +164,7 @@ class StoredSession:
         will = found.get("will")
         held = [_subscription_from_json(each) for each in found.get("subscriptions", ())]
         return cls(
-            hub=found.get("hub", ""),
+            pool_id=found.get("hub", ""),
             owner=found.get("owner", ""),
             epoch=found.get("epoch", 0),
             expiry_s=found.get("expiry", 0),

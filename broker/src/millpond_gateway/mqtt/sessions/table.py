@@ -1,8 +1,8 @@
-"""The sessions of all clients, in the compacted topic `mqtt.sessions`, which every hub has as a table.
+"""The sessions of all clients, in the compacted topic `mqtt.sessions`. Each session pool has a copy.
 
-Keys start with their kind: `c/` and a client id for a session, `g/` and a hub, `t/` and a client id for a
-request to take over a session from another hub, which then closes its connection and stores what it knows.
-`l/` and a hub is only a marker: a hub that reads it has read everything before it. `u/` has the uptime.
+Keys start with their kind: `c/` and a client id for a session, `g/` and a pool, `t/` and a client id for a
+request to take over a session from another pool, which then closes its connection and stores what it knows.
+`l/` and a pool is only a marker: a pool that reads it has read everything before it. `u/` has the uptime.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from millpond_gateway.mqtt.queue_port import Answer
 from millpond_gateway.mqtt.routing.log import MESSAGES, Log
 from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.stored import StoredSession
-from millpond_gateway.mqtt.sessions.uptime import HubUptime
+from millpond_gateway.mqtt.sessions.uptime import PoolUptime
 from millpond_gateway.shared.tasks import Background, result_of
 
 SESSIONS: Final = "mqtt.sessions"
 CLIENT: Final = b"c/"
-HUB: Final = b"g/"
+POOL: Final = b"g/"
 TAKE: Final = b"t/"
 LOOK: Final = b"l/"
 UPTIME: Final = b"u/"
 TAKE_SECONDS: Final = 2.0
-"""How long another hub may take to hand over a session. Then it is taken as the cluster knows it."""
+"""How long another pool may take to hand over a session. Then it is taken as the cluster knows it."""
 RETRY_SECONDS: Final = 1.0
 OBJECT_MS: Final = 4000
-"""How long a hub that was wrongly taken for dead has to claim a client, before its will is sent."""
+"""How long a pool that was wrongly taken for dead has to claim a client, before its will is sent."""
 SESSION_BYTES_MAX: Final = 900_000
 TOGETHER: Final = 200
 """How many sessions are expired or adopted concurrently, so that their writes are batched."""
-WITH_HUB: Final = b'{"hub":'
-"""The first bytes of a stored session whose client is connected to some hub."""
+WITH_POOL: Final = b'{"hub":'
+"""The first bytes of a stored session whose client is connected: `hub` is the stored name of `pool_id`."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -85,7 +85,7 @@ class _NamedLock:
 
 
 class Sessions:
-    """Opens, stores and closes the sessions of one hub's clients."""
+    """Opens, stores and closes the sessions of one pool's clients."""
 
     def __init__(
         self,
@@ -97,11 +97,11 @@ class Sessions:
     ) -> None:
         self.table: Final[millpond.Table[bytes, bytes]] = table
         self.connected: Final[dict[str, Any]] = {}
-        """The connection of each client that this hub has."""
+        """The connection of each client that this pool has."""
         self.is_over = False
-        """Whether the hub is stopping. Sessions not yet stored are then left as if the gateway had died."""
+        """Whether the pool is stopping. Sessions not yet stored are then left as if the gateway had died."""
         self._peers = peers
-        self._uptime = HubUptime(table.get(UPTIME))
+        self._uptime = PoolUptime(table.get(UPTIME))
         self._log = log
         self._publish_will = publish_will
         self._background = background
@@ -214,7 +214,7 @@ class Sessions:
             await self._sync_table()
         before, goes_on = self.stored_session(client_id), False
         _check_owner(holder.login, client_id, "" if before is None else before.owner)
-        if before is not None and before.hub:
+        if before is not None and before.pool_id:
             before = await self._take_over_session(client_id, before)
         at_ms = now_ms()
         if before is not None:
@@ -250,7 +250,7 @@ class Sessions:
             holder.end(answer_for_error(error))
 
     async def _sync_table(self) -> None:
-        """Wait until this hub has read everything that any hub stored before the call. Calls may share a
+        """Wait until this pool has read everything that any pool stored before the call. Calls may share a
         write.
         """
         if self._looking is None:
@@ -263,7 +263,7 @@ class Sessions:
             await self.table.delete(LOOK + self._peers.own.encode())
 
     async def _fit_to_log(self, client_id: str, stored: StoredSession) -> StoredSession:
-        """Return a session without the offsets of records that the log has lost. Waits for the hub to reach
+        """Return a session without the offsets of records that the log has lost. Waits for the pool to reach
         the others. Raises MillpondError.
         """
         while True:
@@ -290,24 +290,24 @@ class Sessions:
         self._log.record_resumed(stored.highest_offsets())
 
     async def _take_over_session(self, client_id: str, before: StoredSession) -> StoredSession | None:
-        """Take over the session from the hub that has, or had, a connection of this client."""
+        """Take over the session from the pool that has, or had, a connection of this client."""
         loop = asyncio.get_running_loop()
-        if before.hub != self._peers.own:
-            if self._peers.is_discovering(loop.time()) and not self._peers.is_alive(before.hub):
+        if before.pool_id != self._peers.own:
+            if self._peers.is_discovering(loop.time()) and not self._peers.is_alive(before.pool_id):
                 await asyncio.sleep(HELLO_SECONDS)
-            if self._peers.is_alive(before.hub):
+            if self._peers.is_alive(before.pool_id):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(TAKE_SECONDS):
-                        return await self._request_handover(client_id, before.hub)
+                        return await self._request_handover(client_id, before.pool_id)
         return self.as_offline_session(before)
 
-    async def _request_handover(self, client_id: str, hub: str) -> StoredSession | None:
-        """Ask another hub to hand over a session, and wait until it has stored the session."""
+    async def _request_handover(self, client_id: str, pool_id: str) -> StoredSession | None:
+        """Ask another pool to hand over a session, and wait until it has stored the session."""
         key = TAKE + client_id.encode()
         changed = self._changed[client_id] = asyncio.Event()
         try:
             await self.table.set(key, self._peers.own.encode())
-            while (found := self.stored_session(client_id)) is not None and found.hub == hub:
+            while (found := self.stored_session(client_id)) is not None and found.pool_id == pool_id:
                 changed.clear()
                 await changed.wait()
             return found
@@ -320,16 +320,16 @@ class Sessions:
             await self.table.delete(key)
 
     def as_offline_session(self, before: StoredSession) -> StoredSession:
-        """Return a dead hub's session as if its client had just disconnected."""
+        """Return a dead pool's session as if its client had just disconnected."""
         if not before.is_apart:
-            settled = self._peers.settled_offsets_of(before.hub)
-            before.advance(settled, self._peers.settled_epochs_of(before.hub))
-        before.hub, before.away_since_ms = "", now_ms()
+            settled = self._peers.settled_offsets_of(before.pool_id)
+            before.advance(settled, self._peers.settled_epochs_of(before.pool_id))
+        before.pool_id, before.away_since_ms = "", now_ms()
         return before
 
     async def close(self, holder: ClientConnection) -> None:
         """Close the session of a connection that has ended: publish its will if due, and store or delete it.
-        Retries transient errors until the hub stops. A second call does nothing.
+        Retries transient errors until the pool stops. A second call does nothing.
         """
         await holder.finish()
         async with self._named_lock(f"client/{holder.session.id}"):
@@ -360,7 +360,7 @@ class Sessions:
         """Publish an offline client's will if it is due, and delete the session if it has expired."""
         async with self._named_lock(f"client/{client_id}"):
             left, at_ms = self.stored_session(client_id), now_ms()
-            if left is None or left.hub or client_id in self.connected:
+            if left is None or left.pool_id or client_id in self.connected:
                 return
             has_will = left.will is not None
             if left.will is not None and left.will_due_ms is not None and left.will_due_ms <= at_ms:
@@ -371,12 +371,12 @@ class Sessions:
             elif has_will and left.will is None:
                 await self.put(client_id, left)
 
-    async def adopt_from_dead_hubs(self) -> None:
-        """Mark the sessions of dead hubs as offline, so that their wills and expiries become due."""
+    async def adopt_from_dead_pools(self) -> None:
+        """Mark the sessions of dead pools as offline, so that their wills and expiries become due."""
         left = [
             key.removeprefix(CLIENT).decode()
             for key, value in self.table.copy().items()
-            if key.startswith(CLIENT) and value.startswith(WITH_HUB) and not value.startswith(self._own)
+            if key.startswith(CLIENT) and value.startswith(WITH_POOL) and not value.startswith(self._own)
         ]
         for at in range(0, len(left), TOGETHER):
             async with asyncio.TaskGroup() as tasks:
@@ -386,37 +386,37 @@ class Sessions:
     async def _adopt_session(self, client_id: str) -> None:
         async with self._named_lock(f"client/{client_id}"):
             before = self.stored_session(client_id)
-            if before is None or not before.hub or client_id in self.connected:
+            if before is None or not before.pool_id or client_id in self.connected:
                 return
-            if not self._peers.is_alive(before.hub):
+            if not self._peers.is_alive(before.pool_id):
                 left = self.as_offline_session(before)
                 left.away_since_ms += OBJECT_MS
                 await self.put(client_id, left)
 
-    # --- changes by other hubs ----------------------------------------------------------------------------
+    # --- changes by other pools ----------------------------------------------------------------------------
 
     def on_session_changed(self, client_id: str, value: bytes | None) -> None:
-        """Handle a write to a client's session by any hub. A newer epoch takes the client over."""
+        """Handle a write to a client's session by any pool. A newer epoch takes the client over."""
         if (event := self._changed.get(client_id)) is not None:
             event.set()
         holder = self.connected.get(client_id)
         if holder is None or (value is not None and value.startswith(self._own)):
             return
         other = self.stored_session(client_id)
-        if other is not None and (other.epoch, other.hub) > (holder.session.epoch, self._peers.own):
+        if other is not None and (other.epoch, other.pool_id) > (holder.session.epoch, self._peers.own):
             del self.connected[client_id]  # the session is no longer ours to store
             holder.end_as_taken_over()
-        else:  # a hub wrote it that did not know yet that it had lost the client
+        else:  # a pool wrote it that did not know yet that it had lost the client
             self._background.start(self._save_again(holder), "mqtt-save")
 
     async def _save_again(self, holder: ClientConnection) -> None:
         with suppress(MillpondError):  # the next change stores it, too
             await self.save(holder)
 
-    def on_takeover_request(self, client_id: str, hub: bytes | None) -> None:
-        """Hand over a session, because another hub has a newer connection of its client."""
+    def on_takeover_request(self, client_id: str, pool_id: bytes | None) -> None:
+        """Hand over a session, because another pool has a newer connection of its client."""
         holder = self.connected.get(client_id)
-        if holder is not None and hub is not None and hub != self._peers.own.encode():
+        if holder is not None and pool_id is not None and pool_id != self._peers.own.encode():
             holder.end_as_taken_over()
             self._background.start(self.close(holder), "mqtt-hand-over")
 

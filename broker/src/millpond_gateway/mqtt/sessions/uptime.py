@@ -1,6 +1,6 @@
-"""When clients could connect: the time in which some hub was in touch with the cluster (rule 45).
+"""When clients could connect: the time in which some session pool was in touch with the cluster (rule 45).
 
-A hub begins with the spans that it finds in the table of sessions, adds its own, and stores them now and
+A pool begins with the spans that it finds in the table of sessions, adds its own, and stores them now and
 then. Whatever it has missed makes it keep sessions longer.
 """
 
@@ -12,11 +12,11 @@ from typing import Final
 from millpond.gateways import Span, Uptime
 
 STORE_SECONDS: Final = 3600.0
-"""How often a hub stores the uptime, and so how much of it a restart may forget."""
+"""How often a pool stores the uptime, and so how much of it a restart may forget."""
 
 
-class HubUptime:
-    """One hub's view of the uptime. It does no I/O. Each `contact_s` is `Peers.contact_s`."""
+class PoolUptime:
+    """One pool's view of the uptime. It does no I/O. Each `contact_s` is `Peers.contact_s`."""
 
     def __init__(self, stored: bytes | None) -> None:
         self._uptime = Uptime()

@@ -1,4 +1,4 @@
-"""Chooses the hub for each MQTT client, runs those hubs, and restarts the ones that fail."""
+"""Chooses the session pool for each MQTT client, runs those pools, and restarts the ones that fail."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import Final
 from millpond.errors import BrokerNotReady, ClientClosed, Forbidden, MillpondError, Unauthenticated
 from millpond.gateways import Login
 from millpond_gateway.mqtt.errors import is_transient
-from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.queue_port import Queues
 from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_connect
+from millpond_gateway.mqtt.session_pool import SessionPool
 from millpond_gateway.mqtt.sessions.table import SESSIONS
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential, credential_of
 from millpond_gateway.shared.pool import PROVEN_MAX, Admit, Pool
 
 WARM_UP_SECONDS: Final = 5.0
-"""How long a starting gateway waits for the anonymous hub."""
+"""How long a starting gateway waits for the anonymous pool."""
 OPEN_SECONDS: Final = 8.0
-"""How long a client waits for its hub."""
+"""How long a client waits for its pool."""
 RESTART_SECONDS: Final = 1.0
 PACKET_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 
@@ -54,56 +54,56 @@ class Options:
     """Whether the gateway creates nothing in the cluster before its first client connects."""
 
 
-class HubRunner:
-    """Keeps a hub running for one credential. After a transient failure it starts a new hub on a new
+class SessionPoolRunner:
+    """Keeps a pool running for one credential. After a transient failure it starts a new pool on a new
     connection, which discards whatever the failed one left open.
     """
 
-    def __init__(self, hubs: Hubs, credential: Credential) -> None:
-        self._hubs = hubs
+    def __init__(self, pools: SessionPools, credential: Credential) -> None:
+        self._pools = pools
         self._credential = credential
-        self._cluster = hubs.connect(credential)
-        self._hub: Hub | None = None
+        self._cluster = pools.connect(credential)
+        self._pool: SessionPool | None = None
         self._error: MillpondError = ClientClosed(what="gateway")
-        """The reason why there is no hub, which is raised to clients once `run` has returned."""
+        """The reason why there is no pool, which is raised to clients once `run` has returned."""
         self._decided = asyncio.Event()
-        """Set while the hub is open, and once `run` has returned."""
+        """Set while the pool is open, and once `run` has returned."""
         self._has_warned = False
         self._is_stopping = False
         self._task: asyncio.Task[object] | None = None
 
     @property
     def is_busy(self) -> bool:
-        """Whether the hub has clients."""
-        return self._hub is not None and self._hub.is_busy
+        """Whether the pool has clients."""
+        return self._pool is not None and self._pool.is_busy
 
-    async def wait_for_hub(self) -> Hub:
-        """Wait until the hub is open. Raises MillpondError if that takes too long, or it never will be."""
+    async def wait_for_pool(self) -> SessionPool:
+        """Wait until the pool is open. Raises MillpondError if that takes too long, or it never will be."""
         try:
             async with asyncio.timeout(OPEN_SECONDS):
                 while not self._decided.is_set():
                     await self._decided.wait()
         except TimeoutError:
             raise BrokerNotReady(reason="the gateway has no connection to the cluster") from None
-        if self._hub is None:
+        if self._pool is None:
             raise copy.copy(self._error)
-        return self._hub
+        return self._pool
 
     def stop(self) -> None:
-        """Stop the hub, which stores its sessions, or give up connecting."""
+        """Stop the pool, which stores its sessions, or give up connecting."""
         self._is_stopping = True
-        if self._hub is not None:
-            self._hub.stop()
+        if self._pool is not None:
+            self._pool.stop()
         elif self._task is not None:
             self._task.cancel()
 
     async def run(self, admit: Admit) -> None:
-        """Run one hub after another, until `stop` or an error that is not transient."""
+        """Run one pool after another, until `stop` or an error that is not transient."""
         self._task = asyncio.current_task()
         try:
             while not self._is_stopping:
                 try:
-                    await self._run_hub(admit)
+                    await self._run_pool(admit)
                 except (MillpondError, ExceptionGroup) as errors:
                     error = _first_leaf_error(errors)
                     if not isinstance(error, MillpondError):
@@ -115,31 +115,31 @@ class HubRunner:
                         _log.warning("MQTT clients are waiting for the cluster: %s", error)
                         self._has_warned = True
                     await asyncio.sleep(RESTART_SECONDS)
-                    self._cluster = self._hubs.connect(self._credential)
+                    self._cluster = self._pools.connect(self._credential)
         finally:
             self._decided.set()
 
-    async def _run_hub(self, admit: Admit) -> None:
-        hubs, cluster = self._hubs, self._cluster
+    async def _run_pool(self, admit: Admit) -> None:
+        pools, cluster = self._pools, self._cluster
         try:
             async with cluster.running(admit):
                 await cluster.client()
-                async with hubs.queues(cluster) as queues:
-                    self._hub = Hub(
-                        cluster, queues, hubs.background, hubs.options.refused_filters, hubs.unannounced
+                async with pools.queues(cluster) as queues:
+                    self._pool = SessionPool(
+                        cluster, queues, pools.background, pools.options.refused_filters, pools.unannounced
                     )
-                    await self._hub.run(self._on_hub_opened)
+                    await self._pool.run(self._on_pool_opened)
         finally:
-            self._hub = None
+            self._pool = None
             self._decided.clear()
 
-    def _on_hub_opened(self) -> None:
+    def _on_pool_opened(self) -> None:
         self._has_warned = False
         self._decided.set()
 
 
-class Hubs(Pool[HubRunner]):
-    """The pool of an MQTT port: the gateway's own hub, and one for each credential that it cannot serve."""
+class SessionPools(Pool[SessionPoolRunner]):
+    """The pools of an MQTT port: the gateway's own, and one for each credential that it cannot serve."""
 
     def __init__(
         self,
@@ -148,64 +148,64 @@ class Hubs(Pool[HubRunner]):
         options: Options,
     ) -> None:
         """`connect` creates a connection to the cluster, and `queues` the service for work queues on it."""
-        super().__init__(lambda credential: HubRunner(self, credential), options.credentials_max)
+        super().__init__(lambda credential: SessionPoolRunner(self, credential), options.credentials_max)
         self.connect: Final = connect
         self.queues: Final = queues
         self.options: Final = options
-        self.unannounced: Final[set[Hub]] = set()
+        self.unannounced: Final[set[SessionPool]] = set()
 
     async def warm_up(self) -> None:
-        """Open the anonymous hub before the first client needs it. Gives up quietly on an error or
+        """Open the anonymous pool before the first client needs it. Gives up quietly on an error or
         timeout.
         """
         with suppress(MillpondError, TimeoutError), self.use(ANONYMOUS) as runner:
             async with asyncio.timeout(WARM_UP_SECONDS):
-                await runner.wait_for_hub()
+                await runner.wait_for_pool()
 
     @asynccontextmanager
-    async def admit(self, connect: Connect) -> AsyncIterator[tuple[Hub, Login]]:
-        """Yield a client's hub, which stays open during the block, and the rights that it has to apply to the
-        client. Raises MillpondError if the client is refused, or the cluster is unreachable.
+    async def admit(self, connect: Connect) -> AsyncIterator[tuple[SessionPool, Login]]:
+        """Yield a client's pool, which stays open during the block, and the rights that it has to apply to
+        the client. Raises MillpondError if the client is refused, or the cluster is unreachable.
         """
         credential = _credential_of_connect(connect)
         if credential == ANONYMOUS:
             if not self.options.allows_anonymous:
                 raise Unauthenticated(reason="this gateway requires a token or a password")
-        elif (found := await self._admit_to_own_hub(credential)) is not None:
+        elif (found := await self._admit_to_own_pool(credential)) is not None:
             yield found
             return
-        async with self.use_hub(connect) as hub:
-            yield hub, UNRESTRICTED
+        async with self.use_pool(connect) as pool:
+            yield pool, UNRESTRICTED
 
-    async def _admit_to_own_hub(self, credential: Credential) -> tuple[Hub, Login] | None:
-        """Return the gateway's own hub, which is never evicted, with a client's login. Returns None if the
-        client needs a hub with its credential.
+    async def _admit_to_own_pool(self, credential: Credential) -> tuple[SessionPool, Login] | None:
+        """Return the gateway's own pool, which is never evicted, with a client's login. Returns None if the
+        client needs a pool with its credential.
         """
         if self.refuses_anonymous and not self.options.has_own_credential:
             return None
         try:
             with self.use(ANONYMOUS) as runner:
-                hub = await runner.wait_for_hub()
+                pool = await runner.wait_for_pool()
         except (Unauthenticated, Forbidden):
             return None
-        login = await hub.logins.check(credential) if hub.has_all_rights else None
+        login = await pool.logins.check(credential) if pool.has_all_rights else None
         if login is None or login.is_foreign:
             return None
         if not login.is_unrestricted and may(login, "administer", SESSIONS):
             return None  # it is no device: the brokers apply its rules for queues, and its quotas
         if not may_connect(login):
             raise Forbidden(principal=login.principal, operation="use", resource="any MQTT topic")
-        if await runner.wait_for_hub() is not hub:
+        if await runner.wait_for_pool() is not pool:
             raise BrokerNotReady(reason="the gateway has just reconnected to the cluster")
-        return hub, login
+        return pool, login
 
     @asynccontextmanager
-    async def use_hub(self, connect: Connect) -> AsyncIterator[Hub]:
-        """Yield the hub for a CONNECT's credential, and keep it open during the block. Raises MillpondError
+    async def use_pool(self, connect: Connect) -> AsyncIterator[SessionPool]:
+        """Yield the pool for a CONNECT's credential, and keep it open during the block. Raises MillpondError
         if the cluster refuses the client or is unreachable.
         """
         with self.use(_credential_of_connect(connect)) as runner:
-            yield await runner.wait_for_hub()
+            yield await runner.wait_for_pool()
 
 
 def _credential_of_connect(connect: Connect) -> Credential:

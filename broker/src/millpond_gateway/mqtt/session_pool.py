@@ -1,10 +1,10 @@
-"""The clients that use one connection to the cluster, and what they share: topics, tables and readers.
+"""A session pool: the clients on one connection to the cluster, and the tables and readers they share.
 
-Hubs know each other only through the cluster, so it makes no difference whether they are in one process.
-Messages with QoS 1 and 2 are records of one topic, which each hub reads once for all its clients. Those with
-QoS 0 go to the clients of the same hub at once, and to other hubs if there are any.
+Pools know each other only through the cluster, so it makes no difference whether they are in one process.
+Messages with QoS 1 and 2 are records of one topic, which each pool reads once for all its clients. Those with
+QoS 0 go to the clients of the same pool at once, and to other pools if there are any.
 
-The hub with the gateway's own credential serves any number of devices, and applies their rights. Other hubs
+The pool with the gateway's own credential serves any number of devices, and applies their rights. Other pools
 serve one credential each, and do without the topics that it may not use.
 """
 
@@ -51,7 +51,7 @@ from millpond_gateway.mqtt.routing.shares import Share, Shares, stored_filter_by
 from millpond_gateway.mqtt.sessions.keeper import SessionKeeper
 from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 from millpond_gateway.mqtt.sessions.stored import HeldSubscription
-from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, SESSIONS, TAKE, Sessions, now_ms
+from millpond_gateway.mqtt.sessions.table import CLIENT, POOL, SESSIONS, TAKE, Sessions, now_ms
 from millpond_gateway.mqtt.storing import MessageStore
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.tasks import Background
@@ -63,7 +63,7 @@ TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
 TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     MESSAGES: (PARTITIONS, {}),
     LIVE: (LIVE_PARTITIONS, {"flush": "interval", "retention_ms": 60_000, "segment_bytes": 4 << 20}),
-    SESSIONS: (1, TABLE),  # one partition, so a hub that reads its own value has read all earlier ones
+    SESSIONS: (1, TABLE),  # one partition: a pool that reads its own value has read all earlier ones
     RETAINED: (4, TABLE),
 }
 """The gateway's topics, with their partitions and settings. Existing topics are not changed."""
@@ -71,7 +71,7 @@ TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
 _log: Final = logging.getLogger("millpond")
 
 
-class Hub:
+class SessionPool:
     """Serves MQTT clients with one credential: routes their messages, and keeps their subscriptions."""
 
     def __init__(
@@ -80,13 +80,13 @@ class Hub:
         queues: Queues,
         background: Background,
         refused: Collection[str] = (),
-        unannounced: set[Hub] | None = None,
+        unannounced: set[SessionPool] | None = None,
     ) -> None:
-        """`unannounced`: the hubs of this gateway that read `mqtt.live`, but may not send heartbeats."""
+        """`unannounced`: the pools of this gateway that read `mqtt.live`, but may not send heartbeats."""
         self._unannounced = set() if unannounced is None else unannounced
         self._login = UNRESTRICTED
         self.has_all_rights = True
-        """Whether the hub's credential may read and write all of the gateway's topics."""
+        """Whether the pool's credential may read and write all of the gateway's topics."""
         self.cluster: Final = cluster
         self.queues: Final = queues
         self._background = background
@@ -131,8 +131,8 @@ class Hub:
             )
             self._keeper = SessionKeeper(self.sessions, self._peers)
             for key, value in table.items():
-                if key.startswith(HUB):
-                    self._peers.record_existing(key.removeprefix(HUB).decode(), value)
+                if key.startswith(POOL):
+                    self._peers.record_existing(key.removeprefix(POOL).decode(), value)
                     self._has_others = True  # until their heartbeats, or the lack of them, tell
             self._is_open = True
             await self._keeper.load()
@@ -149,7 +149,9 @@ class Hub:
                 await self._shut_down()
 
     async def _learn_rights(self, client: millpond.Client) -> None:
-        """Ask what the hub may do, and create the topics that it may. Raises Forbidden if that is nothing."""
+        """Ask what the pool may do, and create the topics that it may. Raises Forbidden if that is
+        nothing.
+        """
         self.logins = Logins(client)
         await self.logins.open()
         self._login = self.logins.own
@@ -170,7 +172,7 @@ class Hub:
         return Forbidden(principal=self._login.principal, operation="write", resource=f"topic:{RETAINED}")
 
     async def _open_tables(self, client: millpond.Client, stack: AsyncExitStack) -> tuple[Any, Any]:
-        """Return the tables of sessions and of retained messages, as far as the hub's rights go."""
+        """Return the tables of sessions and of retained messages, as far as the pool's rights go."""
         sessions: Any = MemoryTable(self._on_session_changed)
         retained: Any = WriteOnlyTable(await self.cluster.producer(), RETAINED)
         if self._may("read", MESSAGES, SESSIONS) and self._may("write", MESSAGES, SESSIONS):
@@ -204,12 +206,12 @@ class Hub:
 
     @property
     def log(self) -> Log:
-        """The log of messages with QoS 1 and 2, once the hub is open."""
+        """The log of messages with QoS 1 and 2, once the pool is open."""
         return self._log
 
     @property
     def is_busy(self) -> bool:
-        """Whether the hub has clients, or is still storing the session and will of one that left."""
+        """Whether the pool has clients, or is still storing the session and will of one that left."""
         return self._is_open and bool(self.sessions.connected or self._leaving)
 
     def stop(self) -> None:
@@ -233,7 +235,7 @@ class Hub:
                 async with asyncio.TaskGroup() as tasks:
                     for client in left:
                         tasks.create_task(self.sessions.save(client), name="mqtt-save")
-                await self.sessions.table.delete(HUB + self._own.encode())
+                await self.sessions.table.delete(POOL + self._own.encode())
         self.sessions.connected.clear()
 
     def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -241,24 +243,24 @@ class Hub:
         return self._background.start(work, name)
 
     def _is_share_used_elsewhere(self, name: str) -> bool:
-        """Whether another hub, or an offline client, has this shared subscription."""
+        """Whether another pool, or an offline client, has this shared subscription."""
         needle = stored_filter_bytes(name)
-        return bool(self._peers.hubs_with_share(name)) or any(
+        return bool(self._peers.pools_with_share(name)) or any(
             needle in value for value in self.sessions.table.values()
         )
 
     def _send_heartbeat_soon(self) -> None:
         self.start_task(self._send_heartbeat(), "mqtt-beat")
 
-    # --- what other hubs say ------------------------------------------------------------------------------
+    # --- what other pools say ------------------------------------------------------------------------------
 
     def _on_session_changed(self, key: bytes, value: bytes | None) -> None:
-        """Handle a change in the table of sessions. Before the hub is open only heartbeats count, since `run`
-        then reads all sessions.
+        """Handle a change in the table of sessions. Before the pool is open only heartbeats count, since
+        `run` then reads all sessions.
         """
         if not self._is_open:
-            if key.startswith(HUB):
-                self._peers.record_heartbeat(key.removeprefix(HUB).decode(), value, self._loop.time())
+            if key.startswith(POOL):
+                self._peers.record_heartbeat(key.removeprefix(POOL).decode(), value, self._loop.time())
             return
         kind, name = key[:2], key[2:].decode(errors="replace")
         if kind == CLIENT:
@@ -266,7 +268,7 @@ class Hub:
             self._keeper.reschedule(name, value)
         elif kind == TAKE:
             self.sessions.on_takeover_request(name, value)
-        elif kind == HUB and self._peers.record_heartbeat(name, value, self._loop.time()):
+        elif kind == POOL and self._peers.record_heartbeat(name, value, self._loop.time()):
             self._has_others = True
             self._said = b""
             self._send_heartbeat_soon()
@@ -280,7 +282,7 @@ class Hub:
                 client.enforce_timeouts(now)
 
     async def _heartbeat_loop(self) -> None:
-        """Send heartbeats. The hub with the lowest rank also removes expired retained messages."""
+        """Send heartbeats. The pool with the lowest rank also removes expired retained messages."""
         while True:
             await asyncio.sleep(BEAT_SECONDS)
             self._has_others = self._peers.may_have_others
@@ -316,7 +318,7 @@ class Hub:
         self._beats += 1
         if value != self._said or self._beats >= BEATS_MAX:
             self._said, self._beats = value, 0
-            await self.sessions.table.set(HUB + self._own.encode(), value)
+            await self.sessions.table.set(POOL + self._own.encode(), value)
 
     # --- messages -----------------------------------------------------------------------------------------
 
@@ -344,15 +346,15 @@ class Hub:
                 self._routes.replace(client, held)
 
     async def _dispatch_live(self, batch: Batch) -> None:
-        """Deliver the messages with QoS 0 that other hubs have forwarded, after those that they follow."""
+        """Deliver the messages with QoS 0 that other pools have forwarded, after those that they follow."""
         for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
             if (after := message.after) and after.place.isdigit():
                 await self._log.wait_for_mark(int(after.place), after.number)
             message.partition = message.offset = -1  # the message is not in the log
             self._fan_out(message, self._routes.for_topic(message.topic))
             for share in self._shares.matching(message.topic):
-                # If the sending hub had no client for this share, the hub with the lowest id delivers.
-                others = self._peers.hubs_with_share(share.name)
+                # If the sending pool had no client for this share, the pool with the lowest id delivers.
+                others = self._peers.pools_with_share(share.name)
                 if share.name not in message.served and all(self._own < other for other in others):
                     self._give_to_share(share, message)
 
@@ -385,7 +387,7 @@ class Hub:
         return found is not None
 
     def _publish_live(self, message: Message) -> Mark | None:
-        """Deliver a message with QoS 0 to this hub's clients, and forward it to the other hubs."""
+        """Deliver a message with QoS 0 to this pool's clients, and forward it to the other pools."""
         self._fan_out(message, self._routes.for_topic(message.topic))
         served = [
             share.name
@@ -584,7 +586,7 @@ class Hub:
         return answer
 
     def _refusal_by_rights(self, client: Connection, topic_filter: str) -> Answer | None:
-        """Return the refusal for a filter that the client, or this hub, may not read, or None."""
+        """Return the refusal for a filter that the client, or this pool, may not read, or None."""
         if not may_subscribe(client.login, topic_filter):
             return answer_for_error(_forbidden(client.login.principal, "read", topic_filter))
         needed = "view" if self._is_ordinary_filter(topic_filter) else "read"
@@ -669,7 +671,7 @@ def _forbidden(principal: str, operation: str, topic: str) -> Forbidden:
 
 
 async def _close_table(table: millpond.Table[bytes, bytes]) -> None:
-    with suppress(MillpondError):  # the hub is ending anyway
+    with suppress(MillpondError):  # the pool is ending anyway
         await table.close(CLOSE_SECONDS)
 
 

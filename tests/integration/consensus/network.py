@@ -1,4 +1,4 @@
-"""Links between voters of one process: real threads, no network. What a hub cuts does not arrive."""
+"""Links between voters of one process: real threads, no sockets. What the network cuts does not arrive."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from collections.abc import Sequence
 from millpond_broker.peers.voter_port import PeerEvents
 
 
-class Hub:
+class Network:
     """Connects whoever comes with whom they wish. Messages are handed over by the thread that sends them."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.voters: dict[int, PeerEvents] = {}
-        self.links: dict[int, HubLinks] = {}
+        self.links: dict[int, NetworkLinks] = {}
         self.cut: set[tuple[int, int]] = set()
 
-    def join(self, events: PeerEvents) -> HubLinks:
+    def join(self, events: PeerEvents) -> NetworkLinks:
         """The links of one voter."""
         with self.lock:
             broker_id = events.identity().broker_id
             self.voters[broker_id] = events
-            self.links[broker_id] = HubLinks(self, broker_id, events)
+            self.links[broker_id] = NetworkLinks(self, broker_id, events)
             for links in self.links.values():
                 links.look()
             return self.links[broker_id]
@@ -50,11 +50,11 @@ class Hub:
                 links.look()
 
 
-class HubLinks:
-    """`PeerLinks` of one voter of a hub."""
+class NetworkLinks:
+    """`PeerLinks` of one voter of a network."""
 
-    def __init__(self, hub: Hub, broker_id: int, events: PeerEvents) -> None:
-        self._hub = hub
+    def __init__(self, network: Network, broker_id: int, events: PeerEvents) -> None:
+        self._network = network
         self._broker_id = broker_id
         self._events = events
         self._wanted: set[int] = set()
@@ -62,33 +62,35 @@ class HubLinks:
 
     def connect(self, broker_id: int, address: str) -> None:
         assert address, "a link goes somewhere"
-        with self._hub.lock:
+        with self._network.lock:
             self._wanted.add(broker_id)
             self.look()
 
     def disconnect(self, broker_id: int) -> None:
-        with self._hub.lock:
+        with self._network.lock:
             self._wanted.discard(broker_id)
             self._connected.discard(broker_id)
 
     def send(self, broker_id: int, messages: Sequence[bytes]) -> None:
-        with self._hub.lock:
+        with self._network.lock:
             if broker_id in self._connected:
                 for message in messages:
-                    assert self._hub.voters[broker_id].on_message(self._broker_id, message), "there is room"
+                    assert self._network.voters[broker_id].on_message(self._broker_id, message), (
+                        "there is room"
+                    )
 
     def close(self) -> None:
-        self._hub.leave(self._broker_id)
+        self._network.leave(self._broker_id)
 
     def look(self) -> None:
         """Connect and disconnect whoever should be by now."""
         for peer in sorted(self._wanted | self._connected):
             there = (
                 peer in self._wanted
-                and peer in self._hub.voters
-                and (self._broker_id, peer) not in self._hub.cut
-                and self._hub.voters[peer].admit(self._events.identity()) is None
-                and self._events.admit(self._hub.voters[peer].identity()) is None
+                and peer in self._network.voters
+                and (self._broker_id, peer) not in self._network.cut
+                and self._network.voters[peer].admit(self._events.identity()) is None
+                and self._events.admit(self._network.voters[peer].identity()) is None
             )
             if there and peer not in self._connected:
                 self._connected.add(peer)
