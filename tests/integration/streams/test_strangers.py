@@ -138,8 +138,8 @@ async def proven(two: Broker, method: str, role: pb.PeerRole) -> AsyncIterator[R
         yield raw
 
 
-def parcels(raw: RawPeer, *made: tuple[bytes, bytes]) -> None:
-    for frame in raw.splitter.cut_parcels(made):
+def envelopes(raw: RawPeer, *made: tuple[bytes, bytes]) -> None:
+    for frame in raw.splitter.cut_envelopes(made):
         raw.send(frame)
 
 
@@ -153,13 +153,13 @@ async def test_a_stream_that_goes_wrong_after_its_proof_is_ended_and_nothing_aft
     sound = control_codec.encode(question(1))
     async with proven(two, CONTROL, pb.PEER_ROLE_CONTROL) as raw:
         far = await two.came.get()
-        parcels(raw, sound)
+        envelopes(raw, sound)
         assert await receive(far, 1) == [question(1)]
-        frame = next(raw.splitter.cut_parcels([sound]))
+        frame = next(raw.splitter.cut_envelopes([sound]))
         match what:
             case "message":
                 raw.send(frame)
-                parcels(raw, (b"\xff junk", b""))
+                envelopes(raw, (b"\xff junk", b""))
             case "altered":
                 raw.send(frame[:-3] + bytes([frame[-3] ^ 1]) + frame[-2:])
             case "again":
@@ -171,7 +171,7 @@ async def test_a_stream_that_goes_wrong_after_its_proof_is_ended_and_nothing_aft
                 raw.send(pb.PeerFrame(hello=pb.PeerHello(version=1)))
             case "body":
                 raw.send(frame)
-                parcels(raw, (sound[0], b"of no use"))
+                envelopes(raw, (sound[0], b"of no use"))
             case "flags":
                 raw.send(frame)
                 raw.splitter._add_piece(b"x", LAST | BODY | 4)
@@ -182,7 +182,7 @@ async def test_a_stream_that_goes_wrong_after_its_proof_is_ended_and_nothing_aft
                 frame_back = await asyncio.to_thread(raw.read)
                 await until(lambda: isinstance(far, GrpcPeerStream) and not far._is_handed)
                 raw.send(frame_back)
-        parcels(raw, sound)
+        envelopes(raw, sound)
         code, details = await asyncio.to_thread(raw.ended)
     assert code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.DATA_LOSS), details
     with suppress(StreamClosed):  # the sound one before it may have come in time
@@ -206,7 +206,7 @@ async def test_a_peer_that_sends_and_never_reads_is_held_by_its_own_window(broke
     async with proven(two, CONTROL, pb.PEER_ROLE_CONTROL) as raw:
         far = await two.came.get()
         for number in range(1, 2_000):
-            parcels(raw, control_codec.encode(question(number)))
+            envelopes(raw, control_codec.encode(question(number)))
         assert len(await receive(far, 1_999)) == 1_999
 
 

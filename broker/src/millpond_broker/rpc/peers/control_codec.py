@@ -1,4 +1,4 @@
-"""Converts control messages to parcels of a peer stream and back.
+"""Converts control messages to the envelopes of a peer stream and back.
 
 Most are converted by the names of their fields (`metadata.mapper`). Commands are encoded as in the metadata
 log (`metadata.command_codec`), their results here.
@@ -50,7 +50,7 @@ from millpond_broker.peers.control_messages import (
     Transact,
     TunnelNotice,
 )
-from millpond_broker.rpc.peers.frames import Parcel
+from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import control_pb2 as pb
 
@@ -271,7 +271,7 @@ _BY_HAND: Final = {
 _KINDS: Final = Oneof(pb.ControlMessage, FIELDS, Mapper(_BY_HAND))
 
 
-def encode(message: Control) -> Parcel:
+def encode(message: Control) -> PeerEnvelope:
     """Encode a message. Raises ValueError if a number does not fit its field, which is a bug, or if a command
     is too large for the log (`command_codec.CommandTooLarge`).
     """

@@ -1,7 +1,7 @@
 """Frames of direct connections between brokers: messages with a number and a MAC. Does no I/O.
 
-    frame    the length of the rest (4 bytes), a MAC of what follows it (16), the frame's number (8), parcels
-    parcel   the length of the message (4), the length of its body (4), the message, the body
+    frame     the length of the rest (4 bytes), a MAC of what follows (16), the frame's number (8), envelopes
+    envelope  the length of the message (4), the length of its body (4), the message, the body
 
 Both ends count the frames of each direction. One that was altered, repeated, dropped or reordered is refused,
 which ends the connection. `FrameSocket` adds and removes the length.
@@ -14,15 +14,15 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from millpond_broker.rpc.peers.frames import MESSAGE_BYTES_MAX, PIECE_MAC_BYTES, Parcel
+from millpond_broker.rpc.peers.frames import MESSAGE_BYTES_MAX, PIECE_MAC_BYTES, PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 
 SMALL_BYTES_MAX: Final = 64 << 10
-"""A frame takes further parcels until it has this size."""
+"""A frame takes further envelopes until it has this size."""
 
 _NUMBER: Final = struct.Struct(">Q")
 _LENGTHS: Final = struct.Struct(">II")
-_PARCELS_AT: Final = PIECE_MAC_BYTES + _NUMBER.size
+_ENVELOPES_AT: Final = PIECE_MAC_BYTES + _NUMBER.size
 FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX + SMALL_BYTES_MAX + 1024
 """The largest length that a frame may declare."""
 
@@ -36,11 +36,11 @@ class Direction:
         self._new_mac = hmac.new(key, digestmod="sha256").copy
         self._number = 0
 
-    def pack(self, parcels: Sequence[Parcel]) -> list[bytes]:
-        """Return the parts of the next frame, with these parcels. Their bodies are not copied."""
+    def pack(self, envelopes: Sequence[PeerEnvelope]) -> list[bytes]:
+        """Return the parts of the next frame, with these envelopes. Their bodies are not copied."""
         self._number += 1
         mac, start, parts = self._new_mac(), _NUMBER.pack(self._number), [b""]
-        for message, body in parcels:
+        for message, body in envelopes:
             message_bytes, body_bytes = len(message), len(body)
             assert message_bytes + body_bytes <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             start += _LENGTHS.pack(message_bytes, body_bytes) + message
@@ -52,9 +52,9 @@ class Direction:
         parts[0] = mac.digest()[:PIECE_MAC_BYTES]
         return parts
 
-    def unpack(self, frame: memoryview) -> list[Parcel]:
-        """Return the parcels of the next frame. Raises LinkRefused, after which the object cannot be used."""
-        at, size = _PARCELS_AT, len(frame)
+    def unpack(self, frame: memoryview) -> list[PeerEnvelope]:
+        """Return the envelopes of the next frame. Raises LinkRefused, after which the object is unusable."""
+        at, size = _ENVELOPES_AT, len(frame)
         if size < at:
             raise LinkRefused(Reason.MALFORMED, f"a frame of {size} bytes")
         mac = self._new_mac()
@@ -65,7 +65,7 @@ class Direction:
         (number,) = _NUMBER.unpack_from(frame, PIECE_MAC_BYTES)
         if number != self._number:
             raise LinkRefused(Reason.ALTERED, f"frame {number} instead of {self._number}")
-        parcels: list[Parcel] = []
+        envelopes: list[PeerEnvelope] = []
         while at < size:
             message_at = at + _LENGTHS.size
             if message_at > size:
@@ -75,5 +75,5 @@ class Direction:
             at = body_at + body_bytes
             if at > size:
                 raise LinkRefused(Reason.MALFORMED, "a frame that ends within a message")
-            parcels += ((bytes(frame[message_at:body_at]), bytes(frame[body_at:at])),)
-        return parcels
+            envelopes += ((bytes(frame[message_at:body_at]), bytes(frame[body_at:at])),)
+        return envelopes

@@ -18,7 +18,7 @@ from millpond.wire.fields import LARGE_BYTES
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer, StreamClosed
 from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX, SMALL_BYTES_MAX, Direction
-from millpond_broker.rpc.peers.frames import Parcel
+from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.rpc.peers.stream import (
     MESSAGE_OVERHEAD_BYTES,
@@ -54,8 +54,9 @@ class DirectStream:
         self._incoming = Direction(keys.received)
         self._end: LinkRefused | None = None
         """The reason why the stream has ended, or None."""
-        # The parcels that wait for the end of this event loop iteration or for the kernel, with their sizes.
-        self._outbox: deque[tuple[Parcel, int]] = deque()
+        # The envelopes that wait for the end of this event loop iteration or for the kernel, with their
+        # sizes.
+        self._outbox: deque[tuple[PeerEnvelope, int]] = deque()
         self._outbox_bytes = 0
         self._sent_at = float("-inf")
         """When a message was last sent without queueing."""
@@ -92,7 +93,7 @@ class DirectStream:
         """Send a message, unless the stream has ended. Raises ValueError if it cannot be encoded."""
         if self._end is not None:
             return
-        parcel = self._kind.encode(message)
+        envelope = self._kind.encode(message)
         if not (self._outbox or self._is_gathering) and self._connection.is_writable:
             now = time.monotonic()
             if now - self._sent_at >= TURN_SECONDS:  # deferring it would cost as much as sending it
@@ -100,14 +101,14 @@ class DirectStream:
                     self._is_gathering = True
                     self._loop.call_soon(self._flush)
                 self._sent_at, self._is_unanswered = now, True
-                self._send_frame((parcel,))
+                self._send_frame((envelope,))
                 return
             self._loop.call_soon(self._flush)
-        size = len(parcel[0]) + len(parcel[1]) + MESSAGE_OVERHEAD_BYTES
+        size = len(envelope[0]) + len(envelope[1]) + MESSAGE_OVERHEAD_BYTES
         if self._outbox_bytes + size > QUEUED_BYTES_MAX:
             self.end(LinkRefused(Reason.NO_ROOM, f"{self._outbox_bytes} bytes are waiting to be sent"))
             return
-        self._outbox.append((parcel, size))
+        self._outbox.append((envelope, size))
         self._outbox_bytes += size
 
     async def receive(self) -> list[Any]:
@@ -176,18 +177,18 @@ class DirectStream:
     def _flush(self) -> None:
         outbox, self._is_gathering = self._outbox, False
         while outbox and self._connection.is_writable:
-            parcels: list[Parcel] = []
+            envelopes: list[PeerEnvelope] = []
             frame_bytes = 0
             while outbox and frame_bytes <= SMALL_BYTES_MAX:
-                parcel, size = outbox.popleft()
-                parcels.append(parcel)
+                envelope, size = outbox.popleft()
+                envelopes.append(envelope)
                 frame_bytes += size
             self._outbox_bytes -= frame_bytes
-            self._send_frame(parcels)
+            self._send_frame(envelopes)
 
-    def _send_frame(self, parcels: Sequence[Parcel]) -> None:
-        parts = self._outgoing.pack(parcels)
-        if len(parcels[-1][1]) < LARGE_BYTES:  # a frame has little before its last parcel
+    def _send_frame(self, envelopes: Sequence[PeerEnvelope]) -> None:
+        parts = self._outgoing.pack(envelopes)
+        if len(envelopes[-1][1]) < LARGE_BYTES:  # a frame has little before its last envelope
             self._connection.send(b"".join(parts))
         else:
             self._connection.send_parts(parts)

@@ -3,9 +3,9 @@
 Pieces that were altered, repeated, dropped or reordered are refused, which ends the link: `FrameSplitter` and
 `FrameJoiner` count all pieces of a stream in step.
 
-On links between voters, a message consists of bytes. On streams it is a parcel: a message and a body, which
-is sent in separate pieces after the message, so that it does not have to be copied into the message and out
-of it.
+On links between voters, a message consists of bytes. On streams it is an envelope: a message and a body,
+which is sent in separate pieces after the message, so that it does not have to be copied into the message and
+out of it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ PIECE_MAC_BYTES: Final = 16
 LAST: Final = 1
 """The flag of the last piece of a message."""
 BODY: Final = 2
-"""The flag of pieces that belong to the body of a parcel. They follow the message, and occur only on
+"""The flag of pieces that belong to the body of an envelope. They follow the message, and occur only on
 streams."""
 _ONE_SHOT_BYTES_MAX: Final = 2047
 """Up to this size, a MAC is computed in one call. For larger data, hashlib releases the GIL, and nothing is
@@ -50,7 +50,7 @@ _PIECES_TAG: Final = bytes([pb.PeerFrame.PIECES_FIELD_NUMBER << 3 | _WIRE_BYTES]
 _PIECE_TAG: Final = bytes([pb.PeerPieces.PIECES_FIELD_NUMBER << 3 | _WIRE_BYTES])
 _PAYLOAD_TAG: Final = bytes([pb.PeerPiece.PAYLOAD_FIELD_NUMBER << 3 | _WIRE_BYTES])
 
-Parcel = tuple[bytes, bytes]
+PeerEnvelope = tuple[bytes, bytes]
 """A message and its body. A message with a body is never empty."""
 
 
@@ -84,13 +84,13 @@ class FrameSplitter:
             yield from self._cut(message, 0, LAST)
         yield from self._flush_frame()
 
-    def cut_parcels(self, parcels: Iterable[Parcel]) -> Iterator[bytes]:
-        """Yield encoded frames with these parcels, as `cut`."""
-        for message, body in parcels:
+    def cut_envelopes(self, envelopes: Iterable[PeerEnvelope]) -> Iterator[bytes]:
+        """Yield encoded frames with these envelopes, as `cut`."""
+        for message, body in envelopes:
             assert len(message) + len(body) <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             assert message or not body, "a message with a body is not empty"
             if self._room < len(message) + len(body) <= self._payload_bytes_max:
-                yield from self._flush_frame()  # avoids splitting the parcel, which would copy it
+                yield from self._flush_frame()  # avoids splitting the envelope, which would copy it
             yield from self._cut(message, 0, 0 if body else LAST)
             if body:
                 yield from self._cut(body, BODY, LAST)
@@ -148,11 +148,11 @@ class FrameJoiner:
         """
         return (message for message, _ in self._join(frame, LAST))
 
-    def join_parcels(self, frame: pb.PeerFrame) -> Iterator[Parcel]:
-        """Yield the parcels that this frame completes, as `join`."""
+    def join_envelopes(self, frame: pb.PeerFrame) -> Iterator[PeerEnvelope]:
+        """Yield the envelopes that this frame completes, as `join`."""
         return self._join(frame, LAST | BODY)
 
-    def _join(self, frame: pb.PeerFrame, known_flags: int) -> Iterator[Parcel]:
+    def _join(self, frame: pb.PeerFrame, known_flags: int) -> Iterator[PeerEnvelope]:
         if frame.WhichOneof("kind") != "pieces":
             raise LinkRefused(Reason.MALFORMED, "an unexpected frame after the handshake")
         if len(frame.pieces.pieces) > FRAME_PIECES_MAX:
@@ -164,9 +164,9 @@ class FrameJoiner:
                 raise LinkRefused(Reason.TOO_LARGE, f"a message of more than {MESSAGE_BYTES_MAX} bytes")
             (self._body if piece.flags & BODY else self._parts).append(payload)
             if piece.flags & LAST:
-                parcel = _concatenate(self._parts), _concatenate(self._body)
+                envelope = _concatenate(self._parts), _concatenate(self._body)
                 self._parts, self._body, self._bytes = [], [], 0
-                yield parcel
+                yield envelope
 
     def _verify_piece(self, piece: pb.PeerPiece, known_flags: int) -> bytes:
         payload = piece.payload

@@ -1,6 +1,6 @@
-"""Converts the messages of metadata observers to parcels of a peer stream and back.
+"""Converts the messages of metadata observers to the envelopes of a peer stream and back.
 
-An image is sent as the body of its parcel, since it may have tens of MiB.
+An image is sent as the body of its envelope, since it may have tens of MiB.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from millpond_broker.peers.observer_messages import (
     Subscribe,
     Subscription,
 )
-from millpond_broker.rpc.peers.frames import Parcel
+from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import subscription_pb2 as pb
 
@@ -49,7 +49,7 @@ _BY_HAND: Final = {
 _KINDS: Final = Oneof(pb.SubscriptionMessage, FIELDS, Mapper(_BY_HAND))
 
 
-def encode(message: Subscription) -> Parcel:
+def encode(message: Subscription) -> PeerEnvelope:
     """Encode a message. Raises ValueError if a number does not fit its field, which is a bug."""
     whole = pb.SubscriptionMessage(**_KINDS.encode(message))
     return whole.SerializeToString(), message.data if isinstance(message, SnapshotMessage) else b""

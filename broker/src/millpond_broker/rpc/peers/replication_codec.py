@@ -1,7 +1,7 @@
-"""Converts replication messages to parcels of a peer stream and back. Each kind has one row with both
+"""Converts replication messages to the envelopes of a peer stream and back. Each kind has one row with both
 directions.
 
-The batches of a push are sent as the body of the parcel and not in the message, which saves copying them.
+The batches of a push are sent as the body of the envelope and not in the message, which saves copying them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from millpond_broker.peers.replication_messages import (
     Pushed,
     Stated,
 )
-from millpond_broker.rpc.peers.frames import Parcel
+from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import replication_pb2 as pb
 
@@ -246,7 +246,7 @@ ROWS: Final[dict[type, Row]] = {
 _BY_FIELD: Final = {row.field: row for row in ROWS.values()}
 
 
-def encode(message: FromFollower | FromLeader) -> Parcel:
+def encode(message: FromFollower | FromLeader) -> PeerEnvelope:
     """Encode a message. Raises ValueError if a number does not fit its field, which is a bug."""
     row = ROWS[type(message.answer) if type(message) is Answered else type(message)]
     head = pb.ReplicationMessage()

@@ -27,7 +27,7 @@ from millpond_broker.rpc.peers.frames import (
     STREAM_PAYLOAD_BYTES_MAX,
     FrameJoiner,
     FrameSplitter,
-    Parcel,
+    PeerEnvelope,
     parse_frame,
 )
 from millpond_broker.rpc.peers.handshake import DETAILS_CHARACTERS_MAX, LinkRefused, Reason, unreached
@@ -51,7 +51,7 @@ class StreamKind:
 
     method: str
     role: pb.PeerRole
-    encode: Callable[[Any], Parcel]
+    encode: Callable[[Any], PeerEnvelope]
     decode: Callable[[bytes, bytes], Any]
 
 
@@ -100,9 +100,9 @@ class GrpcPeerStream:
         """Ensures that `_end` is set only once."""
         self._end: LinkRefused | None = None
         """The reason why the stream has ended, or None."""
-        # Parcels to send; None wakes the sending thread. The event loop counts what is added, that thread
+        # Envelopes to send; None wakes the sending thread. The event loop counts what is added, that thread
         # what is sent.
-        self._outbox: queue.SimpleQueue[Parcel | None] = queue.SimpleQueue()
+        self._outbox: queue.SimpleQueue[PeerEnvelope | None] = queue.SimpleQueue()
         self._put_bytes = 0
         self._sent_bytes = 0
         # Received messages with their sizes. The reading thread counts what is added, the event loop what is
@@ -133,14 +133,14 @@ class GrpcPeerStream:
         """Queue a message, unless the stream has ended. Raises ValueError if it cannot be encoded."""
         if self._end is not None:
             return
-        parcel = self._kind.encode(message)
-        size = _parcel_size(parcel)
+        envelope = self._kind.encode(message)
+        size = _envelope_size(envelope)
         queued = self._put_bytes - self._sent_bytes
         if queued + size > QUEUED_BYTES_MAX:
             self.end(LinkRefused(Reason.NO_ROOM, f"{queued} bytes are waiting to be sent"))
             return
         self._put_bytes += size
-        self._outbox.put(parcel)
+        self._outbox.put(envelope)
 
     async def receive(self) -> list[Any]:
         """Wait for messages, and return all that have arrived. Raises StreamClosed after the last one."""
@@ -223,26 +223,26 @@ class GrpcPeerStream:
 
     def frames(self) -> Iterator[bytes]:
         """Yield the frames to send until the stream ends. gRPC takes the next one when it can send it."""
-        while parcels := self._next_parcels():
-            for frame in self._splitter.cut_parcels(parcels):
+        while envelopes := self._next_envelopes():
+            for frame in self._splitter.cut_envelopes(envelopes):
                 self._is_handed = True
                 yield frame
                 self._is_handed = False
                 if self._end is not None:
                     return
 
-    def _next_parcels(self) -> list[Parcel]:
-        """Return the queued parcels for one frame, at least one; an empty list once the stream has ended."""
-        parcels: list[Parcel] = []
+    def _next_envelopes(self) -> list[PeerEnvelope]:
+        """Return the queued envelopes for one frame, at least one; an empty list after the stream's end."""
+        envelopes: list[PeerEnvelope] = []
         size = 0
-        parcel = self._outbox.get()
-        while parcel is not None and self._end is None:
-            parcels.append(parcel)
-            size += _parcel_size(parcel)
+        envelope = self._outbox.get()
+        while envelope is not None and self._end is None:
+            envelopes.append(envelope)
+            size += _envelope_size(envelope)
             if size >= FRAME_PAYLOAD_BYTES_MAX or self._outbox.empty():
                 self._sent_bytes += size
-                return parcels
-            parcel = self._outbox.get()
+                return envelopes
+            envelope = self._outbox.get()
         return []
 
     # --- on the reading thread ---------------------------------------------------------------------------
@@ -251,8 +251,8 @@ class GrpcPeerStream:
         """Receive messages until the stream ends."""
         try:
             for data in frames:
-                for head, body in self._joiner.join_parcels(parse_frame(data)):
-                    self._add_to_inbox(self._kind.decode(head, body), _parcel_size((head, body)))
+                for head, body in self._joiner.join_envelopes(parse_frame(data)):
+                    self._add_to_inbox(self._kind.decode(head, body), _envelope_size((head, body)))
                 if self._end is not None:
                     return
             self.end(LinkRefused(Reason.CLOSED, "closed by the peer"))
@@ -290,5 +290,5 @@ def end_reason_of(error: grpc.RpcError) -> LinkRefused:
     return LinkRefused(Reason.UNREACHABLE, f"{code.name}: {details[:DETAILS_CHARACTERS_MAX]}")
 
 
-def _parcel_size(parcel: Parcel) -> int:
-    return len(parcel[0]) + len(parcel[1]) + MESSAGE_OVERHEAD_BYTES
+def _envelope_size(envelope: PeerEnvelope) -> int:
+    return len(envelope[0]) + len(envelope[1]) + MESSAGE_OVERHEAD_BYTES

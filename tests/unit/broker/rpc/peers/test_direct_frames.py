@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from millpond.wire.frame_buffer import BUFFER_BYTES_MIN, BUFFER_KEPT_BYTES_MAX, FrameBuffer
 from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX, SMALL_BYTES_MAX, Direction
-from millpond_broker.rpc.peers.frames import Parcel
+from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 
 KEY = b"k" * 32
 
 
-def packed(*messages: Sequence[Parcel]) -> list[bytes]:
+def packed(*messages: Sequence[PeerEnvelope]) -> list[bytes]:
     """The bytes of each call."""
     frames = map(b"".join, map(Direction(KEY).pack, messages))
     return [len(frame).to_bytes(4, "big") + frame for frame in frames]
@@ -30,17 +30,17 @@ class Unpacker(FrameBuffer):
         self.unpack = Direction(key).unpack
 
 
-def taken(unpacker: Unpacker, data: bytes, at_once: int = 1 << 30) -> list[Parcel]:
+def taken(unpacker: Unpacker, data: bytes, at_once: int = 1 << 30) -> list[PeerEnvelope]:
     """What the receiver makes of the bytes if so many arrive at a time."""
-    parcels: list[Parcel] = []
+    envelopes: list[PeerEnvelope] = []
     while data:
         room = unpacker.room()
         count = min(len(room), len(data), at_once)
         room[:count] = data[:count]
         for frame in unpacker.received(count):
-            parcels += unpacker.unpack(frame)
+            envelopes += unpacker.unpack(frame)
         data = data[count:]
-    return parcels
+    return envelopes
 
 
 def refused(data: bytes) -> Reason:
@@ -49,24 +49,24 @@ def refused(data: bytes) -> Reason:
     return caught.value.reason
 
 
-_PARCELS = st.lists(
+_ENVELOPES = st.lists(
     st.tuples(st.binary(min_size=1, max_size=50), st.binary(max_size=200)), min_size=1, max_size=20
 )
 
 
-@given(st.lists(_PARCELS, max_size=4), st.integers(1, 300))
-def test_parcels_arrive_whole_and_in_order_however_the_bytes_are_split(
-    calls: list[list[Parcel]], at_once: int
+@given(st.lists(_ENVELOPES, max_size=4), st.integers(1, 300))
+def test_envelopes_arrive_whole_and_in_order_however_the_bytes_are_split(
+    calls: list[list[PeerEnvelope]], at_once: int
 ) -> None:
     assert taken(Unpacker(KEY), b"".join(packed(*calls)), at_once) == [*chain(*calls)]
 
 
-def test_large_and_small_parcels_share_a_connection_and_its_buffer_stays_small() -> None:
+def test_large_and_small_envelopes_share_a_connection_and_its_buffer_stays_small() -> None:
     small, large = (b"small", b"s" * 1000), (b"large", b"l" * (5 << 20))
     edge = b"edge", b"e" * SMALL_BYTES_MAX
-    parcels = [small] * 100 + [large, small, edge, edge, large] + [small] * 100
+    envelopes = [small] * 100 + [large, small, edge, edge, large] + [small] * 100
     unpacker = Unpacker(KEY)
-    assert taken(unpacker, packed(parcels)[0], 100_000) == parcels
+    assert taken(unpacker, packed(envelopes)[0], 100_000) == envelopes
     assert len(unpacker.room()) <= BUFFER_KEPT_BYTES_MAX
     fresh = Unpacker(KEY)
     assert taken(fresh, packed([small])[0]) == [small]
@@ -93,6 +93,6 @@ def test_frames_that_were_altered_repeated_dropped_or_mirrored_are_refused() -> 
 
 
 @given(st.binary(max_size=64), st.lists(st.tuples(st.binary(), st.binary()), min_size=1, max_size=3))
-def test_the_mac_is_the_hmac_of_the_standard_library(key: bytes, parcels: list[Parcel]) -> None:
-    for frame in map(b"".join, map(Direction(key).pack, (parcels, parcels))):
+def test_the_mac_is_the_hmac_of_the_standard_library(key: bytes, envelopes: list[PeerEnvelope]) -> None:
+    for frame in map(b"".join, map(Direction(key).pack, (envelopes, envelopes))):
         assert frame[:16] == hmac.digest(key, frame[16:], "sha256")[:16]

@@ -41,13 +41,13 @@ def test_values_and_their_bytes_are_as_pinned(codec):
     encode, decode = CODECS[codec]
     for _, data, direction, text in (line for line in LINES if line[0] == codec):
         head, _, body = data.partition("+")
-        parcel = bytes.fromhex(head), bytes.fromhex(body)
+        envelope = bytes.fromhex(head), bytes.fromhex(body)
         value = eval(text, NAMES[codec])
         if direction != ">":
-            assert encode(value) == parcel, text
+            assert encode(value) == envelope, text
         if direction != "<":
             try:
-                decoded = decode(*parcel)
+                decoded = decode(*envelope)
             except LinkRefused as error:
                 decoded = str(error)
             assert repr(decoded) == repr(value)  # unlike ==, this tells 0 from False, and types of tuples

@@ -1,4 +1,4 @@
-"""Brokers' streams before anything is sent on them: who is proven, with which keys, and parcels as pieces."""
+"""Brokers' streams before anything is sent: who is proven, with which keys, and envelopes as pieces."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from millpond_broker.rpc.peers.frames import (
     STREAM_PAYLOAD_BYTES_MAX,
     FrameJoiner,
     FrameSplitter,
-    Parcel,
+    PeerEnvelope,
     parse_frame,
 )
 from millpond_broker.rpc.peers.frames import _mac as piece_mac
@@ -156,21 +156,21 @@ def test_a_refusal_counts_only_from_a_peer_with_the_secret() -> None:
     assert refused(refusing(accepts)) is Reason.SECRET
 
 
-# --- parcels -------------------------------------------------------------------------------------------
+# --- envelopes -------------------------------------------------------------------------------------------
 
 
-def joined(frames: list[bytes]) -> list[Parcel]:
+def joined(frames: list[bytes]) -> list[PeerEnvelope]:
     joiner = FrameJoiner(KEY)
-    return [parcel for frame in frames for parcel in joiner.join_parcels(parse_frame(frame))]
+    return [envelope for frame in frames for envelope in joiner.join_envelopes(parse_frame(frame))]
 
 
-def cut(parcels: list[Parcel]) -> list[bytes]:
-    return list(FrameSplitter(KEY, STREAM_PAYLOAD_BYTES_MAX).cut_parcels(parcels))
+def cut(envelopes: list[PeerEnvelope]) -> list[bytes]:
+    return list(FrameSplitter(KEY, STREAM_PAYLOAD_BYTES_MAX).cut_envelopes(envelopes))
 
 
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=100), st.binary(max_size=300)), max_size=50))
-def test_parcels_come_out_as_they_went_in(parcels: list[Parcel]) -> None:
-    assert joined(cut(parcels)) == parcels
+def test_envelopes_come_out_as_they_went_in(envelopes: list[PeerEnvelope]) -> None:
+    assert joined(cut(envelopes)) == envelopes
 
 
 @pytest.mark.parametrize(
@@ -188,15 +188,17 @@ def test_parcels_come_out_as_they_went_in(parcels: list[Parcel]) -> None:
     ],
     ids=lambda sizes: f"{len(sizes)} of {max(sizes)}",
 )
-def test_frames_of_parcels_keep_their_bounds_at_every_size(sizes: list[tuple[int, int]]) -> None:
-    parcels = [(bytes([number % 251]) * head, bytes([7]) * body) for number, (head, body) in enumerate(sizes)]
-    frames = cut(parcels)
+def test_frames_of_envelopes_keep_their_bounds_at_every_size(sizes: list[tuple[int, int]]) -> None:
+    envelopes = [
+        (bytes([number % 251]) * head, bytes([7]) * body) for number, (head, body) in enumerate(sizes)
+    ]
+    frames = cut(envelopes)
     for frame in frames:
         pieces = parse_frame(frame).pieces.pieces
         assert len(frame) <= STREAM_FRAME_BYTES_MAX
         assert 1 <= len(pieces) <= FRAME_PIECES_MAX
         assert sum(len(piece.payload) for piece in pieces) <= STREAM_PAYLOAD_BYTES_MAX
-    assert joined(frames) == parcels
+    assert joined(frames) == envelopes
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, STREAM_PAYLOAD_BYTES_MAX])
@@ -256,13 +258,13 @@ def pieces(*made: tuple[bytes, int]) -> pb.PeerFrame:
         [(b"m", LAST | 4)],
     ],
 )
-def test_a_proven_peer_too_is_held_to_the_form_of_parcels(made: list[tuple[bytes, int]]) -> None:
-    assert refused(lambda: list(FrameJoiner(KEY).join_parcels(pieces(*made)))) is Reason.MALFORMED
+def test_a_proven_peer_too_is_held_to_the_form_of_envelopes(made: list[tuple[bytes, int]]) -> None:
+    assert refused(lambda: list(FrameJoiner(KEY).join_envelopes(pieces(*made)))) is Reason.MALFORMED
 
 
 def test_a_body_has_no_place_on_a_link_between_voters() -> None:
     frame = pieces((b"m", 0), (b"b", BODY | LAST))
-    assert list(FrameJoiner(KEY).join_parcels(frame)) == [(b"m", b"b")]
+    assert list(FrameJoiner(KEY).join_envelopes(frame)) == [(b"m", b"b")]
     assert refused(lambda: list(FrameJoiner(KEY).join(frame))) is Reason.MALFORMED
 
 
