@@ -119,7 +119,7 @@ class ReplicaManager:
     on_key_index: Callable[..., None] = staticmethod(lambda _partition: None)
     """See `PartitionHost`. Whoever builds the indexes sets it."""
     _slow: frozenset[int] = frozenset()
-    _unfit: frozenset[int] = frozenset()
+    _unhealthy: frozenset[int] = frozenset()
     _rate_of_each_move: int | None = None
     """As of the current image, once a move has needed it."""
 
@@ -321,13 +321,13 @@ class ReplicaManager:
             at for at, link in self._leaders.items() if link.is_unreached and at in running(self._image)
         )
 
-    def avoid(self, slow: frozenset[int], unfit: frozenset[int]) -> None:
+    def avoid(self, slow: frozenset[int], unhealthy: frozenset[int]) -> None:
         """Tell the leaders here which brokers have slow disks, and which cannot replace those (rule 54)."""
-        if (slow, unfit) != (self._slow, self._unfit):
-            self._slow, self._unfit = slow, unfit
+        if (slow, unhealthy) != (self._slow, self._unhealthy):
+            self._slow, self._unhealthy = slow, unhealthy
             for partition in [each for each in self if each.leader is not None]:
                 if (found := self._state_of(partition.key)) is not None:
-                    partition.committed(Committed.of(*found, self._image, slow, unfit))
+                    partition.committed(Committed.of(*found, self._image, slow, unhealthy))
 
     # --- lifecycle ------------------------------------------------------------------------------------
 
@@ -626,7 +626,7 @@ class ReplicaManager:
             partition.stand_by(NotLeader(topic=name.topic, partition=name.partition, leader=state.leader))
 
     def _lead(self, partition: Partition, log: Log, topic: TopicImage, state: PartitionImage) -> None:
-        committed = Committed.of(topic, state, self._image, self._slow, self._unfit)
+        committed = Committed.of(topic, state, self._image, self._slow, self._unhealthy)
         if partition.leader is not None and partition.last_epoch == state.leader_epoch:
             partition.committed(committed)
             return

@@ -51,15 +51,16 @@ class Committed:
     """The replicas with slow disks, which can join the ISR only if commits wait for them (rule 54)."""
     avoided: frozenset[int] = frozenset()
     """Those of them that are in the ISR only while it needs them. A reassignment needs all of its target."""
-    unfit: frozenset[int] = frozenset()
+    unhealthy: frozenset[int] = frozenset()
     """The brokers that do not make a slow replica needless: they are slow too, stopping or unable to write.
     """
     adding: int = 0
     """How many of the replicas a reassignment is adding."""
 
     def is_enough(self, members: frozenset[int]) -> bool:
-        """Whether these can do without slow replicas: the fit ones are a majority, and the minimum."""
-        return len(members - self.unfit) >= max(self.min_insync, (len(self.replicas) - self.adding) // 2 + 1)
+        """Whether these can do without slow replicas: the healthy ones are a majority, and the minimum."""
+        majority = (len(self.replicas) - self.adding) // 2 + 1
+        return len(members - self.unhealthy) >= max(self.min_insync, majority)
 
     @classmethod
     def of(
@@ -68,7 +69,7 @@ class Committed:
         state: PartitionImage,
         image: MetadataImage,
         slow: frozenset[int] = frozenset(),
-        unfit: frozenset[int] = frozenset(),
+        unhealthy: frozenset[int] = frozenset(),
     ) -> Committed:
         """Return the metadata of one partition from an image. `slow`: the brokers with slow disks."""
         if slow:
@@ -87,7 +88,7 @@ class Committed:
             has_elr=bool(state.elr),
             slow=slow,
             avoided=slow.intersection(state.removing) if state.adding or state.removing else slow,
-            unfit=unfit,
+            unhealthy=unhealthy,
             adding=len(state.adding) if slow else 0,
         )
 
