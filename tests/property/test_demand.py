@@ -10,7 +10,7 @@ import pytest
 from millpond.receipts import Outcome
 from millpond.wire.demand import KEY_SPACE, KEYS_MAX, DemandShare, LimitedKey
 from millpond_broker.core.queues import demand as counting
-from millpond_broker.core.queues.placement import shelving
+from millpond_broker.core.queues.placement import deferring
 from tests.sim.cluster.script import leaders, play
 
 SETTLE_SECONDS = 5
@@ -67,7 +67,7 @@ def test_a_limit_counts_once_for_all_partitions_with_workers_and_without(seed, m
     random.shuffle(keys)
     expected = sum(min(count, limits[key]) for key, count in Counter(keys).items())
     if seed % 2:
-        monkeypatch.setattr(shelving, "WAITING_MAX", 20)  # long lines go to the shelf
+        monkeypatch.setattr(deferring, "WAITING_MAX", 20)  # long lines are deferred
 
     async def story(world, client):
         await send(client, keys)
@@ -114,7 +114,7 @@ def test_many_limited_keys_are_estimated_from_a_sample():
 
 def test_a_partition_with_more_keys_than_it_lists_is_still_counted(monkeypatch):
     monkeypatch.setattr(counting, "KEYS_MAX", 8)
-    monkeypatch.setattr(shelving, "WAITING_MAX", 20)
+    monkeypatch.setattr(deferring, "WAITING_MAX", 20)
 
     async def story(_, client):
         await send(client, [b"%d" % number for number in range(20)] * 15, partitions=1)
@@ -159,7 +159,9 @@ def test_a_pause_a_rate_and_a_retry_hold_messages_back():
 def test_an_order_lets_one_message_of_each_key_count(order, expected):
     async def story(_, client):
         await send(client, [b"a", b"b", b"c", b"d"] * 100, partitions=1)
-        if order == "strict":  # a worker's order by key shows on the shelf, but this one leaves no trace
+        if (
+            order == "strict"
+        ):  # a worker's order by key shows in the deferred messages, but this one leaves no trace
             await client.admin.alter_queue("jobs", "g", order=order)
         async with working(client, order=order, concurrency=2):
             assert await demand(client) == expected

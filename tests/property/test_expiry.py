@@ -6,7 +6,7 @@ import pytest
 
 from millpond.backup import back_up, restore
 from tests.sim.cluster.script import play, state_of, within
-from tests.sim.mixed.keepers import Shelf
+from tests.sim.mixed.keepers import MemoryStore
 
 TTL = 20
 HOUR_MS = 3_600_000
@@ -92,11 +92,11 @@ def test_a_restore_on_brokers_whose_clocks_are_ahead_frees_no_lock():
         now = asyncio.get_running_loop().time
         await lock(await open_locks(world, client, 2))
         began = now()
-        await back_up(client, shelf := Shelf())
+        await back_up(client, store := MemoryStore())
         await client.admin.delete_topic("locks")
         for host in world.hosts.values():
             host.clock.skew_ms = 10_000
-        await restore(client, shelf)
+        await restore(client, store)
         locks = client.table("locks", lazy=True)
         while await locks.get(b"door") is not None:
             await asyncio.sleep(0.5)

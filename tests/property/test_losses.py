@@ -18,7 +18,7 @@ from millpond.errors import OffsetOutOfRange, TransactionAborted
 from millpond.wire.record import TopicPartition
 from millpond_broker.queues.dead_letters import DeadLetters
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
-from tests.sim.mixed.keepers import Shelf
+from tests.sim.mixed.keepers import MemoryStore
 
 pytestmark = pytest.mark.simulated
 
@@ -182,8 +182,8 @@ async def test_skipped_offsets_do_not_fill_a_queue_with_a_filter(world, client):
 @story
 async def test_skipped_offsets_do_not_fill_a_restored_queue(world, client):
     waiting = await skip_offsets(world, client)
-    await back_up(client, shelf := Shelf())
-    await restored(client, shelf)
+    await back_up(client, store := MemoryStore())
+    await restored(client, store)
     await check_room_and_counts(client, waiting)
 
 
@@ -568,9 +568,9 @@ def test_a_table_shows_its_own_transaction_before_a_log_start_that_was_lost():
 # --- backups ----------------------------------------------------------------------------------------------
 
 
-async def restored(client, shelf):
+async def restored(client, store):
     await client.admin.delete_topic("jobs")
-    await restore(client, shelf, topics=["jobs"])
+    await restore(client, store, topics=["jobs"])
 
 
 @story
@@ -582,9 +582,9 @@ async def test_a_backup_has_the_new_records_as_waiting(world, client):
         async with client.consumer("jobs", group="readers", stop="end") as consumer:
             assert len([record async for record in consumer]) == 11
     new = await send(client, "new", 20)
-    saved = await back_up(client, shelf := Shelf())
+    saved = await back_up(client, store := MemoryStore())
     assert saved.notes == ("jobs-0 has lost records that 'readers' had read",)
-    await restored(client, shelf)
+    await restored(client, store)
     assert await work(client) == new
     async with client.consumer("jobs", group="readers", stop="end") as consumer:
         assert [record.value async for record in consumer] == new
@@ -594,8 +594,8 @@ async def test_a_backup_has_the_new_records_as_waiting(world, client):
 async def test_the_dead_letters_of_a_topic_that_is_not_synced_are_restored_and_stay_synced(world, client):
     letters = await send(client, "dead", 2)
     await reject_all(client)
-    await back_up(client, shelf := Shelf())
-    await restored(client, shelf)
+    await back_up(client, store := MemoryStore())
+    await restored(client, store)
     assert await values_of(client, "jobs.dlq") == letters
     assert replica(world, 1, "jobs.dlq").options.waits_for_sync
 
@@ -607,8 +607,8 @@ async def test_a_restore_brings_back_no_trimmed_record_of_a_topic_that_is_not_sy
     await asyncio.sleep(1)
     await client.admin.trim_topic("jobs", before=7)
     await client.admin.alter_topic("jobs", config=NEVER_SYNCED)
-    await back_up(client, shelf := Shelf())
-    await restored(client, shelf)
+    await back_up(client, store := MemoryStore())
+    await restored(client, store)
     assert await values_of(client, "jobs") == values[7:]
 
 
@@ -616,8 +616,8 @@ async def test_a_restore_brings_back_no_trimmed_record_of_a_topic_that_is_not_sy
 async def test_a_restored_group_reads_the_new_records_after_a_loss(world, client):
     await send(client, "lost", 10)
     await read_as_group(client)
-    await back_up(client, shelf := Shelf())
-    await restored(client, shelf)
+    await back_up(client, store := MemoryStore())
+    await restored(client, store)
     path, _ = end_of_file(world)
     await lose_since(world, (path, 0))
     new = await send(client, "new", 20)
@@ -633,7 +633,7 @@ async def test_an_epoch_that_the_log_never_had_stops_no_description_and_no_backu
     )
     (offset,) = (await client.admin.describe_group("g")).offsets
     assert (offset.committed, offset.lag_records) == (1, 2)
-    assert (await back_up(client, Shelf())).groups == 1
+    assert (await back_up(client, MemoryStore())).groups == 1
 
 
 @story
@@ -660,8 +660,8 @@ def test_a_backup_reads_the_queues_again_after_a_loss_while_it_copies(monkeypatc
             return await copy_all(*arguments)
 
         monkeypatch.setattr(_BackupRun, "_copy_all", after_a_loss)
-        await back_up(client, shelf := Shelf())
-        await restored(client, shelf)
+        await back_up(client, store := MemoryStore())
+        await restored(client, store)
         assert await work(client) == new
 
     story(told)()

@@ -21,7 +21,7 @@ from millpond.backup import back_up, restore
 from tests.sim.cluster.days import DAY, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import play, values_of
-from tests.sim.mixed.keepers import Shelf
+from tests.sim.mixed.keepers import MemoryStore
 
 SEEDS = int(os.environ.get("YEAR_SEEDS", "3"))
 EVENTS = 7
@@ -108,7 +108,7 @@ class Year:
         await asyncio.sleep(5)
 
     async def begin_waits(self, days):
-        """Begin waits of each kind, by a clock that is so far ahead. Hundreds of retries are shelved, and a
+        """Begin waits of each kind, by a clock that is so far ahead. Hundreds of retries are deferred, and a
         few stay in memory.
         """
         await self.set_clocks(days)
@@ -129,7 +129,7 @@ class Year:
     async def wrong_clock(self, errors=None, then=None):
         errors = errors or self.random.sample([1, 30, 365], self.random.choice([1, 2]))
         then = then or self.random.choice(["goes on", "restarts", "is restored"])
-        backup = Shelf()
+        backup = MemoryStore()
         for days in errors:
             await self.begin_waits(days)
             if then == "is restored" and days == errors[-1]:
@@ -242,7 +242,7 @@ def test_a_restore_under_a_clock_that_is_behind_ends_no_delay():
         await make_queue(client, "jobs")
         year = Year(world, client, Random(0))
         await year.send(1, delay=7 * DAY)
-        await back_up(client, backup := Shelf())
+        await back_up(client, backup := MemoryStore())
         await year.set_clocks(-30)
         await year.restore(backup)
         await year.set_clocks(30)

@@ -14,7 +14,7 @@ from tests.sim.cluster import calls
 from tests.sim.cluster.network import End
 from tests.sim.cluster.script import play, state_of
 from tests.sim.loop import OWNER
-from tests.sim.mixed.keepers import Shelf
+from tests.sim.mixed.keepers import MemoryStore
 
 LARGE = random.Random(0).randbytes(900_000)
 BYTES_PER_SECOND = 25_000
@@ -110,7 +110,7 @@ def test_a_large_record_is_sent_once_beside_a_download(opened):
 def test_a_backup_gets_a_large_record(opened):
     async def story(_world, client):
         await write_large(client)
-        await back_up(client, Shelf(), topics=["t"])
+        await back_up(client, MemoryStore(), topics=["t"])
         assert opened["Fetch"] == 1
 
     play(story, brokers=1, voters=1)

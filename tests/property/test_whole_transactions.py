@@ -14,7 +14,7 @@ from millpond.backup import back_up, restore
 from millpond.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play, state_of, within
-from tests.sim.mixed.keepers import Shelf
+from tests.sim.mixed.keepers import MemoryStore
 
 COMPACT = {"cleanup_policy": "compact"}
 
@@ -248,7 +248,7 @@ def test_a_slow_backup_aborts_no_transaction(monkeypatch):
         await orders(client)
         await accounts(client)
         async with client.producer(transactional_id="p", transaction_timeout=2) as producer:
-            backup = asyncio.create_task(back_up(client, Shelf(), topics=["orders"]))
+            backup = asyncio.create_task(back_up(client, MemoryStore(), topics=["orders"]))
             try:
                 while not backup.done():
                     await transfer(producer, b"v")
@@ -267,7 +267,7 @@ def test_a_dead_partition_of_another_topic_spoils_no_backup():
             await producer.send("t", b"v")
             world.hosts[state_of(world, "t").leader].kill()
         await asyncio.sleep(20)
-        assert (await back_up(client, Shelf(), topics=["orders"])).missing == ()
+        assert (await back_up(client, MemoryStore(), topics=["orders"])).missing == ()
 
     play(story)
 
@@ -321,9 +321,9 @@ def test_a_backup_brings_back_no_key_whose_tombstone_expired_between_its_rounds(
                 return True  # asks for another round
 
             monkeypatch.setattr(scope.Scope, "adopt_changed_policies", delete_and_compact)
-            await back_up(client, shelf := Shelf())
+            await back_up(client, store := MemoryStore())
         await client.admin.delete_topic("prices")
-        await restore(client, shelf)
+        await restore(client, store)
         async with client.table("prices") as table:
             assert dict(table) == {b"new": b"2"}
 

@@ -10,8 +10,8 @@ from unittest.mock import patch
 from millpond._core.worker import prefetcher
 from millpond._transport.backup import restoring
 from millpond_broker.core.queues import key_rates, pending_changes, slots, supply
-from millpond_broker.core.queues.placement import followers, in_order, in_turns, shelving
-from millpond_broker.core.queues.shelf import page, store
+from millpond_broker.core.queues.deferred import page, store
+from millpond_broker.core.queues.placement import deferring, followers, in_order, in_turns
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_stream
 from millpond_broker.replication import group_sync
@@ -22,8 +22,8 @@ SMALL_BOUNDS = (
     (supply, "TURN_RECORDS", 2),
     (supply, "SORTED_MAX", 7),
     (pending_changes, "STEP_RECORDS_MAX", 9),
-    (shelving, "WAITING_MAX", 8),
-    (shelving, "SPARE_PARKED", 0),
+    (deferring, "WAITING_MAX", 8),
+    (deferring, "SPARE_PARKED", 0),
     (followers, "BYTES_MAX", 12 * followers.SIZE_BYTES_MIN),
     (in_order, "ROUND_KEYS", 2),
     (in_turns, "ADMITTED_MAX", 6),

@@ -52,8 +52,8 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
     for key, version in expected.get("keys", {}).items():
         entry = await client.table("locks", lazy=True).get(key.encode())
         assert (entry and entry.version) == version
-    if "shelved" in expected:
-        await check_shelf(client, expected["shelved"])
+    if "shelved" in expected:  # the archives' name for the number of deferred messages
+        await check_deferred(client, expected["shelved"])
     if "table" in expected:
         async with client.table("people", key_deserializer=bytes.decode) as table:
             assert sorted(table) == expected["table"]
@@ -61,7 +61,7 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
         assert (await producer.send("orders", b"new")).offset > 0
 
 
-async def check_shelf(client: Client, count: int) -> None:
+async def check_deferred(client: Client, count: int) -> None:
     """The stored jobs still wait, and hold up their own keys only."""
     async with client.producer() as producer:
         await producer.send_many("outage", [b"", b""], keys=[b"key 7", b"other"])

@@ -99,11 +99,11 @@ def fill(client: Any) -> dict[str, Any]:
             "held": table.set(b"held", b"v", if_version=0, ttl=5 * LATER_MS / 1000),
         }
     if "idempotency_keys_max" in client.admin.describe_topic("orders").config:
-        found["shelved"] = shelve(client)
+        found["shelved"] = fill_deferred(client)
     return found
 
 
-def shelve(client: Any) -> int:
+def fill_deferred(client: Any) -> int:
     """Make ordered jobs wait, with reasons so long that a snapshot is due. Return how many."""
     keys = [b"key %d" % number for number in range(1200)]
     client.admin.create_topic("outage", partitions=1, config={"retention_ms": -1})

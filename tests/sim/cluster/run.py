@@ -12,6 +12,7 @@ from typing import Any, Final
 from millpond._core.history.checker import check
 from millpond._core.history.operations import OK, Operation, Send
 from tests.sim.cluster.covered import MODULES_EVERY, covering, noting_modules
+from tests.sim.cluster.deferred_messages import watching_deferred_messages
 from tests.sim.cluster.group import ConsumerGroup, small_coordinators
 from tests.sim.cluster.group_judge import GroupJudge
 from tests.sim.cluster.invariants import Invariants
@@ -28,7 +29,6 @@ from tests.sim.cluster.nemesis import (
 from tests.sim.cluster.queue import WorkQueue
 from tests.sim.cluster.queue_judge import QueueJudge
 from tests.sim.cluster.sdk import installed
-from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.topics import CHANGES
 from tests.sim.cluster.workload import ModelWorkload, SdkWorkload, Workload
 from tests.sim.cluster.world import Anomaly, World, running
@@ -248,7 +248,7 @@ def run(plan: Plan) -> Report:
         world.on_round.append(simulated.invariants.look)
         started_at = world.loop.time()
         try:
-            with watching_shelves(world):
+            with watching_deferred_messages(world):
                 simulated.start()
                 if plan.story is None:
                     simulated.workload.begin()

@@ -50,7 +50,7 @@ KEYS: Final = [SICK] * 46 + [b"well0", b"well1", SICK] * 3
 FOREIGN: Final = b"foreign"
 FILTER: Final = "key = sick or key starts with well"
 DELAY_SECONDS: Final = 3.0
-"""So long that a retry may be shelved."""
+"""So long that a retry may be deferred."""
 RATE: Final = 12
 BURST: Final = 1 + RATE / 4
 

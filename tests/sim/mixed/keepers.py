@@ -124,10 +124,10 @@ async def _delete(keeper: Keeper, client: Client, topic: Topic) -> None:
 # --- backups --------------------------------------------------------------------------------------------
 
 
-class Shelf:
+class MemoryStore:
     """A store of backups in memory."""
 
-    where = "the shelf"
+    where = "memory"
 
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}
@@ -166,7 +166,7 @@ class Archivist(Keeper):
 
     def __init__(self, stage: Stage) -> None:
         super().__init__(stage, "backup", Archivist._back_up, 2.0)  # type: ignore[arg-type]  # it is the keeper
-        self._shelf = Shelf()
+        self._store = MemoryStore()
 
     async def _back_up(self, client: Client, topic: Topic) -> None:
         began_at = self.model.now()
@@ -174,9 +174,9 @@ class Archivist(Keeper):
         starts = {log: log.start for each in promised for log in each.logs}
         first_version = self.world.image.version
         saved = await back_up(
-            client, self._shelf, progress=_Busy(self, self.habit("backup stands still", 0.0, 0.5))
+            client, self._store, progress=_Busy(self, self.habit("backup stands still", 0.0, 0.5))
         )
-        snapshot = await read_snapshot(self._shelf, saved.id)
+        snapshot = await read_snapshot(self._store, saved.id)
         backups = {each.topic: each for each in self._read(snapshot, began_at)}
         self._note_returned(snapshot, starts)
         is_partial = False
@@ -241,7 +241,7 @@ class Archivist(Keeper):
             yield Backup(snapshot.id, topic, began_at, entries, tuple(each.end for each in copy.partitions))
 
     def _batches(self, snapshot: Snapshot, piece: Piece) -> bytes:
-        stored = self._shelf.files[piece.file][piece.at : piece.at + piece.size]
+        stored = self._store.files[piece.file][piece.at : piece.at + piece.size]
         return b"".join(part.data for part in parts_of(stored, piece.start, snapshot.left_out))
 
     async def _restore(self, client: Client, backup: Backup) -> None:
@@ -253,7 +253,7 @@ class Archivist(Keeper):
 
         async def bring_back() -> None:
             try:
-                await restore(client, self._shelf, snapshot=backup.snapshot, topics=[name])
+                await restore(client, self._store, snapshot=backup.snapshot, topics=[name])
             except TopicExists:
                 found = self.model.living(name)
                 if not found or found[0].image.config.restoring:

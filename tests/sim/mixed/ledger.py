@@ -23,7 +23,7 @@ from millpond.producer import Producer
 from tests.sim.cluster.run import HEAL_SECONDS, START_SECONDS
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import Anomaly, World, running
-from tests.sim.mixed.keepers import Shelf
+from tests.sim.mixed.keepers import MemoryStore
 from tests.sim.mixed.readers import RETRIES
 from tests.sim.mixed.stage import SESSION_SECONDS, Program, Stage
 from tests.sim.mixed.transactors import TIMEOUT_SECONDS
@@ -141,12 +141,12 @@ class Registrar(Program):
 
     def __init__(self, stage: Stage) -> None:
         super().__init__(stage, "registrar")
-        self.shelf = Shelf()
+        self.store = MemoryStore()
         self.complete: list[str] = []
 
     async def once(self, client: Client) -> None:
         await self.rest(self.habit("registrar rests", 3.0))
-        if self.goes_on and not (saved := await back_up(client, self.shelf, topics=[*TOPICS])).missing:
+        if self.goes_on and not (saved := await back_up(client, self.store, topics=[*TOPICS])).missing:
             self.complete.append(saved.id)
 
 
@@ -155,7 +155,7 @@ def judge_restore(registrar: Registrar) -> None:
     snapshot, ended = registrar.random.choice(registrar.complete), asyncio.Event()
 
     async def audit(client: Client) -> None:
-        await restore(client, registrar.shelf, snapshot=snapshot)
+        await restore(client, registrar.store, snapshot=snapshot)
         await _judge_books(client, snapshot)
         await client.close()
         ended.set()

@@ -45,9 +45,9 @@ from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import QueueMachine
 from millpond_broker.core.queues.pending_changes import Step
+from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
-from millpond_broker.core.queues.placement.shelving import Shelving
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
@@ -774,7 +774,7 @@ WHOLENESS: Final = (
 # --- backlogs -------------------------------------------------------------------------------------------
 
 
-def _wakes_at_once(sound: Any, self: Shelving, rows: Any) -> None:
+def _wakes_at_once(sound: Any, self: Deferring, rows: Any) -> None:
     sound(self, rows)
     self.place(sorted(self._waking), 0.0, 1 << 60)
 
@@ -797,19 +797,19 @@ BACKLOGS: Final = (
     Mutant(
         "retries stay open (rule Q17)",
         ("held-up",),
-        ((Shelving, "_is_surplus", _nothing),),
+        ((Deferring, "_is_surplus", _nothing),),
         backlog_of("outage"),
     ),
     Mutant(
         "nothing is woken (rule Q17)",
         ("job-lost",),
-        ((Shelving, "_wake", _nothing),),
+        ((Deferring, "_wake", _nothing),),
         backlog_of("slots"),
     ),
     Mutant(
         "a woken message is leased before the move is stored (rule Q17)",
         ("unstored-wake",),
-        (around(Shelving, "_wake", _wakes_at_once),),
+        (around(Deferring, "_wake", _wakes_at_once),),
         backlog_of("outage"),
     ),
     Mutant(
@@ -826,13 +826,13 @@ BACKLOGS: Final = (
         found_by=1,
     ),
     Mutant(
-        "the shelf forgets failures (rule Q17)",
+        "a deferred message forgets its failures (rule Q17)",
         ("attempt-lost",),
         (around(progress, "redelivery_of", lambda sound, *row: sound(*row)._replace(failures=0)),),
         backlog_of("outage"),
     ),
     Mutant(
-        "a new message passes the shelved ones of its key (rule Q18)",
+        "a new message passes the deferred ones of its key (rule Q18)",
         ("out-of-order",),
         ((InOrder, "_is_away", _nothing),),
         backlog_of("order", cancels_a_waiting_job=0, then=the_members_are_replaced),

@@ -37,7 +37,7 @@ from millpond.tasks.handling import attempt
 from millpond.wire.errors import InvalidRequest, MillpondError, TopicExists, UnknownJob
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.keepers import Keeper, Shelf
+from tests.sim.mixed.keepers import Keeper, MemoryStore
 from tests.sim.mixed.stage import POLL_SECONDS, Phase, Program, Stage, Troupe
 from tests.sim.mixed.watch import UNWATCHED
 from tests.sim.tasks.steps import the_app
@@ -253,15 +253,15 @@ class Manager(Keeper):
             await self._restore(client)
 
     async def _restore(self, client: Client) -> None:
-        shop, copy, shelf = self._shop, self._copy, Shelf()
+        shop, copy, store = self._shop, self._copy, MemoryStore()
         unfinished, charges = shop.unfinished[:], dict(shop.charges)
-        if (await back_up(client, shelf, topics=[shop.topic(it) for it in TOPICS])).missing:
+        if (await back_up(client, store, topics=[shop.topic(it) for it in TOPICS])).missing:
             return
         copy.unfinished, copy.charges = unfinished, charges
 
         async def bring_back(topic: str) -> None:
             try:
-                await restore(client, shelf, topics=[shop.topic(topic)], as_name=copy.topic(topic))
+                await restore(client, store, topics=[shop.topic(topic)], as_name=copy.topic(topic))
             except TopicExists:
                 image = self.world.image
                 if image.topics[image.topic_ids[copy.topic(topic)]].config.restoring:

@@ -18,11 +18,11 @@ from millpond_broker.replication import cleaner
 from millpond_broker.storage import compacting
 from millpond_broker.transactions import coordinator as transactions
 from tests.sim.cluster.covered import covering
+from tests.sim.cluster.deferred_messages import watching_deferred_messages
 from tests.sim.cluster.group import small_coordinators
 from tests.sim.cluster.nemesis import Mix, Nemesis
 from tests.sim.cluster.run import ALL_FAULTS, HEAL_SECONDS, MANY_EVERY, START_SECONDS, Report
 from tests.sim.cluster.sdk import installed
-from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
 from tests.sim.mixed import features, judge, ledger, losses, reach
@@ -140,7 +140,7 @@ class Run:
         for anomaly in () if self._losses is None else self._losses.wrong():
             raise anomaly
         if "backlogs" in stage.features and not world.counts.get("messages woken"):
-            raise Anomaly("within-bounds", "no message was shelved and woken")
+            raise Anomaly("within-bounds", "no message was deferred and woken")
 
     def _enter(self, phase: Phase) -> None:
         self._world.note(f"phase {phase.name}")
@@ -236,7 +236,11 @@ def run(plan: Plan) -> MixedReport:
         simulated, started_at = Run(plan, world), world.loop.time()
         model = simulated.stage.model
         try:
-            with simulated.stage.watch.installed(), watching_shelves(world), simulated.stage.patches:
+            with (
+                simulated.stage.watch.installed(),
+                watching_deferred_messages(world),
+                simulated.stage.patches,
+            ):
                 simulated.play()
         except Anomaly as found:
             anomaly = found

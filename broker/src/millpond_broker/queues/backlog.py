@@ -383,7 +383,7 @@ class Backlogs:
         if state is None:
             return 0
         progress, bounds = state.changes.progress, partition.bounds()
-        settled = progress.passed.count - progress.shelf.count
+        settled = progress.passed.count - progress.deferred.count
         end = bounds.log_end
         if (sieve := state.sieve) is not None:  # what is not judged yet must not stop the sends of others
             end = sieve.end

@@ -55,8 +55,8 @@ class Part(NamedTuple):
 
 
 class Saving:
-    """Passes a queue's state from its coordinator to a backup, without unpacking the shelf. All methods
-    raise as `Queues.ask`.
+    """Passes a queue's state from its coordinator to a backup, without unpacking its deferred messages. All
+    methods raise as `Queues.ask`.
     """
 
     def __init__(

@@ -19,10 +19,10 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, 
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
 from millpond_broker.core.metadata.commands import (
+    DEFERRED_LEVEL,
     HOLDERS_LEVEL,
     LETTERS_LEVEL,
     RECEIPTS_LEVEL,
-    SHELF_LEVEL,
     SINGLE_MESSAGES_LEVEL,
 )
 from millpond_broker.core.queues.administration import offsets_with_needed_keys
@@ -75,7 +75,7 @@ LEASE_POLL_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
-"""A dispatcher ends after this long without a worker, unless it has shelved messages or a filter, which
+"""A dispatcher ends after this long without a worker, unless it has deferred messages or a filter, which
 are costly to load. The next worker starts a new one.
 """
 VIEW_SECONDS: Final = 3.0
@@ -350,7 +350,7 @@ class Dispatcher:
                 await asyncio.sleep(min(RETRY_SECONDS, (RETRY_SECONDS + waited_s) / 10))
                 continue
             assert isinstance(loaded, Loaded), "it was a request to load"
-            for _ in loaded.progress.shelf.build_index():
+            for _ in loaded.progress.deferred.build_index():
                 await asyncio.sleep(0)
             if self._is_deleted():
                 break
@@ -381,8 +381,8 @@ class Dispatcher:
         table.key_of = self.keys.find
         table.gaps = lambda: gaps_of(self.partition)
         table.follow(self._settings())
-        if self._level() >= SHELF_LEVEL:
-            table.allow_shelving()
+        if self._level() >= DEFERRED_LEVEL:
+            table.allow_deferring()
         return table
 
     async def _keep_keys(self, table: LeaseTable) -> None:
@@ -415,7 +415,7 @@ class Dispatcher:
                 if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
                 elif now - idle_since >= IDLE_SECONDS and not (
-                    table.changes.progress.shelf.count or table.sieve
+                    table.changes.progress.deferred.count or table.sieve
                 ):
                     self.is_quiet = not table.workers and not table.doubtful
                     break
@@ -430,7 +430,7 @@ class Dispatcher:
                 has_offered = self._takers and table.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
                 if self._takers and table.is_full:
-                    latest = now + OFFER_SECONDS  # to notice that it may shelve
+                    latest = now + OFFER_SECONDS  # to notice that it may defer messages
                 retry_at = self._key_reader.retry_at, self._filter_reader.retry_at
                 latest = min(at for at in (latest, self._has_room_at, *retry_at) if at > now)
                 wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
@@ -442,8 +442,8 @@ class Dispatcher:
                 task.cancel()
 
     def _tick(self, table: LeaseTable, now: float) -> None:
-        if self._level() >= SHELF_LEVEL:
-            table.allow_shelving()
+        if self._level() >= DEFERRED_LEVEL:
+            table.allow_deferring()
         table.partitions = self._count()
         now_ms = self._clock.now_ms()
         table.tick(now, now_ms)
@@ -554,7 +554,7 @@ class Dispatcher:
 
     def parking(self, table: LeaseTable, settlement: Settlement) -> Settlement:
         """Return the outcome to apply for messages that ask for a slot. They have not used the rate."""
-        level = SHELF_LEVEL if settlement.limit and settlement.limit.rate else SINGLE_MESSAGES_LEVEL
+        level = DEFERRED_LEVEL if settlement.limit and settlement.limit.rate else SINGLE_MESSAGES_LEVEL
         if table.is_in_order or self._level() < level:
             return settlement._replace(limit=None, delay_s=UNPARKED_SECONDS)
         if self._bucket is not None:
@@ -695,7 +695,7 @@ class Dispatchers:
 
     async def view(self, group: str, topic_id: bytes, number: int, end: int = 0) -> LeaseTable:
         """Return the lease table, for reading only. No dispatcher is started, unless there are dead letters
-        that the previous leader could not post, shelved messages, or a filter. Raises as `of`.
+        that the previous leader could not post, deferred messages, or a filter. Raises as `of`.
 
         `end`: an offset that the caller knows to be committed. The table has all records before it.
         """
@@ -717,7 +717,7 @@ class Dispatchers:
         return question() if found is None else await found.keys.answer(question)
 
     async def _read_table(self, found: Dispatcher, group: str, topic_id: bytes, number: int) -> LeaseTable:
-        only_if_small = self._level() >= SHELF_LEVEL
+        only_if_small = self._level() >= DEFERRED_LEVEL
         loaded = await self._ask(ReadProgress(found.key, only_if_small, found.partition.history()))
         if loaded is None:
             return await self._wait_for_table(self.of(group, topic_id, number))

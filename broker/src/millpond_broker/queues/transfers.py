@@ -1,4 +1,4 @@
-"""Sends a queue's state to another broker in parts, since its shelf may have any size (rule Q17).
+"""Sends a queue's state to another broker in parts, since any number of messages may be deferred (rule Q17).
 
 A reply that is not complete begins with a line that starts with `+`. Sent as a request, that line returns the
 next part. A transfer that fails begins again.
@@ -37,7 +37,7 @@ class Transfers:
             now = self._clock.monotonic()
             self._rests = {line: rest for line, rest in self._rests.items() if rest[0] > now}
         # A backup holds commits while it waits for the first part (rule 60).
-        is_urgent = isinstance(reply, Loaded) and not reply.load and len(reply.progress.shelf.pages) > 1
+        is_urgent = isinstance(reply, Loaded) and not reply.load and len(reply.progress.deferred.pages) > 1
         return self._part_of(reply_parts(reply), 1 if is_urgent else PARTS_MAX)
 
     def more(self, line: bytes) -> bytes:

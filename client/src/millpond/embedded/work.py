@@ -260,7 +260,7 @@ class Group:
                 table.disconnect("before", now)
             # No earlier worker can reconnect, so skip the wait for that.
             table.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
-            table.allow_shelving()
+            table.allow_deferring()
             tables[number] = table
         return tables
 

@@ -64,7 +64,7 @@ def test_a_changed_setting_holds_although_brokers_learn_of_it_late(trial: str) -
 
 
 @pytest.mark.parametrize("backlog", [*map(backlog_of, KINDS), RESTARTED_BACKLOG], ids=[*KINDS, "restart"])
-def test_each_kind_of_backlog_is_shelved_and_woken(backlog) -> None:
+def test_each_kind_of_backlog_is_deferred_and_woken(backlog) -> None:
     report = run(backlog(1))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.counts["messages shelved"] >= report.counts["messages woken"] > 30

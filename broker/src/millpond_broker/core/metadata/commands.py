@@ -41,7 +41,7 @@ next one. What each level adds:
   replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
   a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
-  queues shelve the messages that only wait, take turns, and have rates by key; replicas lend each other
+  queues defer the messages that only wait, take turns, and have rates by key; replicas lend each other
   idempotency keys.
 - 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
   log has lost records.
@@ -131,8 +131,8 @@ SINGLE_MESSAGES_LEVEL: Final = 10
 """The feature level from which single messages can be found, cancelled and parked (rules Q14 to Q16)."""
 HOLDERS_LEVEL: Final = 11
 """The feature level from which queues store their workers (rule Q3), and brokers check growth (rule Q7)."""
-SHELF_LEVEL: Final = 11
-"""The feature level from which the state of a queue can have a shelf (rule Q17)."""
+DEFERRED_LEVEL: Final = 11
+"""The feature level from which the state of a queue can have deferred messages (rule Q17)."""
 PATTERNS_LEVEL: Final = 11
 """The feature level from which a group remembers its patterns (rule G10)."""
 KEPT_ELR_LEVEL: Final = 10

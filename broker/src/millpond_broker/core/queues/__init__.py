@@ -24,7 +24,7 @@ the `LeaseTable`:
 | out      | `receipts`                 | as leased; a missed deadline is a failure. In a transaction       |
 |          |                            | (`joining`): settled by the commit, waiting after an abort        |
 | waiting  | `waiting`                  | leased or out again, once due                                     |
-| shelved  | `Progress.shelf`           | waiting, admitted or parked, once it is woken (`placement`)       |
+| deferred | `Progress.deferred`        | waiting, admitted or parked, once it is woken (`placement`)       |
 | admitted | `placement`                | in a fair queue: leased or out, when its key has its turn         |
 | parked   | `parked`                   | waiting, once the coordinator grants it a slot (`slots`)          |
 | doubtful | `doubtful`                 | an earlier leader may have leased it: leased if a worker reclaims |

@@ -11,6 +11,8 @@ from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.deferred.keys import KIND, SLOT
+from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
 from millpond_broker.core.queues.order import COLD_KEY
@@ -21,13 +23,11 @@ from millpond_broker.core.queues.progress import (
     Progress,
     Redelivery,
 )
-from millpond_broker.core.queues.shelf.keys import KIND, SLOT
-from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 
 LISTED_MAX: Final = 10_000
 """The maximum number of records listed in one answer."""
 LISTED_PAGES: Final = 2
-"""How many pages of the shelf one part of a listing searches."""
+"""How many pages of deferred records one part of a listing searches."""
 
 
 class State(Enum):
@@ -129,11 +129,12 @@ def describe(
     busy = _offsets_not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
     free = [part for open_ in is_open for part in busy.missing(*open_)]
-    shelved, blocked = progress.shelf.count_in(*counted), _judge_of(table).count_blocked(counted.end, now_ms)
+    deferred = progress.deferred.count_in(*counted)
+    blocked = _judge_of(table).count_blocked(counted.end, now_ms)
     firsts = (table.first_accepted(at) for at, end in is_open if end - at > count_hidden(at, end))
     first_open = next(firsts, OFFSET_MAX)
-    oldest = min(first_open, progress.shelf.first)
-    ready = sum(part.end - part.start - count_hidden(*part) for part in free) + shelved - blocked
+    oldest = min(first_open, progress.deferred.first)
+    ready = sum(part.end - part.start - count_hidden(*part) for part in free) + deferred - blocked
     if _is_all_blocked(table, now_ms):
         ready, blocked = 0, blocked + ready
     unfinished = progress.finished.missing(table.log_start, table.high_watermark)
@@ -178,18 +179,18 @@ def list_records(
     end: int = OFFSET_MAX,
 ) -> list[Listed]:
     """List records in this state from `start` up to `end`, whose latest failure has `reason` in it."""
-    states, can_be_shelved = [state], state in (State.READY, State.WAITING)
-    if can_be_shelved and _is_all_blocked(table, now_ms):
+    states, can_be_deferred = [state], state in (State.READY, State.WAITING)
+    if can_be_deferred and _is_all_blocked(table, now_ms):
         states = [] if state is State.READY else [State.READY, State.WAITING]
     parts = [_list_in_state(table, each, now_ms, start, has_failed=bool(reason)) for each in states]
-    parts += [_list_shelved(table, each, now_ms, Range(start, end)) for each in states if can_be_shelved]
+    parts += [_list_deferred(table, each, now_ms, Range(start, end)) for each in states if can_be_deferred]
     found = takewhile(lambda each: each.offset < end, heapq.merge(*parts))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
 
 
 def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
     """Return offsets that divide a listing into parts, none of which takes long even if nothing matches."""
-    pages = table.changes.progress.shelf.pages if state in (State.READY, State.WAITING) else ()
+    pages = table.changes.progress.deferred.pages if state in (State.READY, State.WAITING) else ()
     return [*sorted(first for first in pages if first > start)[LISTED_PAGES::LISTED_PAGES], OFFSET_MAX]
 
 
@@ -198,9 +199,9 @@ def lists_backlog(table: LeaseTable, state: State, now_ms: int) -> bool:
     return state is State.READY or (state is State.WAITING and _is_all_blocked(table, now_ms))
 
 
-def _list_shelved(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
+def _list_deferred(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
     is_blocked = cache(_judge_of(table).is_blocked)
-    for offset, due_ms, key, note in table.changes.progress.shelf.rows(*records):
+    for offset, due_ms, key, note in table.changes.progress.deferred.rows(*records):
         if (due_ms > now_ms or is_blocked(key, now_ms)) == (state is State.WAITING):
             yield Listed(offset, note.failures, note.reason, due_ms if due_ms > now_ms else 0)
 
@@ -209,10 +210,10 @@ def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
     """Return the state of one record, including changes that are not stored yet."""
     if (ended := _ended_state(table, offset)) is not None:
         return Located(ended, Listed(offset))
-    shelved = table.changes.progress.shelf.rows(offset, offset + 1)
+    deferred = table.changes.progress.deferred.rows(offset, offset + 1)
     return _locate_open(table, offset, now_ms)._replace(
         is_cancelled=offset in table.changes.cancelled,
-        is_parked=offset in table.parked or any(row.key & KIND == SLOT for row in shelved),
+        is_parked=offset in table.parked or any(row.key & KIND == SLOT for row in deferred),
     )
 
 
@@ -225,7 +226,7 @@ def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
         return Located(State.LEASED, listed, has_begun=True)
     if entry.due_ms > now_ms and not entry.is_out:  # also if an ordered worker holds it already
         return Located(State.WAITING, listed._replace(due_ms=entry.due_ms))
-    if any(_list_shelved(table, State.WAITING, now_ms, Range(offset, offset + 1))):
+    if any(_list_deferred(table, State.WAITING, now_ms, Range(offset, offset + 1))):
         return Located(State.WAITING, listed)
     for name, worker in table.workers.items():
         if any(offset in held.left for held in worker.held.values()):
@@ -354,7 +355,7 @@ def _settle_up_to(table: LeaseTable, end: int) -> None:
 
 
 def _judge_of(table: LeaseTable) -> Placement:
-    """Return what tells which shelved records wait. Only with workers do records wait behind others, so that
+    """Return what tells which deferred records wait. Only with workers do records wait behind others, so that
     a purge of a stopped queue's waiting records takes only those that have failed.
     """
     return table.placement if table.workers else Placement(table.places)
@@ -462,7 +463,7 @@ def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
 
 def _count_reasons(progress: Progress) -> dict[str, int]:
     found, again = Counter(progress.dead), progress.again.values()
-    for page in progress.shelf.pages.values():
+    for page in progress.deferred.pages.values():
         found.update(page.reasons)
     found.update(
         entry.reason[:REASON_CHARACTERS_MAX] for entry in again if entry.failures and not entry.is_out

@@ -7,9 +7,9 @@ import math
 
 from millpond.wire.demand import KEY_SPACE, KEYS_MAX, DemandShare, LimitedKey
 from millpond_broker.core.queues.administration import Description
+from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.progress import Limit
-from millpond_broker.core.queues.shelf.keys import KIND, ORDER, SLOT
 
 
 def share_of(table: LeaseTable, description: Description, now_ms: int) -> DemandShare:
@@ -25,11 +25,11 @@ def share_of(table: LeaseTable, description: Description, now_ms: int) -> Demand
 
 def count_limited(table: LeaseTable, now_ms: int) -> int:
     """Count the ready records that wait for a slot or a token of their key."""
-    shelf, count = table.changes.progress.shelf, table.parked.count
-    if not shelf.count:
+    deferred, count = table.changes.progress.deferred, table.parked.count
+    if not deferred.count:
         return count
-    for first, limited_rows in shelf.index.rows[SLOT].items():
-        page = shelf.pages[first]
+    for first, limited_rows in deferred.index.rows[SLOT].items():
+        page = deferred.pages[first]
         if limited_rows == len(page):
             count += page.count_due(now_ms)
         else:
@@ -46,8 +46,8 @@ def _count_ordered_keys(table: LeaseTable) -> int | None:
     if table.settings.order == "strict":
         return 1
     if not table.workers:
-        shelf = table.changes.progress.shelf
-        had_ordered_workers = shelf.count > 0 and shelf.index.distinct[ORDER] > 0
+        deferred = table.changes.progress.deferred
+        had_ordered_workers = deferred.count > 0 and deferred.index.distinct[ORDER] > 0
         return 1 if table.settings.order == "key" or had_ordered_workers else None
     return table.placement.count_ordered_keys(unsorted=max(0, table.high_watermark - table.next_offset))
 
@@ -64,27 +64,27 @@ def _limited_keys(table: LeaseTable, now_ms: int) -> tuple[dict[int, LimitedKey]
     progress = table.changes.progress
     parked = {key & ~KIND: line for key, line in table.parked.lines()}
     taken = {key & ~KIND: count for key, count in progress.taken.items() if count}
-    shelved = progress.shelf.index.first_keys(SLOT, KEYS_MAX + 1) if progress.shelf.count else []
-    lowest = heapq.nsmallest(KEYS_MAX + 1, {*parked, *taken, *(key & ~KIND for key in shelved)})
+    deferred_keys = progress.deferred.index.first_keys(SLOT, KEYS_MAX + 1) if progress.deferred.count else []
+    lowest = heapq.nsmallest(KEYS_MAX + 1, {*parked, *taken, *(key & ~KIND for key in deferred_keys)})
     listed_below = lowest.pop() if len(lowest) > KEYS_MAX else KEY_SPACE
     keys = {}
     for key in lowest:
         counts = LimitedKey(taken=taken.get(key, 0))
         if key in parked:
             counts = counts.plus(_waiting_key(*parked[key]))
-        if progress.shelf.count:
-            counts = counts.plus(_shelved_key(table, SLOT | key, now_ms))
+        if progress.deferred.count:
+            counts = counts.plus(_deferred_key(table, SLOT | key, now_ms))
         keys[key] = counts
     return keys, listed_below
 
 
-def _shelved_key(table: LeaseTable, key: int, now_ms: int) -> LimitedKey:
-    """Count the shelved records of a key. They all wait behind the first one, which may await a token."""
-    shelf = table.changes.progress.shelf
-    first = next(shelf.rows_of(key), None)
+def _deferred_key(table: LeaseTable, key: int, now_ms: int) -> LimitedKey:
+    """Count the deferred records of a key. They all wait behind the first one, which may await a token."""
+    deferred = table.changes.progress.deferred
+    first = next(deferred.rows_of(key), None)
     if first is None or first.due_ms > now_ms:
         return LimitedKey()
-    _, counts_by_page = shelf.index.find(key)
+    _, counts_by_page = deferred.index.find(key)
     return _waiting_key(Limit(*first.note.limit), sum(counts_by_page))
 
 

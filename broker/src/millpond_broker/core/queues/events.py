@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import EventCodec
 from millpond_broker.core.metadata.commands import (
+    DEFERRED_LEVEL,
     HOLDERS_LEVEL,
     RECEIPTS_LEVEL,
-    SHELF_LEVEL,
     SINGLE_MESSAGES_LEVEL,
     WAITS_LEVEL,
 )
@@ -118,7 +118,7 @@ class ProgressMoved(NamedTuple):
 
 
 class PageStored(NamedTuple):
-    """A `shelf.store.Piece` in a copy of a state."""
+    """A `deferred.store.Piece` in a copy of a state."""
 
     group: str
     topic_id: str
@@ -179,13 +179,13 @@ CODEC: Final = EventCodec(
     levels={
         "progress-extended": RECEIPTS_LEVEL,
         "progress-marked": SINGLE_MESSAGES_LEVEL,
-        "progress-moved": SHELF_LEVEL,
-        "page-stored": SHELF_LEVEL,
+        "progress-moved": DEFERRED_LEVEL,
+        "page-stored": DEFERRED_LEVEL,
         "holders-listed": HOLDERS_LEVEL,
         "clock-read": WAITS_LEVEL,
     },
     level_of_fields=lambda event: (
-        max(SHELF_LEVEL * bool(event.limit_rates), TIME_LIMIT_LEVEL * bool(event.first_ms))
+        max(DEFERRED_LEVEL * bool(event.limit_rates), TIME_LIMIT_LEVEL * bool(event.first_ms))
         if isinstance(event, ProgressMarked)
         else 0
     ),

@@ -406,10 +406,10 @@ class LeaseTable(Supply):
         is_due = first is None or first[1] <= now
         return 1 if is_due and not worker.held and not self._has_unstored_redeliveries else 0
 
-    def allow_shelving(self) -> None:
-        """Note that a shelf can be stored, and that the caller reads the keys for `wanted_key`."""
-        if not self._choice.may_shelve:
-            self._choice.may_shelve = True
+    def allow_deferring(self) -> None:
+        """Note that deferred records can be stored, and that the caller reads the keys for `wanted_key`."""
+        if not self._choice.may_defer:
+            self._choice.may_defer = True
             self._update_delivery_order()
 
     # --- leases ---------------------------------------------------------------------------------------

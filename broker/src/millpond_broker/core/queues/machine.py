@@ -20,6 +20,7 @@ from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.metadata.commands import SAVED_WAITS_LEVEL, WAITS_LEVEL
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.cuts import Cut, with_cut
+from millpond_broker.core.queues.deferred.store import Piece
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD
@@ -33,7 +34,6 @@ from millpond_broker.core.queues.progress import (
     Progress,
     Redelivery,
 )
-from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.leader_epochs import History, LeaderEpochs
 
@@ -117,7 +117,7 @@ class ReadProgress(NamedTuple):
 
     key: Key
     only_if_small: bool = False
-    """Whether the reply is None if records are shelved. It needs `SHELF_LEVEL`."""
+    """Whether the reply is None if records are deferred. It needs `DEFERRED_LEVEL`."""
     history: History | None = None
     """The caller's log. The reply leaves out the records that it has lost. It needs `LOSSES_LEVEL`."""
 
@@ -295,7 +295,7 @@ class QueueMachine:
 
     def _decide_read(self, request: ReadProgress) -> Decision:
         stored = self._stored.get(request.key, _StoredProgress())
-        if request.only_if_small and stored.progress.shelf.count:
+        if request.only_if_small and stored.progress.deferred.count:
             return Decision()
         cut_from = None if request.history is None else _lost_from(request.key, stored, request.history)
         progress = stored.progress.copy()
@@ -434,7 +434,7 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
             yield from changed(key, stored.step, Change(finished=whole.finished[at : at + RANGES_MAX]))
         for at in range(0, len(whole.reopened), RANGES_MAX):
             yield from changed(key, stored.step, Change(reopened=whole.reopened[at : at + RANGES_MAX]))
-        for piece in stored.progress.shelf.pieces():
+        for piece in stored.progress.deferred.pieces():
             yield e.PageStored._make(key + piece)
 
 

@@ -13,6 +13,7 @@ from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.cuts import Cut
+from millpond_broker.core.queues.deferred.store import Piece
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
@@ -27,7 +28,6 @@ from millpond_broker.core.queues.machine import (
 )
 from millpond_broker.core.queues.progress import Change, Progress
 from millpond_broker.core.queues.rate_shares import AskShare, Share
-from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.storage.leader_epochs import History
 
 
@@ -169,7 +169,7 @@ def encode_reply(reply: Answer) -> bytes:
 
 
 def reply_parts(reply: Answer) -> Iterator[bytes]:
-    """Encode a reply in small parts. All but the first are pages of a shelf, for `add_pages`."""
+    """Encode a reply in small parts. All but the first are pages of deferred records, for `add_pages`."""
     if reply is None or isinstance(reply, Granted | Share):
         yield _CODEC.encode(reply or _Done())
         return
@@ -178,7 +178,7 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
     cut_loads = tuple(load for _, load in reply.cuts)
     first = _Loaded(reply.load, reply.holders, cut_offsets, cut_loads, reply.clock_ms)
     yield _encode_events(first, *changed(key, 0, reply.progress.whole()))
-    for piece in reply.progress.shelf.pieces():
+    for piece in reply.progress.deferred.pieces():
         yield _CODEC.encode(e.PageStored._make(key + piece))
 
 
@@ -195,7 +195,9 @@ def decode_piece(line: bytes) -> Piece:
 
 
 def decode_head(lines: list[bytes]) -> tuple[Loaded, list[bytes]]:
-    """Return a state without its shelf, and the remaining lines. Raises ValueError and UnsupportedFormat."""
+    """Return a state without its deferred records, and the remaining lines. Raises ValueError and
+    UnsupportedFormat.
+    """
     events = [*takewhile(lambda each: not isinstance(each, e.PageStored), map(_CODEC.decode, lines))]
     if not (events and isinstance(events[0], _Loaded)):
         raise ValueError("it does not begin as a state does")

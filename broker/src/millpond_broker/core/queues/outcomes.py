@@ -65,7 +65,7 @@ class Outcomes:
         dead = []
         for start, end in list(gone):
             for offset in range(start, min(end, start + REPEATED_MAX)):
-                if offset in self._changes.progress.shelf or offset in self._waking:
+                if offset in self._changes.progress.deferred or offset in self._waking:
                     gone.discard(offset, offset + 1)
                     continue
                 known = self._changes.latest_redelivery(offset)

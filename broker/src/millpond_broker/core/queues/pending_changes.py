@@ -12,6 +12,11 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues.deferred.page import (
+    OTHER_REASONS,
+    REASONS_MAX,
+)
+from millpond_broker.core.queues.deferred.page import REASON_CHARACTERS_MAX as COUNTED_CHARACTERS_MAX
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.progress import (
     Change,
@@ -21,11 +26,6 @@ from millpond_broker.core.queues.progress import (
     Redelivery,
     redelivery_of,
 )
-from millpond_broker.core.queues.shelf.page import (
-    OTHER_REASONS,
-    REASONS_MAX,
-)
-from millpond_broker.core.queues.shelf.page import REASON_CHARACTERS_MAX as COUNTED_CHARACTERS_MAX
 
 TICKETS_OF_LOAD: Final = 1 << 32
 REASON_CHARACTERS_MAX: Final = 1000
@@ -183,7 +183,7 @@ class PendingChanges:
                     self.note_never_ran(offset)
 
     def move(self, move: Move) -> None:
-        """Shelve or wake records. Unlike other changes, this applies to `progress` at once: no answer depends
+        """Defer or wake records. Unlike other changes, this applies to `progress` at once: no answer depends
         on it, and woken records are not leased before it is stored.
         """
         self.progress.move(move)
@@ -212,7 +212,7 @@ class PendingChanges:
         for step in self.unstored_steps():
             if offset in step.again:
                 return step.again[offset]
-        for row in self.progress.shelf.rows(offset, offset + 1) if self.progress.shelf.count else ():
+        for row in self.progress.deferred.rows(offset, offset + 1) if self.progress.deferred.count else ():
             return redelivery_of(row) if row.note.was_leased else None
         return self.progress.again.get(offset)
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
-from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX, Note
-from millpond_broker.core.queues.shelf.store import Piece, Row, Shelf
+from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX, Note
+from millpond_broker.core.queues.deferred.store import DeferredMessages, Piece, Row
 from millpond_broker.core.queues.waiting import among
 
 AT_ONCE_MS: Final = 1
@@ -31,7 +31,7 @@ class Limit(NamedTuple):
     key: int
     slots: int
     rate: float = 0.0
-    """How many get a slot each second (rule Q20); 0: any number. More needs `SHELF_LEVEL`."""
+    """How many get a slot each second (rule Q20); 0: any number. More needs `DEFERRED_LEVEL`."""
 
 
 class Redelivery(NamedTuple):
@@ -102,7 +102,7 @@ class Posting(NamedTuple):
 
 
 class Move(NamedTuple):
-    """Records that go to the shelf: one with its `Redelivery`, or several without any. With a `ticket`, the
+    """Records that are deferred: one with its `Redelivery`, or several without any. With a `ticket`, the
     records are woken instead, and those that were leased before get this ticket (rule Q17).
     """
 
@@ -112,9 +112,9 @@ class Move(NamedTuple):
     size_bytes: int = 0
     ticket: int = 0
     due_ms: int = 0
-    """Unless 0: a `Redelivery` is shelved with at least this due time, or woken with it."""
+    """Unless 0: a `Redelivery` is deferred with at least this due time, or woken with it."""
     is_fresh: bool = False
-    """That of the shelved `Redelivery`, which the coordinator may not know."""
+    """That of the deferred `Redelivery`, which the coordinator may not know."""
 
 
 class Change(NamedTuple):
@@ -143,9 +143,9 @@ class Change(NamedTuple):
     of a record that has its slot says that no worker takes it (rule Q20).
     """
     moves: Sequence[Move] = ()
-    """Applied in order, and before the other fields. This and the next field need `SHELF_LEVEL`."""
+    """Applied in order, and before the other fields. This and the next field need `DEFERRED_LEVEL`."""
     pages: Sequence[Piece] = ()
-    """In a copy of a state: pages of the shelf, whose records were given as settled until now."""
+    """In a copy of a state: pages of deferred records, which were given as settled until now."""
 
 
 @dataclass(slots=True)
@@ -156,7 +156,7 @@ class Progress:
     """All records below this offset are settled, or were dropped from the log."""
     leased_to: int = 0
     passed: OffsetSet = field(default_factory=OffsetSet)
-    """The records from `head` on that are settled or shelved. Only open ones lie between its ranges."""
+    """The records from `head` on that are settled or deferred. Only open ones lie between its ranges."""
     again: dict[int, Redelivery] = field(default_factory=dict)
     posting: Posting | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
@@ -170,7 +170,7 @@ class Progress:
     """Whether only reopened records are leased, as in a dead-letter topic."""
     slots: dict[int, int] = field(default_factory=dict)
     """The key of each record in `again` that has a slot, by offset."""
-    shelf: Shelf = field(default_factory=Shelf)
+    deferred: DeferredMessages = field(default_factory=DeferredMessages)
     taken: Counter[int] = field(default_factory=Counter)
     """The number of `slots`, by key."""
     freed: dict[int, None] | None = field(default=None, compare=False)
@@ -195,8 +195,8 @@ class Progress:
             self.reopened.discard(start, end)
             if self.again:
                 self._drop_redeliveries(start, end)
-            if self.shelf.count:
-                self.shelf.discard(start, end)
+            if self.deferred.count:
+                self.deferred.discard(start, end)
         self._advance_head()
         self.is_closed = self.is_closed or change.is_closed
         self.expired += change.expired
@@ -207,19 +207,19 @@ class Progress:
         for part in change.reopened:
             self._reopen(*part)
         for piece in change.pages:
-            self.shelf.put(piece)
-            self._lower_head(self.shelf.first)
+            self.deferred.put(piece)
+            self._lower_head(self.deferred.first)
 
     def move(self, move: Move) -> None:
-        """Shelve open records, or wake shelved ones."""
+        """Defer open records, or wake deferred ones."""
         start, end, key, size_bytes, ticket, least_ms, is_fresh = move
         if ticket:
-            for row in self.shelf.rows(start, end):
+            for row in self.deferred.rows(start, end):
                 if row.note.was_leased:
                     self.again[row.offset] = redelivery_of(
                         row._replace(due_ms=least_ms) if least_ms else row, ticket
                     )
-            self.shelf.discard(start, end)
+            self.deferred.discard(start, end)
             self.passed.discard(start, end)
             return
         due_ms, note = 0, Note(size_bytes)
@@ -227,7 +227,7 @@ class Progress:
             history = entry.failures, entry.deaths, entry.reason, is_fresh, entry.limit or (), entry.first_ms
             due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history)
             self._free_slot(start)
-        self.shelf.add(start, end, due_ms, key, note)
+        self.deferred.add(start, end, due_ms, key, note)
         self.passed.add(start, end)
 
     def _count_dead_letters(self, reason: str, count: int) -> None:
@@ -265,14 +265,14 @@ class Progress:
             self.passed.discard(self.head, log_start)
             self.reopened.discard(self.head, log_start)
             self.finished.discard(0, log_start)
-            self.shelf.discard(0, log_start)
+            self.deferred.discard(0, log_start)
             self.head = log_start
             self._advance_head()
         self.leased_to = max(self.leased_to, self.head)
 
     def cut_from(self, end: int) -> None:
         """Drop the state from `end` on, where the log has lost its records and will get others."""
-        for offsets in (self.passed, self.reopened, self.finished, self.shelf):
+        for offsets in (self.passed, self.reopened, self.finished, self.deferred):
             offsets.discard(end, OFFSET_MAX)
         self._drop_redeliveries(end, OFFSET_MAX)
         self.head = min(self.head, end)
@@ -280,9 +280,9 @@ class Progress:
         self.leased_to = min(self.leased_to, max(end, 1))
 
     def set_clock_back(self, wrong_ms: int, right_ms: int) -> None:
-        """Do what `move_waits` does, also on the shelf."""
+        """Do what `move_waits` does, also for the deferred records."""
         move_waits(self.again, wrong_ms, right_ms)
-        self.shelf.set_clock_back(wrong_ms, right_ms)
+        self.deferred.set_clock_back(wrong_ms, right_ms)
 
     def reaches(self, offset: int) -> bool:
         """Whether the state says anything about a record from this offset on."""
@@ -312,7 +312,7 @@ class Progress:
                 self.freed[key] = None
 
     def is_open(self, offset: int) -> bool:
-        """Whether the record is neither settled nor shelved."""
+        """Whether the record is neither settled nor deferred."""
         return offset >= self.head and offset not in self.passed
 
     def possibly_leased(self, end: int) -> OffsetSet:
@@ -330,21 +330,21 @@ class Progress:
         if start < min(end, self.head):
             yield Range(start, min(end, self.head))
         for part in self.passed.within(start, end):
-            yield from self.shelf.missing(*part)
+            yield from self.deferred.missing(*part)
 
     def count_unsettled(self, start: int, end: int) -> int:
         """Count the records of a range that are not settled."""
         missing = self.passed.missing(max(start, self.head), end)
-        return sum(part.end - part.start for part in missing) + self.shelf.count_in(start, end)
+        return sum(part.end - part.start for part in missing) + self.deferred.count_in(start, end)
 
     def cover_unsettled(self, start: int, end: int) -> OffsetSet:
-        """Return the unsettled records of a range, and the settled ones between shelved ones: there may be
+        """Return the unsettled records of a range, and the settled ones between deferred ones: there may be
         millions of such gaps.
         """
-        return OffsetSet([*self.passed.missing(max(start, self.head), end), self.shelf.span(start, end)])
+        return OffsetSet([*self.passed.missing(max(start, self.head), end), self.deferred.span(start, end)])
 
     def whole(self) -> Change:
-        """The change that recreates this state in an empty `Progress`, if the pages of the shelf follow."""
+        """The change that recreates this state in an empty `Progress`, if the deferred pages follow."""
         settled = [Range(0, self.head), *self.passed] if self.head else [*self.passed]
         return Change(
             settled,
@@ -363,7 +363,7 @@ class Progress:
         return replace(
             self,
             passed=self.passed.copy(),
-            shelf=self.shelf.copy(),
+            deferred=self.deferred.copy(),
             again=self.again.copy(),
             reopened=self.reopened.copy(),
             finished=self.finished.copy(),
@@ -386,13 +386,13 @@ class Progress:
     def _advance_head(self) -> None:
         for part in self.passed:
             if part.start <= self.head:
-                self.head = max(self.head, min(part.end, self.shelf.first))
+                self.head = max(self.head, min(part.end, self.deferred.first))
                 self.passed.discard(part.start, self.head)
             break
 
 
 def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
-    """Return the history of a shelved record."""
+    """Return the history of a deferred record."""
     note = row.note
     limit = Limit(*note.limit) if note.limit else None
     return Redelivery(

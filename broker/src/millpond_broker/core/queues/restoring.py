@@ -7,16 +7,16 @@ from typing import TypeVar
 
 from millpond.wire.clocks import is_ahead
 from millpond.wire.ranges import OFFSET_MAX, Range
+from millpond_broker.core.queues.deferred.store import DeferredMessages, Piece
 from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX, Loaded
 from millpond_broker.core.queues.progress import Change
-from millpond_broker.core.queues.shelf.store import Piece, Shelf
 
 T = TypeVar("T")
 
 
 class RestoreSteps:
     """The changes that recreate a state, without the records from `log_end` on, which the log lacks:
-    `first`, those of each piece of its shelf, and `last`.
+    `first`, those of each piece of its deferred records, and `last`.
 
     Tickets, and the producer of dead letters, belonged to the other cluster. The last step has `leased_to`
     and the counters, so a state without them is not completely restored.
@@ -35,12 +35,14 @@ class RestoreSteps:
         self._progress = progress
         self._whole = progress.whole()
         self._log_end = log_end
-        self._shelf: Shelf | None = None
+        self._page: DeferredMessages | None = None
         """Collects the pieces of one page."""
         self._last_page = -1
 
     def first(self) -> Iterator[Change]:
-        """Yield the changes for all but the shelf. They also remove the pages of an earlier attempt."""
+        """Yield the changes for all but the deferred records. They also remove the pages of an earlier
+        attempt.
+        """
         whole = self._whole
         unlimited = [(offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.again]
         again = [
@@ -61,28 +63,28 @@ class RestoreSteps:
         that it cannot load. Raises ValueError, TypeError and LookupError.
         """
         first = piece.first_offset
-        if type(first) is not int or first <= self._last_page or piece.is_first != (self._shelf is None):
+        if type(first) is not int or first <= self._last_page or piece.is_first != (self._page is None):
             raise ValueError("its pages are out of order")
-        shelf = self._shelf = self._shelf or Shelf()
-        shelf.put(piece)
+        deferred = self._page = self._page or DeferredMessages()
+        deferred.put(piece)
         if not piece.is_last:
             return []
-        self._shelf, self._last_page = None, first
-        shelf.pages[first].check()
-        end = first + shelf.pages[first].places[-1] + 1
-        if shelf.page_of(end - 1) != first:
+        self._page, self._last_page = None, first
+        deferred.pages[first].check()
+        end = first + deferred.pages[first].places[-1] + 1
+        if deferred.page_of(end - 1) != first:
             raise ValueError("a page has offsets of another")
-        shelf.discard(self._log_end, max(end, OFFSET_MAX))
+        deferred.discard(self._log_end, max(end, OFFSET_MAX))
         open_parts = self._progress.passed.missing(max(first, self._progress.head), end)
-        if any(shelf.count_in(*part) for part in open_parts):
+        if any(deferred.count_in(*part) for part in open_parts):
             raise ValueError("a page has messages that are open")
         if self._set_back is not None:
-            shelf.set_clock_back(*self._set_back)
-        return [Change(pages=[each]) for each in shelf.pieces()]
+            deferred.set_clock_back(*self._set_back)
+        return [Change(pages=[each]) for each in deferred.pieces()]
 
     def last(self) -> Change:
         """Return the change that completes the state. Raises ValueError."""
-        if self._shelf is not None:
+        if self._page is not None:
             raise ValueError("its last page is incomplete")
         whole = self._whole
         return Change(

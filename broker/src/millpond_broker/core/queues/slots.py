@@ -20,7 +20,7 @@ from millpond_broker.core.queues.progress import Change, Limit, Redelivery
 from millpond_broker.core.queues.waiting import Waiting, among
 
 PARKED_MAX: Final = 40_000
-"""How many parked records do not count as open (rule Q13), if none can be shelved."""
+"""How many parked records do not count as open (rule Q13), if none can be deferred."""
 CLAIMS_MAX: Final = 1000
 """The most claims in one step."""
 ASK_SECONDS: Final = 0.1
@@ -34,7 +34,7 @@ slot idle for up to ASK_SECONDS.
 FORGOTTEN_MS: Final = 10_000
 """A partition that has not claimed for this long loses its place in the line."""
 LONG_MS: Final = 3000
-"""A line that waits longer for a token is shelved. It is well above the time by which lines wake early."""
+"""A line that waits longer for a token is deferred. It is well above the time by which lines wake early."""
 UNUSED_SECONDS: Final = 0.3
 """The time after which the coordinator is told that no worker takes a record with a token."""
 UNUSED_MAX: Final = 500
@@ -59,7 +59,7 @@ class Parked:
         """The keys that wait for a token, and until when."""
         self._pause_ends: list[tuple[float, int]] = []
         self._resting: dict[int, int] = {}
-        """The paused keys that are to be shelved, with the time of day of their next token."""
+        """The paused keys that are to be deferred, with the time of day of their next token."""
         self._unused: dict[int, tuple[int, float]] = {}
         """By key, the last record that has got a token, and when, until it is leased."""
         self._reports: list[int] = []
@@ -67,7 +67,7 @@ class Parked:
         self._refunds: dict[int, int] = {}
         """The keys of the records that have not used their tokens, until the coordinator knows."""
         self.resumed: Final[dict[int, None]] = {}
-        """The keys that have got a token back, until their shelved lines are woken."""
+        """The keys that have got a token back, until their deferred lines are woken."""
         self._freed = changes.progress.freed = dict[int, None]()
         self._shortened: dict[int, None] = {}
         self.count = 0
@@ -112,7 +112,7 @@ class Parked:
         return lines
 
     def take_shortened(self) -> Iterable[int]:
-        """Return the keys that have lost records since the last call, while others were shelved."""
+        """Return the keys that have lost records since the last call, while others were deferred."""
         keys, self._shortened = self._shortened, {}
         return keys
 
@@ -183,7 +183,7 @@ class Parked:
             del self._offsets[key]
         self.count -= 1
         self._ask(key)  # its next record may have another limit
-        if self._changes.progress.shelf.count:
+        if self._changes.progress.deferred.count:
             self._shortened[key] = None
 
     def tick(self, now: float, *, may_claim: bool) -> None:

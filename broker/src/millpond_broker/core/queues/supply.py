@@ -28,7 +28,7 @@ TURN_RECORDS: Final = 32
 SORTED_MAX: Final = 2000
 """The most new records that are sorted in one call."""
 LATE_SECONDS: Final = 0.25
-"""The time between two ticks while due records stay shelved for lack of room."""
+"""The time between two ticks while due records stay deferred for lack of room."""
 REOPENED_MAX: Final = 1_000
 """The most reopened records that get a ticket in one step."""
 
@@ -52,7 +52,7 @@ class Supply:
         self.parked: Final = Parked(self.changes, self.waiting)
         self.places: Final = Places(self.changes, self.waiting, self.parked)
         self.placement = Placement(self.places)
-        self._choice: Final = Choice(may_shelve=progress.shelf.count > 0)
+        self._choice: Final = Choice(may_defer=progress.deferred.count > 0)
         self._tick_at: float | None = None
         self._stable_end = OFFSET_MAX
         self._retries = self._new_turns = 0
@@ -114,7 +114,7 @@ class Supply:
         progress = self._progress
         settled = progress.passed.count and progress.passed.count_before(self._next)
         if self.parked.count:
-            settled += self.parked.count if self._choice.may_shelve else min(self.parked.count, PARKED_MAX)
+            settled += self.parked.count if self._choice.may_defer else min(self.parked.count, PARKED_MAX)
         return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
 
     @property
@@ -124,7 +124,7 @@ class Supply:
 
     def is_unleased(self, offset: int) -> bool:
         """Whether it is certain that a record without a `Redelivery` was never leased."""
-        places = self.waiting, self.places.waking, self.placement.admitted, self._progress.shelf
+        places = self.waiting, self.places.waking, self.placement.admitted, self._progress.deferred
         return offset >= self._next or any(offset in each for each in places)
 
     def look_ahead(self, now: float) -> None:
@@ -218,14 +218,14 @@ class Supply:
             return len(keys.hashes)
         end, room = min(keys.end, self._sortable_end, first + SORTED_MAX), OPEN_MAX - self.unsettled
         end = next(self._progress.passed.missing(first, end)).end
-        at, shelved = first, self._progress.shelf.count
+        at, deferred_before = first, self._progress.deferred.count
         for key, equal in groupby(keys.hashes[first - keys.start : end - keys.start]):
             records = Range(at, at + len(list(equal)))
             if key == NO_RECORD:
                 self.changes.settle(records)
                 at = records.end
                 continue
-            opened = at - first - (self._progress.shelf.count - shelved)
+            opened = at - first - (self._progress.deferred.count - deferred_before)
             at += placement.sort(records, key, keys.size_bytes, room - opened, now_ms)
             if at < records.end:
                 break
@@ -329,7 +329,7 @@ class Supply:
                 at += 1
         elif entry.has_rate:
             self.parked.note_leased(start)
-        if entry.failures or entry.has_rate or self._progress.shelf.count:
+        if entry.failures or entry.has_rate or self._progress.deferred.count:
             self._retries += at - start
             if self._retries >= TURN_RECORDS:
                 self._retries, self._new_turns = 0, TURN_RECORDS

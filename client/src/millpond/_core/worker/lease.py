@@ -49,7 +49,7 @@ class Inbox:
         self.leases: deque[Lease] = deque()
         """Leases with newly acknowledged messages."""
         self.deferred: deque[Message[Any, Any]] = deque()
-        """Messages that their handlers have deferred, until their outcomes are collected."""
+        """Messages whose handlers have deferred their outcomes, until those are collected."""
         self._wake = wake
         self.is_woken = False
         """Whether `wake` was called since messages were collected last."""

@@ -50,8 +50,8 @@ class Queue:
             jitter=float,
             is_quiet=True,
         )
-        self.table.allow_shelving()
-        self.shelf = loaded.progress.shelf
+        self.table.allow_deferring()
+        self.deferred = loaded.progress.deferred
         self.connect()
 
     def connect(self):

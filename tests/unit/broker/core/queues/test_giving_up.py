@@ -9,11 +9,11 @@ import pytest
 
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues import receiving
+from millpond_broker.core.queues.deferred.store import DeferredMessages
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import change_of, changed
 from millpond_broker.core.queues.progress import Change, Move, Progress, Redelivery
 from millpond_broker.core.queues.settings import QueueSettings
-from millpond_broker.core.queues.shelf.store import Shelf
 from tests.unit.broker.core.queues.leasing import MS, Queue
 
 
@@ -75,20 +75,20 @@ def test_a_receipt_counts_from_its_delivery():
 
 
 @pytest.mark.parametrize("first_ms", [0, MS])
-def test_the_time_outlasts_a_new_leader_and_the_shelf(first_ms):
+def test_the_time_outlasts_a_new_leader_and_being_deferred(first_ms):
     entry = Redelivery(7, MS + 5, 1, first_ms=first_ms)
     event, *marks = changed(("g", "t", 0), 1, Change(again=[(0, entry)], leased_to=1))
     assert len(marks) == bool(first_ms), "older brokers need no new event"
     progress = Progress()
     progress.apply(change_of(event, None, *marks))
     progress.move(Move(0, 1))
-    packed = progress.shelf.pages[0].pack()
+    packed = progress.deferred.pages[0].pack()
     (note,) = json.loads(zlib.decompress(packed.partition(b"\n")[2]).partition(b"\n")[0])[1]
     assert len(note) == 7 + bool(first_ms)
-    loaded = Shelf()
-    for piece in progress.shelf.pieces():
+    loaded = DeferredMessages()
+    for piece in progress.deferred.pieces():
         loaded.put(piece)
-    progress.shelf = loaded
+    progress.deferred = loaded
     progress.move(Move(0, 1, ticket=7))
     assert progress.again[0] == entry
 

@@ -52,11 +52,11 @@ def test_a_key_keeps_its_rate_and_its_order_and_holds_up_nobody(terms):
     assert (slow, len(queue.done) - len(slow)) == ([*range(len(slow))], 10)
 
 
-def test_keys_that_wait_for_an_hour_are_shelved_cost_no_step_and_outlast_a_fail_over():
+def test_keys_that_wait_for_an_hour_are_deferred_cost_no_step_and_outlast_a_fail_over():
     queue = Queue([str(number % 60) for number in range(240)])
     handle = at_rate(queue, 1 / HOUR)
     queue.run(handle)
-    assert (len(queue.done), queue.shelf.count, queue.counts()) == (60, 180, (120, 0, 60))
+    assert (len(queue.done), queue.deferred.count, queue.counts()) == (60, 180, (120, 0, 60))
     assert cancel(queue.table, 60, queue.now_ms)
     queue.run(handle, steps=20)
     queue.take_over()
@@ -109,7 +109,7 @@ def test_a_rate_above_that_of_the_workers_starves_nobody():
     assert 200 in queue.done
 
 
-def test_a_flood_of_new_keys_starves_no_shelved_line():
+def test_a_flood_of_new_keys_starves_no_deferred_line():
     queue = Queue("11")
     queue.run(handle := at_rate(queue, 1 / HOUR), steps=20)
     queue.keys += [b"%d" % number for number in range(2, 600)]

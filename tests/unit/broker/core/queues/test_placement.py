@@ -57,7 +57,7 @@ def test_retries_hold_up_nobody_and_keep_their_attempts_through_a_fail_over(term
     assert (sorted(queue.done), queue.table.changes.progress.head) == ([*range(300)], 300)
 
 
-def test_shelved_messages_can_be_found_cancelled_purged_and_removed_by_retention():
+def test_deferred_messages_can_be_found_cancelled_purged_and_removed_by_retention():
     queue = in_an_outage()
     assert locate(queue.table, 201, queue.now_ms).state is State.WAITING
     assert cancel(queue.table, 201, queue.now_ms)
@@ -72,14 +72,14 @@ def test_shelved_messages_can_be_found_cancelled_purged_and_removed_by_retention
     assert sorted(queue.done[150:]) == sorted([*range(51, 100, 2), *range(203, 300, 2), 250, 252])
 
 
-def test_a_restore_brings_the_shelved_messages_that_the_log_has():
+def test_a_restore_brings_the_deferred_messages_that_the_log_has():
     queue = in_an_outage()
     saved, queue.machine = queue.ask(ReadProgress(KEY)).progress, QueueMachine()
     del queue.keys[200:]
     for _ in range(2):  # a restore may be repeated
         number = queue.ask(LoadProgress(KEY, ((0, 0),), 200)).load
         steps = RestoreSteps(Loaded(0, saved.copy()), 200, 0)
-        pages = [each for piece in saved.shelf.pieces() for each in steps.of_piece(piece)]
+        pages = [each for piece in saved.deferred.pieces() for each in steps.of_piece(piece)]
         for step, each in enumerate([*steps.first(), *pages, steps.last()], 1):
             queue.ask(StoreProgress(KEY, number, step, each))
     queue.take_over()
@@ -136,7 +136,7 @@ def test_followers_of_failed_messages_are_taken_back_when_they_fill_their_room()
 
 
 @pytest.mark.parametrize("order", ["key", "strict"])
-def test_an_order_that_is_asked_for_later_covers_what_is_shelved(order):
+def test_an_order_that_is_asked_for_later_covers_what_is_deferred(order):
     queue = Queue(["a", "b"] * 50)
     queue.run(lambda offset, _: fail(HOUR - offset))
     queue.keys += [b"a", b"c"]
@@ -200,7 +200,7 @@ def test_all_behind_a_failed_message_count_as_waiting_but_only_while_there_are_w
     assert (queue.counts(), queue.listed(State.WAITING)) == ((99, 0, 1), [0])
 
 
-def test_the_next_leader_knows_that_a_shelved_message_was_never_begun():
+def test_the_next_leader_knows_that_a_deferred_message_was_never_begun():
     queue = Queue("x" * 20)
     queue.run(lambda *_: {"verdict": Verdict.RELEASE, "is_unstarted": True, "delay_s": HOUR}, steps=20)
     queue.take_over()

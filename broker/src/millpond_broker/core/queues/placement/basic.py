@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import NEVER_LEASED
-from millpond_broker.core.queues.shelf.store import Row
 from millpond_broker.core.queues.slots import Parked
 from millpond_broker.core.queues.waiting import Waiting
 
@@ -34,7 +34,7 @@ class Placement:
     def __init__(self, places: Places) -> None:
         self._changes: Final = places.changes
         self._again: Final = places.changes.progress.again
-        self._shelf: Final = places.changes.progress.shelf
+        self._deferred: Final = places.changes.progress.deferred
         self._waiting: Final = places.waiting
         self._parked: Final = places.parked
         self._waking: Final = places.waking
@@ -53,7 +53,7 @@ class Placement:
         """Wake the records that are needed soon. `held`: how many open ones do not await a lease."""
 
     def plan_visits(self) -> None:
-        """Note that the due times on the shelf have changed."""
+        """Note that the due times of deferred records have changed."""
 
     def share_among(self, partitions: int) -> None:
         """Note how many partitions the topic has."""
@@ -84,12 +84,12 @@ class Placement:
         return False
 
     def count_blocked(self, end: int, now_ms: int) -> int:
-        """Count the shelved records before `end` that are not due, or wait behind one that is not."""
+        """Count the deferred records before `end` that are not due, or wait behind one that is not."""
         return sum(
             len(page) - page.count_due(now_ms)
             if len(rows) == len(page)
             else sum(due > now_ms for due in page.dues[: rows.stop])
-            for _, page, rows in self._shelf.parts(0, end)
+            for _, page, rows in self._deferred.parts(0, end)
         )
 
     def is_blocked(self, key: int, now_ms: int) -> bool:
@@ -117,7 +117,7 @@ class Placement:
         return False
 
     def sort(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
-        """Admit or shelve the first of these new records of one key, and return how many."""
+        """Admit or defer the first of these new records of one key, and return how many."""
         return 0
 
     def note_unsorted(self, count: int, now: float) -> None:

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from millpond_broker.core.queues.leases import Terms
 from millpond_broker.core.queues.placement.basic import Placement, Places
+from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
 from millpond_broker.core.queues.placement.record_keys import KEY, KEY_IF_ANY, ONE_KEY, UNKNOWN
-from millpond_broker.core.queues.placement.shelving import Shelving
 from millpond_broker.core.queues.settings import ORDERS, QueueSettings
 
 
@@ -29,8 +29,8 @@ class _Chosen(NamedTuple):
 class Choice:
     """Knows which placement a lease table has, and which one it needs."""
 
-    def __init__(self, *, may_shelve: bool) -> None:
-        self.may_shelve = may_shelve
+    def __init__(self, *, may_defer: bool) -> None:
+        self.may_defer = may_defer
         self.has_keys = True
         """Whether the keys of all records can be read."""
         self.is_pending = False
@@ -58,7 +58,7 @@ class Choice:
 
     def choose(self, settings: QueueSettings) -> None:
         """Decide on the placement. An order goes before turns."""
-        if not self.may_shelve:
+        if not self.may_defer:
             return
         order = self.order(settings)
         if order == "none":
@@ -78,4 +78,4 @@ class Choice:
             return None
         is_in_order, source = self._current = self._wanted
         self.is_pending = False
-        return (InOrder if is_in_order else InTurns)(places, source) if source else Shelving(places)
+        return (InOrder if is_in_order else InTurns)(places, source) if source else Deferring(places)

@@ -10,13 +10,13 @@ from itertools import islice, takewhile
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT, TIME, TURN, key_of_kind
+from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.placement.basic import Places
+from millpond_broker.core.queues.placement.deferring import SOON_MS, Deferring
 from millpond_broker.core.queues.placement.followers import Followers, Paces
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNKNOWN
-from millpond_broker.core.queues.placement.shelving import SOON_MS, Shelving
 from millpond_broker.core.queues.progress import NEVER_LEASED, Redelivery
-from millpond_broker.core.queues.shelf.keys import KIND, ORDER, SLOT, TIME, TURN, key_of_kind
-from millpond_broker.core.queues.shelf.store import Row
 from millpond_broker.core.queues.waiting import among
 
 ROUND_KEYS: Final = 200
@@ -27,11 +27,11 @@ CLOGGED_MS: Final = 5000
 """The time between two checks for followers that cannot start."""
 
 
-class InOrder(Shelving):
+class InOrder(Deferring):
     """The placement of a queue with an order. All admitted records are in `waiting`, which is sorted by
     offset.
 
-    With the sources ONE_KEY and UNKNOWN nothing is shelved, since no later record may pass.
+    With the sources ONE_KEY and UNKNOWN nothing is deferred, since no later record may pass.
     """
 
     _by_time = ()
@@ -79,7 +79,7 @@ class InOrder(Shelving):
         return self._again.get(offset, NEVER_LEASED).due_ms > now_ms + self._soon_ms
 
     def _check(self, offset: int, firsts: dict[int, int], *, is_surplus: bool) -> None:
-        """Shelve a waiting record with its followers if the order demands it, or if it is surplus and no
+        """Defer a waiting record with its followers if the order demands it, or if it is surplus and no
         worker waits for it. `firsts` caches `_first_away`.
         """
         key = self._open.known[offset][0]
@@ -94,7 +94,7 @@ class InOrder(Shelving):
             for at in later:
                 if at in self._waiting:
                     self._waiting.remove(at)
-                    self._shelve(Range(at, at + 1), *self._open.known[at])
+                    self._defer(Range(at, at + 1), *self._open.known[at])
                     self._open.remove(at)
             firsts[key] = min(firsts[key], offset)
             if is_behind:
@@ -151,7 +151,7 @@ class InOrder(Shelving):
         else:
             count = 0 if self._is_away(key) else self._room_of(key, start, size_bytes, now_ms)
             if not count:
-                self._shelve(records, key, size_bytes)
+                self._defer(records, key, size_bytes)
                 return end - start
         count = max(0, min(count, end - start, self._room_for_new(room)))
         for offset in range(start, start + count):
@@ -168,7 +168,7 @@ class InOrder(Shelving):
             return 0
         return max(0, min(self._open.room(key, offset, size_bytes), self._paces.open_max(key) - earlier))
 
-    # --- from the shelf -------------------------------------------------------------------------------
+    # --- waking ---------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
         # A worker holds what is due soon. With many short waits, that would take all the room.
@@ -222,13 +222,13 @@ class InOrder(Shelving):
         return True
 
     def _foreign_rows(self, count: int) -> list[Row]:
-        """Return the first shelved records that may belong to any key."""
+        """Return the first deferred records that may belong to any key."""
         first = min((page for kind in self._foreign for page in self._index.rows[kind]), default=None)
         if first is None or count <= 0:
             return []
         count = min(count, sum(self._index.rows[kind][first] for kind in self._foreign))
         return list(
-            islice((row for row in self._shelf.rows(first) if row.key & KIND in self._foreign), count)
+            islice((row for row in self._deferred.rows(first) if row.key & KIND in self._foreign), count)
         )
 
     def _first_foreign(self) -> int:
@@ -247,7 +247,9 @@ class InOrder(Shelving):
     def is_blocked(self, key: int, now_ms: int) -> bool:
         if key in self._open.offsets:
             return self._again.get(self._open.offsets[key][0], NEVER_LEASED).due_ms > now_ms
-        return key & KIND == ORDER and key in self._index and next(self._shelf.rows_of(key)).due_ms > now_ms
+        return (
+            key & KIND == ORDER and key in self._index and next(self._deferred.rows_of(key)).due_ms > now_ms
+        )
 
     def count_ordered_keys(self, unsorted: int) -> int | None:
         if self._is_keyless:
@@ -263,8 +265,8 @@ class InOrder(Shelving):
         if self._is_keyless or self._foreign_from < OFFSET_MAX:
             return super().count_blocked(end, now_ms)
         total = free = 0
-        last = self._shelf.page_of(end)
-        for first, page, rows in self._shelf.parts(0, end):
+        last = self._deferred.page_of(end)
+        for first, page, rows in self._deferred.parts(0, end):
             total += len(rows)
             if self._index.rows[SLOT][first]:
                 free += sum(page.keys[at] & KIND == SLOT and page.dues[at] <= now_ms for at in rows)
@@ -273,5 +275,5 @@ class InOrder(Shelving):
         flowing = {key for key in keys if key in self._index and not self.is_blocked(key, now_ms)}
         for pages, counts in map(self._index.find, flowing):
             free += sum(counts[: bisect_left(pages, last)])
-        free += sum(row.key in flowing for row in self._shelf.rows(last, end))
+        free += sum(row.key in flowing for row in self._deferred.rows(last, end))
         return max(0, total - free)

@@ -7,19 +7,19 @@ from collections.abc import Collection
 from typing import Final
 
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues.deferred.keys import KIND, ORDER, TIME, TURN, key_of_kind
+from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.placement.basic import Places
-from millpond_broker.core.queues.placement.shelving import Shelving
-from millpond_broker.core.queues.shelf.keys import KIND, ORDER, TIME, TURN, key_of_kind
-from millpond_broker.core.queues.shelf.store import Row
+from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.waiting import among
 
 ADMITTED_MAX: Final = 1000
-"""New records are shelved while this many await their turn. Woken ones may double the number."""
+"""New records are deferred while this many await their turn. Woken ones may double the number."""
 CATCH_UP_SECONDS: Final = 10.0
 """How long leasing waits while over ADMITTED_MAX records are unread, any of which may have the next turn."""
 
 
-class InTurns(Shelving):
+class InTurns(Deferring):
     """The placement of a fair queue. Records that come again wait as in any other."""
 
     _by_time = (TIME, ORDER)
@@ -49,7 +49,7 @@ class InTurns(Shelving):
             for offset in range(records.start, start):
                 self._admit(offset, key)
         if start < end:
-            self._shelve(Range(start, end), key)
+            self._defer(Range(start, end), key)
         return end - records.start
 
     def note_unsorted(self, count: int, now: float) -> None:

@@ -1,4 +1,4 @@
-"""The keys that shelved records wait for, and a leader's index of them.
+"""The keys that deferred records wait for, and a leader's index of them.
 
 A key is 64 bits: two for its kind, and a hash. If two keys of an ordered queue share a hash, one waits for
 the other, which breaks no order.

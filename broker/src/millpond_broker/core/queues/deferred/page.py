@@ -1,4 +1,4 @@
-"""One page of a shelf: the shelved records among some consecutive offsets, as columns of 20 bytes a row."""
+"""One page of deferred records: those among some consecutive offsets, as columns of 20 bytes a row."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
-from millpond_broker.core.queues.shelf.keys import SLOT
+from millpond_broker.core.queues.deferred.keys import SLOT
 
 BLOCK_NOTES: Final = 32
 """Notes are compressed in blocks of this many, since each failure may have its own long reason. Stored."""
@@ -27,7 +27,7 @@ SUMMED_KEYS_MAX: Final = 64
 
 
 class Note(NamedTuple):
-    """What many shelved records have in common. Fields are only added at the end, with defaults."""
+    """What many deferred records have in common. Fields are only added at the end, with defaults."""
 
     size_bytes: int = 0
     """Roughly the size of the record; 0: not known."""

@@ -1,4 +1,4 @@
-"""The shelved records of one queue in one partition, by offset (rule Q17)."""
+"""The deferred records of one queue in one partition, by offset (rule Q17)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OFFSET_MAX, Range
-from millpond_broker.core.queues.shelf.keys import KeyIndex
-from millpond_broker.core.queues.shelf.page import Note, Page
+from millpond_broker.core.queues.deferred.keys import KeyIndex
+from millpond_broker.core.queues.deferred.page import Note, Page
 
 PAGE_OFFSETS: Final = 4096
 """How many offsets a page covers. Stored pages depend on it."""
@@ -18,7 +18,7 @@ PIECE_BYTES: Final = 128 << 10
 
 
 class Row(NamedTuple):
-    """One shelved record."""
+    """One deferred record."""
 
     offset: int
     due_ms: int
@@ -35,7 +35,7 @@ class Piece(NamedTuple):
     text: str
 
 
-class Shelf:
+class DeferredMessages:
     """Pages by their first offsets. Copies share the pages until they change them."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Shelf:
         self._pieces = b""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Shelf) and [*self.rows()] == [*other.rows()]
+        return isinstance(other, DeferredMessages) and [*self.rows()] == [*other.rows()]
 
     __hash__ = None  # type: ignore[assignment] # it changes
 
@@ -100,13 +100,13 @@ class Shelf:
             yield Range(start, end)
 
     def rows(self, start: int = 0, end: int = OFFSET_MAX) -> Iterator[Row]:
-        """Yield the records in a range, in order. The shelf must not change meanwhile."""
+        """Yield the records in a range, in order. No record may change meanwhile."""
         for first, page, rows in self.parts(start, end):
             for at in rows:
                 yield Row(first + page.places[at], page.dues[at], page.keys[at], page.note(page.notes[at]))
 
     def rows_of(self, key: int) -> Iterator[Row]:
-        """Yield the records of a key, in order. The shelf must not change meanwhile."""
+        """Yield the records of a key, in order. No record may change meanwhile."""
         for first in self.index.find(key)[0]:
             page = self.pages[first]
             for at in page.rows_of(key):
@@ -122,7 +122,7 @@ class Shelf:
         return self._index
 
     def build_index(self) -> Iterator[None]:
-        """Build `index`, and yield every few milliseconds. The shelf must not change meanwhile."""
+        """Build `index`, and yield every few milliseconds. No record may change meanwhile."""
         index, pairs = KeyIndex(), 0
         for first, page in self.pages.items():
             for key, count in page.count_keys(range(len(page))).items():
@@ -176,15 +176,15 @@ class Shelf:
 
     # --- copies ---------------------------------------------------------------------------------------
 
-    def copy(self) -> Shelf:
+    def copy(self) -> DeferredMessages:
         """Return an independent copy."""
-        made = Shelf()
+        made = DeferredMessages()
         made.count, made.pages, made._firsts = self.count, self.pages.copy(), self._firsts.copy()
         self._own.clear()
         return made
 
     def pieces(self) -> Iterator[Piece]:
-        """Yield the stored form. The shelf must not change meanwhile."""
+        """Yield the stored form. No record may change meanwhile."""
         for first in self._firsts:
             packed = self.pages[first].pack()
             for at in range(0, len(packed), PIECE_BYTES):

@@ -1,4 +1,4 @@
-"""Watches the shelves of all work queues in a world, and counts their moves (rule Q17).
+"""Watches the deferred messages of all work queues in a world, and counts their moves (rule Q17).
 
 unstored-wake   a woken message is leased only once its move is stored
 states-differ   a leader with nothing left to store has the state that its coordinator has
@@ -20,7 +20,7 @@ COMPARE_SECONDS: Final = 0.5
 
 
 @contextmanager
-def watching_shelves(world: World) -> Iterator[None]:
+def watching_deferred_messages(world: World) -> Iterator[None]:
     """Raises Anomaly at its end, so that what clients can see of a fault is named first."""
     move, lease = PendingChanges.move, LeaseTable._lease
     compare_at = 0.0
@@ -28,7 +28,7 @@ def watching_shelves(world: World) -> Iterator[None]:
 
     def moving(changes: PendingChanges, each: Move) -> None:
         for _ in range(each.start, each.end):
-            world.count("messages woken" if each.ticket else "messages shelved")
+            world.count("messages woken" if each.ticket else "messages shelved")  # that is, deferred
         move(changes, each)
 
     def leasing(table: LeaseTable, worker: str, picked: Picked, now: float) -> Any:
@@ -75,4 +75,4 @@ def _differences(world: World) -> Iterator[Anomaly]:
 
 def _essence(progress: Progress) -> tuple[object, ...]:
     attempts = {offset: (entry.failures, entry.deaths) for offset, entry in progress.again.items()}
-    return progress.head, [*progress.passed], attempts, progress.slots, [*progress.shelf.rows()]
+    return progress.head, [*progress.passed], attempts, progress.slots, [*progress.deferred.rows()]

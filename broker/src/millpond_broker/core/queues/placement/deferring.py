@@ -1,4 +1,4 @@
-"""Shelves the records that wait for their time or for a slot, and wakes them in time (rule Q17)."""
+"""Defers the records that wait for their time or for a slot, and wakes them in time (rule Q17)."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from itertools import compress, islice
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range, ranges_of
+from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT, TIME, TURN, key_of_kind
+from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.key_rates import at_once
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.progress import NEVER_LEASED, Limit, Move, Redelivery
-from millpond_broker.core.queues.shelf.keys import KIND, ORDER, SLOT, TIME, TURN, key_of_kind
-from millpond_broker.core.queues.shelf.store import Row
 
 WAITING_MAX: Final = 2000
 """How many open records may await a lease. A quarter of them may be due much later, waking fills three
-quarters, and half as many may be parked before lines are shelved.
+quarters, and half as many may be parked before lines are deferred.
 """
 SOON_MS: Final = 1500
-"""Records that are due within this time are woken together. Later ones may be shelved."""
+"""Records that are due within this time are woken together. Later ones may be deferred."""
 EARLY_MS: Final = 300
 """How long before it is due a record is woken at the latest, since the move has to be stored."""
 VISITS_MAX: Final = 4
@@ -28,15 +28,15 @@ VISIT_KEYS: Final = 250
 PAUSE_MS: Final = 2
 """The pause for each page that was searched."""
 SPARE_PARKED: Final = 8
-"""How many records of a shelved line stay open, besides two for each slot."""
+"""How many records of a deferred line stay open, besides two for each slot."""
 GRANTS_FOR_LINE: Final = 4
 """While too many keys await their claims, one line is woken for this many grants, so that none starves."""
 
 
-class Shelving(Placement):
+class Deferring(Placement):
     """The placement of a queue without order or turns.
 
-    A key's shelved records are woken when it is `_wanted`. That happens when one of its open records ends,
+    A key's deferred records are woken when it is `_wanted`. That happens when one of its open records ends,
     and when a visit of a page finds one that has become due.
     """
 
@@ -46,7 +46,7 @@ class Shelving(Placement):
 
     def __init__(self, places: Places) -> None:
         super().__init__(places)
-        self._index: Final = self._shelf.index
+        self._index: Final = self._deferred.index
         self._waiting_max: Final = WAITING_MAX
         self._wanted: Final[dict[int, dict[int, None]]] = {kind: {} for kind in self._by_key}
         self._visit_ms: dict[int, int] = {}
@@ -64,10 +64,10 @@ class Shelving(Placement):
         self.plan_visits()
 
     def plan_visits(self) -> None:
-        self._visit_ms = {first: page.first_due_ms for first, page in self._shelf.pages.items()}
+        self._visit_ms = {first: page.first_due_ms for first, page in self._deferred.pages.items()}
         self._first_visit_ms = min(self._visit_ms.values(), default=OFFSET_MAX)
 
-    # --- to the shelf ---------------------------------------------------------------------------------
+    # --- deferring ------------------------------------------------------------------------------------
 
     def place(self, offsets: Sequence[int], now: float, now_ms: int) -> None:
         woken = {offset: self._waking.pop(offset) for offset in offsets if offset in self._waking}
@@ -83,7 +83,7 @@ class Shelving(Placement):
             elif offset in woken:
                 self._place_woken(woken[offset], now + max(0, entry.due_ms - now_ms) / 1000)
             elif self._is_surplus(entry, now_ms):
-                self._shelve(Range(offset, offset + 1), TIME)
+                self._defer(Range(offset, offset + 1), TIME)
             else:
                 self._waiting.add(offset, entry.due_at(now, now_ms))
 
@@ -103,7 +103,7 @@ class Shelving(Placement):
             firsts[key] = self._first_away(key)
         is_long = self._parked.count >= WAITING_MAX // 2 and self._room_in_line(limit) <= 0
         if firsts[key] < offset or is_long:
-            self._shelve(Range(offset, offset + 1), key)
+            self._defer(Range(offset, offset + 1), key)
             firsts[key] = min(firsts[key], offset)
             self._want(key)
         else:
@@ -112,8 +112,8 @@ class Shelving(Placement):
     def _room_in_line(self, limit: Limit) -> int:
         return min(2 * at_once(limit), WAITING_MAX) + SPARE_PARKED - self._parked.count_of(limit.key)
 
-    def _shelve(self, records: Range, key: int, size_bytes: int = 0, least_ms: int = 0) -> None:
-        """Shelve one record, or several that were never leased."""
+    def _defer(self, records: Range, key: int, size_bytes: int = 0, least_ms: int = 0) -> None:
+        """Defer one record, or several that were never leased."""
         entry = self._again.get(records.start, NEVER_LEASED)
         due_ms = max(least_ms, entry.due_ms)
         self._changes.move(
@@ -129,13 +129,13 @@ class Shelving(Placement):
             self._visit_at(records.start, due_ms)
 
     def _visit_at(self, offset: int, due_ms: int) -> None:
-        first, due_ms = self._shelf.page_of(offset), max(1, due_ms)
+        first, due_ms = self._deferred.page_of(offset), max(1, due_ms)
         self._visit_ms[first] = min(due_ms, self._visit_ms.get(first, due_ms))
         self._first_visit_ms = min(self._first_visit_ms, due_ms)
 
     def _first_away(self, key: int) -> int:
-        """Return a key's first record that is shelved or waking, or OFFSET_MAX."""
-        first = next(self._shelf.rows_of(key)).offset if key in self._index else OFFSET_MAX
+        """Return a key's first record that is deferred or waking, or OFFSET_MAX."""
+        first = next(self._deferred.rows_of(key)).offset if key in self._index else OFFSET_MAX
         return min(first, self._waking_from.get(key, OFFSET_MAX))
 
     def _is_away(self, key: int) -> bool:
@@ -145,16 +145,16 @@ class Shelving(Placement):
         self._waking_from = {self._waking[at].key: at for at in sorted(self._waking, reverse=True)}
 
     def drop(self, records: OffsetSet) -> None:
-        if sum(self._shelf.count_in(*part) for part in records) > WAITING_MAX:
-            self._visit_ms, self._first_visit_ms = dict.fromkeys(self._shelf.pages, 0), 0
+        if sum(self._deferred.count_in(*part) for part in records) > WAITING_MAX:
+            self._visit_ms, self._first_visit_ms = dict.fromkeys(self._deferred.pages, 0), 0
         else:
-            for row in (row for part in records for row in self._shelf.rows(*part)):
+            for row in (row for part in records for row in self._deferred.rows(*part)):
                 self._want(row.key)
         for key in self._waking_from:
             self._want(key)
         self._note_waking()
 
-    # --- from the shelf -------------------------------------------------------------------------------
+    # --- waking ---------------------------------------------------------------------------------------
 
     def _want(self, key: int) -> None:
         if key & KIND in self._wanted and key in self._index:
@@ -163,10 +163,10 @@ class Shelving(Placement):
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
         for key, offsets, due_ms in self._parked.take_resting():
             for at in offsets:
-                self._shelve(Range(at, at + 1), key_of_kind(SLOT, key), 0, due_ms if at == offsets[0] else 0)
+                self._defer(Range(at, at + 1), key_of_kind(SLOT, key), 0, due_ms if at == offsets[0] else 0)
         for key in self._parked.take_shortened():
             self._want(key_of_kind(SLOT, key))
-        if not self._shelf.count:
+        if not self._deferred.count:
             self._visit_ms, self._first_visit_ms = {}, OFFSET_MAX
             self._parked.resumed.clear()
             for wanted in self._wanted.values():
@@ -180,7 +180,7 @@ class Shelving(Placement):
     def _wake_needed(self, now_ms: int, room: int) -> None:
         while self._parked.resumed:
             key = key_of_kind(SLOT, self._parked.resumed.popitem()[0])
-            self._wake([row for row in islice(self._shelf.rows_of(key), 1) if row.due_ms > now_ms], now_ms)
+            self._wake([row for row in islice(self._deferred.rows_of(key), 1) if row.due_ms > now_ms], now_ms)
             self._want(key)
         room = min(room, WAITING_MAX * 3 // 4 - len(self._waiting))
         self._visit_pages(now_ms, room if len(self._waiting) <= WAITING_MAX // 2 else 0)
@@ -203,14 +203,14 @@ class Shelving(Placement):
             if (at_ms and room <= len(self._waking)) or sum(map(len, self._wanted.values())) > WAITING_MAX:
                 break
             del self._visit_ms[first]
-            if first in self._shelf.pages:
+            if first in self._deferred.pages:
                 visits += self._visit(first, at_ms, now_ms + self._soon_ms, max(0, room - len(self._waking)))
         self._first_visit_ms = min(self._visit_ms.values(), default=OFFSET_MAX)
         self._pause = range(now_ms, now_ms + visits * PAUSE_MS)
 
     def _visit(self, first: int, since_ms: int, until_ms: int, room: int) -> int:
         """Return how many visits this counts as."""
-        page = self._shelf.pages[first]
+        page = self._deferred.pages[first]
         dues, keys = page.dues, page.keys
         due = list(compress(range(len(page)), map(until_ms.__ge__, dues)))
         found = {keys[at]: None for at in due if dues[at] >= since_ms}
@@ -222,7 +222,7 @@ class Shelving(Placement):
         if later is not None:
             self._visit_at(first, later)
         parts = ranges_of(first + page.places[at] for at in due[:room])
-        self._wake([row for part in parts for row in self._shelf.rows(*part)])
+        self._wake([row for part in parts for row in self._deferred.rows(*part)])
         return 1 + len(found) // VISIT_KEYS
 
     def _wake_first(self, key: int, room: Callable[[Row], int], now_ms: int) -> list[Row]:
@@ -231,7 +231,7 @@ class Shelving(Placement):
         """
         rows: list[Row] = []
         count, note = OFFSET_MAX, None
-        for row in self._shelf.rows_of(key):
+        for row in self._deferred.rows_of(key):
             if row.note != note:
                 count, note = min(count, room(row)), row.note
             if len(rows) >= count:

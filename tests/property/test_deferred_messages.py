@@ -1,5 +1,5 @@
-"""Whole simulated brokers whose shelves meet lost brokers, unreadable batches and upgrades (rules Q17 to
-Q19).
+"""Whole simulated brokers whose deferred messages meet lost brokers, unreadable batches and upgrades (rules
+Q17 to Q19).
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from millpond.wire import compression
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.internal_topics import QUEUES
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SHELF_LEVEL
+from millpond_broker.core.metadata.commands import DEFERRED_LEVEL, FEATURE_LEVEL
 from millpond_broker.core.queues import supply
 from millpond_broker.queues import transfers
 from tests.property.damaging import damage
@@ -68,7 +68,7 @@ def assert_each_once(begun, offsets, options):
         assert of_key == sorted(of_key)
 
 
-async def shelve(world, client):
+async def defer(world, client):
     """Let 100 jobs fail. Return their coordinator, and a broker that has nothing of their state."""
     await client.admin.create_topic("orders", partitions=1)
     await send(client, "x" * 100)
@@ -89,7 +89,7 @@ async def retry_all_at(world, client, leader):
 
 def test_a_state_arrives_whole_although_its_coordinator_dies_between_two_parts(monkeypatch):
     async def story(world, client):
-        coordinator, leader = await shelve(world, client)
+        coordinator, leader = await defer(world, client)
         more, asked, owner = transfers.Transfers.more, [], coordinator.owner
 
         def dying(self, line):
@@ -107,7 +107,7 @@ def test_a_state_arrives_whole_although_its_coordinator_dies_between_two_parts(m
 
 def test_a_state_that_is_one_transfer_too_many_comes_once_an_abandoned_one_has_expired(monkeypatch):
     async def story(world, client):
-        _, leader = await shelve(world, client)
+        _, leader = await defer(world, client)
         first, refusals, abandoned = transfers.Transfers.first, [], []
 
         def crowded(self, reply):
@@ -129,19 +129,19 @@ def test_a_state_that_is_one_transfer_too_many_comes_once_an_abandoned_one_has_e
 
 @BY_KEY
 @pytest.mark.parametrize("is_lost", [False, True], ids=["damaged", "lost"])
-@pytest.mark.parametrize("is_shelved", [False, True], ids=["new", "shelved"])
-def test_a_bad_batch_takes_no_other_job_with_it(options, is_lost, is_shelved):
+@pytest.mark.parametrize("is_deferred", [False, True], ids=["new", "deferred"])
+def test_a_bad_batch_takes_no_other_job_with_it(options, is_lost, is_deferred):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1)
         for _ in range(4):
             await send(client, "aab" * 10)
-        if is_shelved:
+        if is_deferred:
             async with client.worker("orders", group=GROUP, concurrency=5, **options) as worker:
                 held = [message for _ in range(3) for message in await worker.poll(5, 0.5)]
                 await asyncio.sleep(1)
                 for message in held:
                     message.release()
-            assert 70 in table_of(world).changes.progress.shelf
+            assert 70 in table_of(world).changes.progress.deferred
         struck = world.hosts if is_lost else state_of(world, "orders").replicas[:2]
         await damage(world, dict.fromkeys(struck, (60,)))
         if is_lost:
@@ -191,5 +191,5 @@ def test_a_full_queue_goes_on_when_the_feature_level_rises(options, monkeypatch)
         assert_each_once(begun, [0, 50, 51] if options else [*range(52)], options)
 
     for module in (planner, script):
-        monkeypatch.setattr(module, "FEATURE_LEVEL", SHELF_LEVEL - 1)
+        monkeypatch.setattr(module, "FEATURE_LEVEL", DEFERRED_LEVEL - 1)
     play(story)
