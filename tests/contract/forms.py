@@ -17,7 +17,7 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 
 FORMS = ("asyncio", "sync", "embedded")
 SHORT_WAY = "short way"
-"""The sync SDK, whose lone sends use a lent socket (rule N6)."""
+"""The sync SDK, whose lone sends use a pooled socket (rule N6)."""
 
 
 class Awaited:

@@ -139,7 +139,7 @@ def never_free(kept: object) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
 
 
-def borrow_socket(descriptor: int) -> socket.SocketType:
+def wrap_descriptor(descriptor: int) -> socket.SocketType:
     """Return an object for another owner's socket, to be detached after use. Raises OSError.
 
     Needed only after a fork, where no other thread runs. A default timeout, or gevent's class, would make the

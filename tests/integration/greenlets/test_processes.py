@@ -53,7 +53,7 @@ assert asyncio._get_running_loop() is None
 for _ in range(40):
     nothing.enqueue()
 (topic,) = app.session.short_way.lanes.values()
-assert not topic.pipeline.lent.wanted and not topic.pipeline.lent._lent
+assert not topic.pipeline.socket_pool.wanted and not topic.pipeline.socket_pool._members
 """,
     "a busy loop lets others run": """
 def again():

@@ -1,4 +1,4 @@
-"""A lone send on a lent socket, and each way in which it hands over to the sender (rule N6)."""
+"""A lone send on a pooled socket, and each way in which it hands over to the sender (rule N6)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from itertools import count
 
 import pytest
 
-from millpond._transport.lending import LentSocket
+from millpond._transport.socket_pool import PooledSocket
 from millpond.errors import (
     ClientClosed,
     ForkedClient,
@@ -27,7 +27,7 @@ from millpond.wire.keys import ABSENT
 from tests.support.short_way import exchanges, held_send, warm_producer, warm_table
 from tests.support.waiting import block_until
 
-FILES = ("lending.py", "short_way.py", "sync/producer.py")
+FILES = ("socket_pool.py", "short_way.py", "sync/producer.py")
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["plain", "tls"])
@@ -79,20 +79,20 @@ POINTS = ["before the request", "after the request", "after the answer", "silenc
 @contextmanager
 def failing_once(monkeypatch, point):
     """Let the one exchange of the block fail."""
-    send, failed = LentSocket.send, []
+    send, failed = PooledSocket.send, []
 
-    def fail(lent, frame):
+    def fail(pooled, frame):
         failed.append(point)
         if point != "before the request":
-            send(lent, frame)
+            send(pooled, frame)
         if point in ("after the answer", "silence"):
-            assert lent.wait(30)
-            lent.receive(lambda _: None)
+            assert pooled.wait(30)
+            pooled.receive(lambda _: None)
         if point != "silence":
-            socket.socket.shutdown(lent._connection, socket.SHUT_RDWR)
+            socket.socket.shutdown(pooled._connection, socket.SHUT_RDWR)
 
     with monkeypatch.context() as patch:
-        patch.setattr(LentSocket, "send", fail)
+        patch.setattr(PooledSocket, "send", fail)
         yield
     assert failed == [point]
 
@@ -192,29 +192,29 @@ def test_threads_share_the_one_socket_without_waiting_for_it(lone):
 
 
 def test_a_signals_handler_may_send_in_the_middle_of_a_send(lone, monkeypatch):
-    wait, nested = LentSocket.wait, []
+    wait, nested = PooledSocket.wait, []
 
-    def send_first(lent, seconds):
+    def send_first(pooled, seconds):
         if not nested:
             nested.append(None)
             lone.send(b"nested")
-        return wait(lent, seconds)
+        return wait(pooled, seconds)
 
-    monkeypatch.setattr(LentSocket, "wait", send_first)
+    monkeypatch.setattr(PooledSocket, "wait", send_first)
     lone.send(b"outer")
     assert sorted(lone.values()) == [b"nested", b"outer"]
 
 
 def test_closing_waits_for_a_send_that_is_under_way(lone, monkeypatch):
-    wait, closing = LentSocket.wait, threading.Thread(target=lone.producer.close)
+    wait, closing = PooledSocket.wait, threading.Thread(target=lone.producer.close)
 
-    def close_first(lent, seconds):
+    def close_first(pooled, seconds):
         if closing.ident is None:
             closing.start()
             block_until(lambda: lone.producer._pipeline.closed)
-        return wait(lent, seconds)
+        return wait(pooled, seconds)
 
-    monkeypatch.setattr(LentSocket, "wait", close_first)
+    monkeypatch.setattr(PooledSocket, "wait", close_first)
     assert lone.send(b"last").offset == 0
     closing.join()
     with pytest.raises(ClientClosed):
@@ -261,8 +261,8 @@ def test_records_without_a_key_are_spread_evenly_whichever_way_each_takes(lone, 
         with pytest.raises(InvalidRecord):
             lone.producer.send(topic, b"early", timestamp=7_000_000_000_000)
     else:
-        lone.producer._pipeline.lent._can_lend = False
-        lone.producer._pipeline.lent._idle.popitem()[1].close()
+        lone.producer._pipeline.socket_pool._is_enabled = False
+        lone.producer._pipeline.socket_pool._idle.popitem()[1].close()
     partitions = [lone.producer.send(topic, b"v").partition for _ in range(20)]
     assert partitions.count(0) == 10
 

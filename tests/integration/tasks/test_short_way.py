@@ -1,4 +1,4 @@
-"""A lone job on lent sockets, and each way in which it hands over to the usual path (rule N6)."""
+"""A lone job on pooled sockets, and each way in which it hands over to the usual path (rule N6)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from millpond._transport.lending import Exchange, LentSocket
+from millpond._transport.socket_pool import Exchange, PooledSocket
 from millpond.tasks import App, JobFailed
 from tests.integration.tasks.conftest import working
 from tests.support.short_way import exchanges, held_send, warm_app
@@ -91,14 +91,14 @@ def test_a_job_runs_once_and_has_its_result_wherever_a_socket_fails(shop, monkey
     run, failed = Exchange.run, []
 
     def fail(exchange):
-        lent = exchange._lent
+        pooled = exchange._pooled
         if type(exchange).__name__ == kind and not failed:
             failed.append(kind)
             if point == "after the answer":
-                lent.send(exchange._request)
-                assert lent.wait(WAIT_SECONDS)
-                lent.receive(lambda _: None)
-            lent._connection.shutdown(socket.SHUT_RDWR)
+                pooled.send(exchange._request)
+                assert pooled.wait(WAIT_SECONDS)
+                pooled.receive(lambda _: None)
+            pooled._connection.shutdown(socket.SHUT_RDWR)
         run(exchange)
 
     monkeypatch.setattr(Exchange, "run", fail)
@@ -136,13 +136,13 @@ def test_a_cancelled_wait_leaves_the_job_alone(shop):
 
 
 def test_a_job_in_doubt_makes_its_deleted_queue_again(shop, millpond_cluster, name, monkeypatch):
-    def delete_first(lent, _frame):
+    def delete_first(pooled, _frame):
         monkeypatch.undo()
         with millpond_cluster.sync_client() as client:
             client.admin.delete_topic(f"tasks.{name}.queue-default")
         raise ConnectionResetError
 
-    monkeypatch.setattr(LentSocket, "send", delete_first)
+    monkeypatch.setattr(PooledSocket, "send", delete_first)
     assert shop.invert.enqueue(2).result(WAIT_SECONDS) == 0.5
 
 

@@ -100,7 +100,7 @@ class Readers:
             start = begins[key]
         if start == end and not wait:
             return Piece(records=[], next_offset=end)
-        async with self._borrow_reader(key, start) as reader:
+        async with self._check_out_reader(key, start) as reader:
             return await self._read_piece(reader, end, limit, wait, is_gone)
 
     async def _read_piece(self, reader: _Reader, end: int, limit: int, wait: float, is_gone: IsGone) -> Piece:
@@ -143,7 +143,7 @@ class Readers:
             self.open -= 1
 
     @asynccontextmanager
-    async def _borrow_reader(self, key: TopicPartition, start: int) -> AsyncIterator[_Reader]:
+    async def _check_out_reader(self, key: TopicPartition, start: int) -> AsyncIterator[_Reader]:
         with self.count_reader():
             reader = await self._reuse_or_open_reader(key, start)
             try:

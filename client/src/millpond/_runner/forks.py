@@ -107,7 +107,7 @@ def _sockets_connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
     found = []
     for descriptor in _system.open_descriptors() if peers else ():
         with suppress(OSError):
-            opened = _system.borrow_socket(descriptor)
+            opened = _system.wrap_descriptor(descriptor)
             try:
                 peer = opened.getpeername()
             finally:

@@ -23,9 +23,9 @@ from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.lending import LentSockets
 from millpond._transport.lone_keys import KeySocket
 from millpond._transport.producer import pipeline
+from millpond._transport.socket_pool import SocketPool
 from millpond._transport.stream_pump import StreamPump
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout, Outcome
@@ -48,8 +48,8 @@ class _Stream:
         self.outlet: Outlet | None = None
         """None until the broker is connected: a write that was taken may have been written (rule 8)."""
         self.pump: StreamPump | None = None
-        self.lent: asyncio.Future[None] | None = None
-        """Set once callers have its connection. It is done when they have closed that."""
+        self.pooled: asyncio.Future[None] | None = None
+        """Set once its connection is in the socket pool. It is done when a caller has closed that."""
         self.pings = 0
         self.has_heard = False
         self.is_ping_due = False
@@ -63,7 +63,7 @@ class KeyStreams:
         self._loop = connection.loop
         self._router = Router(pipeline.new_producer_id, random.random)
         self._streams: dict[int, _Stream] = {}
-        self.lent: Final = LentSockets(KeySocket)
+        self.socket_pool: Final = SocketPool(KeySocket)
         self._view: ClusterView | None = None
         """The view that the router has; None before the first call."""
         self._is_send_due = False
@@ -170,17 +170,17 @@ class KeyStreams:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if math.isinf(wake_at) else self._loop.call_at(wake_at, self._send)
-        for broker in self.lent.wanted.copy() if self.lent.wanted else ():
-            self._lend_if_idle(broker)
+        for broker in self.socket_pool.wanted.copy() if self.socket_pool.wanted else ():
+            self._pool_if_idle(broker)
 
-    def _lend_if_idle(self, broker: int) -> None:
+    def _pool_if_idle(self, broker: int) -> None:
         """Give a stream's connection to the short way (rule N6). Later calls get another stream."""
         stream = self._streams.get(broker)
-        if stream is None or stream.pump is None or not stream.pump.can_lend:
+        if stream is None or stream.pump is None or not stream.pump.can_be_pooled:
             return
-        if self.lent.may_add(broker) and not self._router.awaits(broker):
+        if self.socket_pool.may_add(broker) and not self._router.awaits(broker):
             del self._streams[broker]
-            stream.lent = stream.pump.lend(self.lent, broker)
+            stream.pooled = stream.pump.move_to_pool(self.socket_pool, broker)
 
     def _requests(self, broker: int, stream: _Stream) -> Messages:
         while True:
@@ -215,8 +215,8 @@ class KeyStreams:
             while stream.outlet is not None and pump.is_running:
                 stream.has_heard, progress_at = False, pump.progress_at
                 await pump.wait(timeout=PING_SECONDS)
-                if stream.lent is not None:
-                    await pump.wait(stream.lent)
+                if stream.pooled is not None:
+                    await pump.wait(stream.pooled)
                     return None
                 stream.has_heard |= pump.progress_at > progress_at
                 stream.pings = 0 if stream.has_heard or not self._router.awaits(broker) else stream.pings + 1
@@ -233,7 +233,7 @@ class KeyStreams:
 
     def _stream_ended(self, broker: int, stream: _Stream, task: asyncio.Task[MillpondError | None]) -> None:
         stream.pump = None  # a cycle would keep the call alive
-        if stream.lent is not None:
+        if stream.pooled is not None:
             return
         del self._streams[broker]
         error = None if task.cancelled() or task.exception() is not None else task.result()

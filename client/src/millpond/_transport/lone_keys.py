@@ -1,4 +1,4 @@
-"""Reads or writes one key in the caller's own thread, on a lent socket (rule N6).
+"""Reads or writes one key in the caller's own thread, on a pooled socket (rule N6).
 
 A read can simply be repeated. A write without a clear answer goes to the router together with its round, so
 that the leader is asked what became of it (rule K4).
@@ -12,8 +12,8 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.keys.router import LostRound
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.lending import WAIT_SECONDS, Exchange, LentSocket, LentSockets
 from millpond._transport.producer.pipeline import new_producer_id
+from millpond._transport.socket_pool import WAIT_SECONDS, Exchange, PooledSocket, SocketPool
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import Outcome
 from millpond.wire.keys import ROUNDS_MAX, KeyOutcome, KeyResult, KeyWrite
@@ -21,8 +21,8 @@ from millpond.wire.keys import ROUNDS_MAX, KeyOutcome, KeyResult, KeyWrite
 _parse_response: Final[Any] = pb.KeyResponse.FromString
 
 
-class KeySocket(LentSocket):
-    """A lent socket of a stream for keys, with the numbering of its writes (rule K4)."""
+class KeySocket(PooledSocket):
+    """A pooled socket of a stream for keys, with the numbering of its writes (rule K4)."""
 
     writer_id = 0
     round = ROUNDS_MAX
@@ -32,27 +32,27 @@ class KeyRoute(NamedTuple):
     """A key, and the socket to its leader."""
 
     connection: Connection
-    sockets: LentSockets[KeySocket]
-    lent: KeySocket
+    sockets: SocketPool[KeySocket]
+    socket: KeySocket
     broker: int
     topic: TopicView
     partition: int
     key: bytes
 
 
-def take_route(
-    connection: Connection, sockets: LentSockets[KeySocket], topic: str, key: bytes
+def check_out_route(
+    connection: Connection, sockets: SocketPool[KeySocket], topic: str, key: bytes
 ) -> KeyRoute | None:
-    """Borrow the socket to a key's leader, or return None. Raises as `Connection.check_open`."""
+    """Check out the socket to a key's leader, or return None. Raises as `Connection.check_open`."""
     connection.check_open()
     if (view := connection.view.topics.get(topic)) is None:
         return None
     partition = view.key_placer(key, len(view.partitions))
     broker = view.partitions[partition].leader
-    if broker is None or (lent := sockets.take(broker)) is None:
+    if broker is None or (pooled := sockets.check_out(broker)) is None:
         return None
-    lent.last_id += 1
-    return KeyRoute(connection, sockets, lent, broker, view, partition, key)
+    pooled.last_id += 1
+    return KeyRoute(connection, sockets, pooled, broker, view, partition, key)
 
 
 class _LoneCall(Exchange):
@@ -61,11 +61,11 @@ class _LoneCall(Exchange):
     def __init__(self, route: KeyRoute, request: pb.KeyRequest, seconds: float) -> None:
         self._route = route
         self._result: pb.KeyResult | None = None
-        super().__init__(route.lent, request.SerializeToString(), seconds)
+        super().__init__(route.socket, request.SerializeToString(), seconds)
 
     def _take(self, message: memoryview) -> None:
         for result in _parse_response(message).results:
-            if result.id == self._lent.last_id:
+            if result.id == self._pooled.last_id:
                 self._result = result
                 self.is_answered = True
 
@@ -73,8 +73,8 @@ class _LoneCall(Exchange):
         route = self._route
         return route.connection.is_led_by(route.topic, route.partition, route.broker)
 
-    def _give_back(self) -> None:
-        self._route.sockets.give_back(self._route.broker, self._route.lent)
+    def _check_in(self) -> None:
+        self._route.sockets.check_in(self._route.broker, self._route.socket)
 
 
 class LoneRead(_LoneCall):
@@ -83,25 +83,25 @@ class LoneRead(_LoneCall):
     def __init__(self, route: KeyRoute, unless_version: int | None, seconds: float) -> None:
         request = pb.KeyRequest()
         reads = request.reads.add(
-            topic_id=route.topic.topic_id, partition=route.partition, first_id=route.lent.last_id
+            topic_id=route.topic.topic_id, partition=route.partition, first_id=route.socket.last_id
         )
         reads.reads.add(key=route.key, unless_version=unless_version)
         super().__init__(route, request, seconds)
 
     def _conclude(self) -> bool:
         """A key may take long. But a socket on which not even a ping was answered is given up."""
-        lent = self._lent
+        pooled = self._pooled
         if self.is_answered:
             return True
-        if lent.is_answer_due:
+        if pooled.is_answer_due:
             return False
-        lent.is_answer_due = True
-        lent.send(pb.KeyRequest(cancel=[lent.last_id], ping=True).SerializeToString())
+        pooled.is_answer_due = True
+        pooled.send(pb.KeyRequest(cancel=[pooled.last_id], ping=True).SerializeToString())
         return True
 
     def finish(self) -> KeyResult | None:
         """Return what was read, if that has come."""
-        self._give_back()
+        self._check_in()
         result = self._result
         if result is None or result.outcome != pb.KEY_OUTCOME_READ:
             return None
@@ -112,19 +112,19 @@ class LoneWrite(_LoneCall):
     """Writes a key."""
 
     def __init__(self, route: KeyRoute, write: KeyWrite, seconds: float = WAIT_SECONDS) -> None:
-        lent = route.lent
-        lent.round += 1
-        if lent.round >= ROUNDS_MAX:
-            lent.writer_id = new_producer_id()
-            lent.round = 0
-        self.round: Final = LostRound(route.topic.topic_id, route.partition, lent.writer_id, lent.round)
+        pooled = route.socket
+        pooled.round += 1
+        if pooled.round >= ROUNDS_MAX:
+            pooled.writer_id = new_producer_id()
+            pooled.round = 0
+        self.round: Final = LostRound(route.topic.topic_id, route.partition, pooled.writer_id, pooled.round)
         request = pb.KeyRequest()
         writes = request.writes.add(
             topic_id=route.topic.topic_id,
             partition=route.partition,
-            first_id=lent.last_id,
-            writer_id=lent.writer_id,
-            round=lent.round,
+            first_id=pooled.last_id,
+            writer_id=pooled.writer_id,
+            round=pooled.round,
         )
         writes.writes.add(key=write.key, value=write.value, if_version=write.if_version, ttl_ms=write.ttl_ms)
         super().__init__(route, request, seconds)
@@ -141,6 +141,6 @@ class LoneWrite(_LoneCall):
 
     def finish(self) -> int | None:
         """Return the key's new version, if it is known to be written."""
-        self._give_back()
+        self._check_in()
         result = self._result
         return result.version if result is not None and result.outcome == pb.KEY_OUTCOME_WRITTEN else None

@@ -40,9 +40,9 @@ from millpond._streams.outlet import Outlet
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport.channel import MESSAGE_BYTES_MAX, NOTHING, WRITE_ERRORS, Link, read_within
-from millpond._transport.lending import LentSockets
 from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
+from millpond._transport.socket_pool import SocketPool
 from millpond._transport.watch import METADATA
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 
@@ -104,7 +104,7 @@ class StreamPump:
         """Set after the last response on the direct connection. None until the responses have moved there."""
         self._pieces = Pieces(MESSAGE_BYTES_MAX)
         self._greeted = asyncio.Event()
-        self._remove_lent: Callable[[], None] | None = None
+        self._remove_from_pool: Callable[[], None] | None = None
         self._probes = 0
         self._progress_at = self._probed_at = -math.inf
         self._running: list[asyncio.Task[Any]] = [tasks.start(self._read(), f"{method.lower()}-read")]
@@ -114,8 +114,8 @@ class StreamPump:
 
     async def __aexit__(self, kind: object, *_: object) -> None:
         self._link.breakable.discard(self.call)
-        if self._remove_lent is not None:
-            self._remove_lent()
+        if self._remove_from_pool is not None:
+            self._remove_from_pool()
             self.call.cancel()  # its caller may only have been interrupted, which says nothing of the link
         elif not self.call.done():
             self.call.cancel()
@@ -285,19 +285,19 @@ class StreamPump:
             socket.close()
 
     @property
-    def can_lend(self) -> bool:
+    def can_be_pooled(self) -> bool:
         """Whether both directions have moved to a direct connection, which is idle."""
         socket = self._socket
         return socket is not None and self._direct_ended is not None and socket.is_idle and self.is_running
 
-    def lend(self, sockets: LentSockets[Any], broker: int) -> asyncio.Future[None]:
+    def move_to_pool(self, sockets: SocketPool[Any], broker: int) -> asyncio.Future[None]:
         """Give the direct connection to callers (rule N6). Its owner keeps this stream open until the result
         is done, since the broker serves the connection only that long.
         """
-        assert self._socket is not None, "it can lend"
-        assert self._direct_ended is not None, "it can lend"
+        assert self._socket is not None, "it can be pooled"
+        assert self._direct_ended is not None, "it can be pooled"
         self._direct_ended.set()
-        self._remove_lent = partial(sockets.remove, broker)
+        self._remove_from_pool = partial(sockets.remove, broker)
         return sockets.add(broker, *self._socket.detach())
 
     def _read_directly(self) -> None:

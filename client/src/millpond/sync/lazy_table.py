@@ -11,8 +11,8 @@ from millpond._core.keys.entries import Entry, Write, checked_version
 from millpond._core.keys.router import LostRound
 from millpond._core.retry import Deadline
 from millpond._runtime.loop_thread import LoopThread
-from millpond._transport.lending import VALUE_BYTES_MAX, WAIT_SECONDS
-from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, take_route
+from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, check_out_route
+from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS
 from millpond.sync.closing import Closing
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import ClientClosed, Outcome, VersionConflict
@@ -33,7 +33,7 @@ class LazyTable(Closing, Generic[K, V]):
         self._thread = thread
         self._connection = inner._connection  # noqa: SLF001 - one table with two surfaces
         self._coding = inner._coding  # noqa: SLF001 - as above
-        self._sockets = inner._streams.lent  # noqa: SLF001 - as above
+        self._sockets = inner._streams.socket_pool  # noqa: SLF001 - as above
 
     def get(self, key: K, *, timeout: Duration | None = None) -> Entry[V] | None:
         """Return a key's entry, or None if it is absent. It reflects every acknowledged write."""
@@ -66,7 +66,7 @@ class LazyTable(Closing, Generic[K, V]):
             return None
         self._thread.check()
         self._thread.refuse_itself()
-        return take_route(self._connection, self._sockets, self._inner.topic, key)
+        return check_out_route(self._connection, self._sockets, self._inner.topic, key)
 
     def set(
         self,

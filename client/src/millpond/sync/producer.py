@@ -16,12 +16,12 @@ from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.serdes import Deserializer, Value
 from millpond._runtime.loop_thread import LoopThread
-from millpond._transport.lending import WAIT_SECONDS
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.short_way import LoneSend, Record, lone_send
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
+from millpond._transport.socket_pool import WAIT_SECONDS
 from millpond.processing import RECORDS_TOGETHER, Handler, blocking, process_records, run_here
 from millpond.requests import reply_reader
 from millpond.schedules import Scheduled

@@ -345,7 +345,7 @@ class Accumulator:
         self, topic: TopicView, partition: int, columns: Columns, position: Position, spent_s: float = 0.0
     ) -> PendingBatch:
         """Queue a record that the short way has sent without a clear answer (rule N6). It needs no room,
-        since each lent socket leaves at most one. `spent_s` of its delivery timeout have passed.
+        since each pooled socket leaves at most one. `spent_s` of its delivery timeout have passed.
         """
         self.tick()
         self.cool()

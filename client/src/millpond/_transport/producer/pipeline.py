@@ -29,10 +29,10 @@ from millpond._core.retry import Deadline
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import clock_of
 from millpond._transport.connection import Connection
-from millpond._transport.lending import LentSockets
 from millpond._transport.producer import short_way
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ACKS, ProduceStreams
+from millpond._transport.socket_pool import SocketPool
 from millpond.wire.errors import (
     ClientClosed,
     DeliveryFailed,
@@ -90,7 +90,7 @@ class Pipeline:
         self.transactional_id = ""
         self.closed = False
         """The producer accepts no more records."""
-        self.lent: Final = LentSockets(short_way.ProduceSocket)
+        self.socket_pool: Final = SocketPool(short_way.ProduceSocket)
         self.lone_sends: Final[dict[int, float]] = {}
         """By broker: when the lone send began that is under way to it. Callers' threads change it."""
         self.acks_code: Final = ACKS[acks]
@@ -108,7 +108,7 @@ class Pipeline:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._producing = ProduceStreams(
-            self.connection, self.sender, self._acks, self.lock, self.follow, lent=self.lent
+            self.connection, self.sender, self._acks, self.lock, self.follow, socket_pool=self.socket_pool
         )
         self._producing.start()
 

@@ -1,6 +1,6 @@
-"""Sends a lone record from its caller's own thread, on a lent socket (rule N6).
+"""Sends a lone record from its caller's own thread, on a pooled socket (rule N6).
 
-Each lent socket has a producer id of its own. A record without a clear answer goes to the sender together
+Each pooled socket has a producer id of its own. A record without a clear answer goes to the sender together
 with that id and its sequence number, so that only the sender retries, and no record is written twice.
 """
 
@@ -14,7 +14,7 @@ from millpond._core.producer.accumulator import Partitioner, Preferred
 from millpond._core.producer.batch import Ack, Columns, Position
 from millpond._core.producer.partition_queue import SEQUENCE_MODULUS
 from millpond._transport.convert import error_of
-from millpond._transport.lending import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, LentSocket
+from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, PooledSocket
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import Outcome, OutOfOrderSequence, ProducerFenced
@@ -32,8 +32,8 @@ HAND_OVER_SECONDS: Final = 2 * WAIT_SECONDS
 _parse_response: Final[Any] = produce_pb2.ProduceResponse.FromString
 
 
-class ProduceSocket(LentSocket):
-    """A lent socket of a produce stream, with the numbering of its batches."""
+class ProduceSocket(PooledSocket):
+    """A pooled socket of a produce stream, with the numbering of its batches."""
 
     producer_id = 0
     """0 if the next batch is to begin a new one."""
@@ -62,9 +62,9 @@ def lone_send(
     if is_view_replaced or not accumulator.is_quiet(view, partition):
         return None
     broker = view.partitions[partition].leader
-    if broker is None or (lent := pipeline.lent.take(broker)) is None:
+    if broker is None or (pooled := pipeline.socket_pool.check_out(broker)) is None:
         return None
-    lone = LoneSend(topic, view, partition, broker, lent, record=record)
+    lone = LoneSend(topic, view, partition, broker, pooled, record=record)
     if pipeline.closed:  # since the check above, so its flush has not seen this send
         lone.is_in_doubt = False
         lone.finish()
@@ -75,7 +75,7 @@ def lone_send(
 
 
 class LoneSend(Exchange):
-    """One record on a lent socket. After `run`, call `finish`."""
+    """One record on a pooled socket. After `run`, call `finish`."""
 
     def __init__(
         self,
@@ -83,17 +83,19 @@ class LoneSend(Exchange):
         view: TopicView,
         partition: int,
         broker: int,
-        lent: ProduceSocket,
+        pooled: ProduceSocket,
         *,
         record: Record,
     ) -> None:
-        if not lent.producer_id:
-            lent.sequences = {}
-            lent.producer_id = topic.pipeline.sender.new_producer_id()
+        if not pooled.producer_id:
+            pooled.sequences = {}
+            pooled.producer_id = topic.pipeline.sender.new_producer_id()
         value, key, headers, timestamp = record
         self.view: Final = view
         self.partition: Final = partition
-        self.position: Final = Position(lent.producer_id, lent.sequences.get((view.topic_id, partition), 0))
+        self.position: Final = Position(
+            pooled.producer_id, pooled.sequences.get((view.topic_id, partition), 0)
+        )
         self.timestamp: Final = time.time_ns() // 1_000_000 if timestamp is None else timestamp
         self.columns: Final = Columns(
             (value,), None if key is None else (key,), (headers,) if headers else None, self.timestamp
@@ -102,10 +104,10 @@ class LoneSend(Exchange):
         """Whether the record may be in the log without an acknowledgement. The sender must then adopt it."""
         self._pipeline = topic.pipeline
         self._broker = broker
-        self._socket = lent
+        self._socket = pooled
         self._offset: int | None = None
-        lent.last_id += 1
-        super().__init__(lent, self._encode_request(), WAIT_SECONDS)
+        pooled.last_id += 1
+        super().__init__(pooled, self._encode_request(), WAIT_SECONDS)
         self._pipeline.lone_sends[broker] = self._began
 
     def leave(self) -> None:
@@ -155,13 +157,13 @@ class LoneSend(Exchange):
 
     def finish(self) -> Ack | None:
         """Return the acknowledgement. Without one, the record `is_in_doubt`, or was certainly not written."""
-        lent = self._socket
+        pooled = self._socket
         if self._offset is not None:
             following = (self.position.sequence + 1) % SEQUENCE_MODULUS
-            lent.sequences[self.view.topic_id, self.partition] = following
+            pooled.sequences[self.view.topic_id, self.partition] = following
         if not self.is_in_doubt:
             self.leave()
-        self._pipeline.lent.give_back(self._broker, lent)
+        self._pipeline.socket_pool.check_in(self._broker, pooled)
         if self._offset is None:
             return None
         self._pipeline.connection.telemetry.counters.sent(1, self.spent_s)

@@ -24,8 +24,8 @@ from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.lending import LentSockets
 from millpond._transport.search import COMPARE_SECONDS
+from millpond._transport.socket_pool import SocketPool
 from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_ended
 from millpond.v1 import produce_pb2
 from millpond.wire.allocator import keep_freed_memory
@@ -65,8 +65,8 @@ class _Stream:
         self.connecting: asyncio.Task[Any] | None = None
         """The stream's task, until it has its connection."""
         self.pump: StreamPump | None = None
-        self.lent: asyncio.Future[None] | None = None
-        """Set once callers have its connection. It is done when they have closed that."""
+        self.pooled: asyncio.Future[None] | None = None
+        """Set once its connection is in the socket pool. It is done when a caller has closed that."""
         self._probed_at = 0.0
 
     def look_for_life(self, now: float, *, may_probe: bool) -> float:
@@ -96,9 +96,9 @@ class ProduceStreams:
         lock: AbstractContextManager[Any],
         follow: Callable[[ClusterView], None],
         *,
-        lent: LentSockets[Any],
+        socket_pool: SocketPool[Any],
     ) -> None:
-        self._lent = lent
+        self._socket_pool = socket_pool
         self._connection = connection
         self._sender = sender
         self._acks = ACKS[acks]
@@ -245,7 +245,7 @@ class ProduceStreams:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
         if (stream := self._streams.pop(session.number, None)) is None:
-            return  # it was lent
+            return  # its connection was moved to the socket pool
         stream.connecting = stream.pump = None  # a cycle would keep the call alive
         self._ending.discard(session.number)
         with self._lock:
@@ -268,8 +268,8 @@ class ProduceStreams:
                 stream.connecting, stream.pump = None, pump
                 pump.start_writer(stream.outlet)
                 await pump.wait(stream.stalled)
-            if stream.lent is not None:
-                await pump.wait(stream.lent)
+            if stream.pooled is not None:
+                await pump.wait(stream.pooled)
                 return None
             return await pump.result(stream.stalled, timeout=self._end_seconds)
 
@@ -286,19 +286,19 @@ class ProduceStreams:
             self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
             stream.outlet.flush()  # before tasks that waited for room go on
-        elif self._lent.wanted and stream.pump is not None and stream.pump.can_lend:
-            self._loop.call_soon(self._lend_if_idle, stream)
+        elif self._socket_pool.wanted and stream.pump is not None and stream.pump.can_be_pooled:
+            self._loop.call_soon(self._pool_if_idle, stream)
 
-    def _lend_if_idle(self, stream: _Stream) -> None:
+    def _pool_if_idle(self, stream: _Stream) -> None:
         """Give a stream's connection to the short way (rule N6). Later batches get another stream."""
         session, pump = stream.session, stream.pump
-        if pump is None or not pump.can_lend or session.number in self._ending:
+        if pump is None or not pump.can_be_pooled or session.number in self._ending:
             return
         with self._lock:
-            if not (self._lent.may_add(session.broker) and self._sender.release(session)):
+            if not (self._socket_pool.may_add(session.broker) and self._sender.release(session)):
                 return
         del self._streams[session.number]
-        stream.lent = pump.lend(self._lent, session.broker)
+        stream.pooled = pump.move_to_pool(self._socket_pool, session.broker)
         stream.pump = None  # a cycle would keep the call alive
         stream.stalled.set_result(None)
 

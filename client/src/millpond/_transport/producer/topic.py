@@ -23,10 +23,10 @@ from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds
 from millpond._runtime.process import check_clock
 from millpond._transport.admin.topics import create_companion
-from millpond._transport.lending import WAIT_SECONDS
 from millpond._transport.producer.delivery import Delivery, SendResult, claim
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of
+from millpond._transport.socket_pool import WAIT_SECONDS
 from millpond.wire.batch import TIMESTAMP_MAX_MS
 from millpond.wire.errors import (
     BufferFull,

@@ -14,10 +14,10 @@ from millpond._core.tasks.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.connection import Connection
 from millpond._transport.keys import KeyStreams
-from millpond._transport.lending import VALUE_BYTES_MAX
-from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, take_route
+from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, check_out_route
 from millpond._transport.producer.short_way import LoneSend, lone_send
 from millpond._transport.producer.topic import BoundTopic
+from millpond._transport.socket_pool import VALUE_BYTES_MAX
 from millpond.tasks.backends.base import headers_for
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
@@ -68,7 +68,7 @@ class ShortWay:
 
     def _take_route(self, key: str) -> KeyRoute | None:
         try:
-            return take_route(self._connection, self._keys.lent, self._state_topic, key.encode())
+            return check_out_route(self._connection, self._keys.socket_pool, self._state_topic, key.encode())
         except MillpondError:  # as above
             return None
 

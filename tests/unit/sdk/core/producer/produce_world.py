@@ -129,8 +129,10 @@ class World:
         self.sent: list[list[tuple[PendingBatch, int]]] = [[] for _ in self.logs]
         """By partition, in order; the value of the nth is str(n)."""
         self.has_short_way = False
-        self.lent: dict[int, tuple[int, dict[int, int]]] = {}
-        """By broker: the producer id of its lent socket, and its next sequence number for each partition."""
+        self.pooled: dict[int, tuple[int, dict[int, int]]] = {}
+        """By broker: the producer id of its pooled socket, and its next sequence number for each
+        partition.
+        """
         self.adoptions = 0
 
     def _view(self, version: int) -> ClusterView:
@@ -159,7 +161,7 @@ class World:
         if not self.accumulator.is_quiet(topic, partition):
             return
         broker, value = topic.partitions[partition].leader, b"%d" % len(self.sent[partition])
-        producer_id, sequences = self.lent.pop(broker, None) or (next(self.producer_ids), {})
+        producer_id, sequences = self.pooled.pop(broker, None) or (next(self.producer_ids), {})
         position = Position(producer_id, sequences.get(partition, 0))
         batch = encode_batch([value], 0, producer=Producer(producer_id, 0, position.sequence))
         wire = Wire(Session(broker, 0))
@@ -171,9 +173,9 @@ class World:
         _, offset, error = wire.back[0] if wire.back else (0, 0, InternalError(reason="no answer"))
         if error is None:
             self.sent[partition].append((Acknowledged(offset), 0))
-            self.lent[broker] = producer_id, sequences | {partition: position.sequence + 1}
+            self.pooled[broker] = producer_id, sequences | {partition: position.sequence + 1}
         elif wire.back and error.outcome is not Outcome.UNKNOWN:
-            self.lent[broker] = producer_id, sequences
+            self.pooled[broker] = producer_id, sequences
             self.send(partition)
         else:
             self.zombies += [wire] * (self.random.random() < 0.7)

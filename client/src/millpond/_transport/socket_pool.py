@@ -1,7 +1,7 @@
-"""Direct connections that the event loop has given to callers, for the short way (rule N6).
+"""A pool of direct connections that the event loop has given to callers, for the short way (rule N6).
 
-A lent socket belongs to one caller at a time, who writes a request and reads the answer itself. The loop
-never uses it again, so the two share no lock. A socket that is not given back is closed, whatever has
+One caller at a time checks a socket out, writes a request and reads the answer itself. The loop never uses
+a pooled socket again, so the two share no lock. A socket that is not checked in is closed, whatever has
 interrupted its caller.
 """
 
@@ -22,7 +22,7 @@ from millpond._streams.notices import END_FRAME
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
 WAIT_SECONDS: Final = 0.5
-"""How long a caller waits on a lent socket. The usual way then takes over, and notices silent brokers."""
+"""How long a caller waits on a pooled socket. The usual way then takes over, and notices silent brokers."""
 LOOK_SECONDS: Final = 0.1
 """How often it looks meanwhile whether its broker still leads."""
 VALUE_BYTES_MAX: Final = 15 << 10
@@ -33,7 +33,7 @@ FIRST_ID: Final = 1 << 61
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-class LentSocket:
+class PooledSocket:
     """Frames on a connection that no event loop watches. `on_closed` is called in any thread."""
 
     def __init__(self, connection: socket.socket, buffer: FrameBuffer, on_closed: Callable[[], None]) -> None:
@@ -89,41 +89,41 @@ def _close(connection: socket.socket, on_closed: Callable[[], None]) -> None:
     on_closed()
 
 
-Lent = TypeVar("Lent", bound=LentSocket)
+Pooled = TypeVar("Pooled", bound=PooledSocket)
 
 
-class LentSockets(Generic[Lent]):
-    """The lent sockets of one kind of stream: at most one for each broker."""
+class SocketPool(Generic[Pooled]):
+    """The pooled sockets of one kind of stream: at most one for each broker."""
 
-    def __init__(self, kind: type[Lent]) -> None:
+    def __init__(self, kind: type[Pooled]) -> None:
         self.wanted: Final[set[int]] = set()
-        """The brokers whose streams are to be lent when they are idle."""
+        """The brokers whose streams are to be moved to the pool when they are idle."""
         self._kind = kind
-        self._idle: dict[int, Lent] = {}
-        self._lent: dict[int, weakref.ref[Lent]] = {}
-        """The idle ones, and those that callers have."""
-        self._can_lend = _system.HAS_POLL and not process.is_green()
+        self._idle: dict[int, Pooled] = {}
+        self._members: dict[int, weakref.ref[Pooled]] = {}
+        """The idle sockets, and those that callers have checked out."""
+        self._is_enabled = _system.HAS_POLL and not process.is_green()
 
     # --- in any thread ----------------------------------------------------------------------------------
 
-    def take(self, broker: int) -> Lent | None:
+    def check_out(self, broker: int) -> Pooled | None:
         """Return the broker's socket if it is idle. If there is none at all, ask the loop for one."""
-        lent = self._idle.pop(broker, None)
-        if lent is None and self._can_lend and broker not in self._lent:
+        pooled = self._idle.pop(broker, None)
+        if pooled is None and self._is_enabled and broker not in self._members:
             self.wanted.add(broker)
-        return lent
+        return pooled
 
-    def give_back(self, broker: int, lent: Lent) -> None:
+    def check_in(self, broker: int, pooled: Pooled) -> None:
         """Let the next caller have a socket, unless it was closed."""
-        if lent.close.alive and not lent.has_ended:
-            self._idle[broker] = lent
-        if lent.has_ended:  # the loop may have set it since the line above
+        if pooled.close.alive and not pooled.has_ended:
+            self._idle[broker] = pooled
+        if pooled.has_ended:  # the loop may have set it since the line above
             self._idle.pop(broker, None)
 
     # --- on the event loop ------------------------------------------------------------------------------
 
     def add(self, broker: int, connection: socket.socket, buffer: FrameBuffer) -> asyncio.Future[None]:
-        """Lend a connection until `remove`. The result is set when a caller has closed it."""
+        """Keep a connection in the pool until `remove`. The result is set when a caller has closed it."""
         loop, forks = asyncio.get_running_loop(), process.forks
         closed: asyncio.Future[None] = loop.create_future()
 
@@ -132,32 +132,32 @@ class LentSockets(Generic[Lent]):
                 with suppress(RuntimeError):  # the loop has ended
                     loop.call_soon_threadsafe(closed.cancel)
 
-        lent = self._kind(connection, buffer, tell_loop)
-        self._lent[broker] = weakref.ref(lent)
+        pooled = self._kind(connection, buffer, tell_loop)
+        self._members[broker] = weakref.ref(pooled)
         self.wanted.discard(broker)
-        self._idle[broker] = lent
+        self._idle[broker] = pooled
         return closed
 
     def may_add(self, broker: int) -> bool:
         """Whether a caller wants a socket to this broker, which has none."""
-        return broker in self.wanted and broker not in self._lent
+        return broker in self.wanted and broker not in self._members
 
     def remove(self, broker: int) -> None:
         """Note that a socket's stream has ended. The socket closes once no caller has it."""
-        if (lent := self._lent.pop(broker)()) is not None:
-            lent.has_ended = True
+        if (pooled := self._members.pop(broker)()) is not None:
+            pooled.has_ended = True
         if (idle := self._idle.pop(broker, None)) is not None:
             idle.close()
 
 
 class Exchange:
-    """One request on a lent socket, and the wait for its answer. It raises no error of its own: afterwards
+    """One request on a pooled socket, and the wait for its answer. It raises no error of its own: afterwards
     it `is_answered`, or its caller takes the usual way.
     """
 
-    def __init__(self, lent: LentSocket, request: bytes, seconds: float) -> None:
+    def __init__(self, pooled: PooledSocket, request: bytes, seconds: float) -> None:
         self.is_answered = False
-        self._lent = lent
+        self._pooled = pooled
         self._request = request
         self._began = _system.monotonic()
         self._until = self._began + min(seconds, WAIT_SECONDS)
@@ -169,39 +169,39 @@ class Exchange:
 
     def run(self) -> None:
         """Block until there is an answer, or a reason to stop waiting."""
-        lent = self._lent
+        pooled = self._pooled
         try:
-            lent.send(self._request)
+            pooled.send(self._request)
             while not self.is_answered and (seconds := self._next_wait_seconds()) > 0:
-                if lent.wait(seconds):
-                    lent.receive(self._take)
+                if pooled.wait(seconds):
+                    pooled.receive(self._take)
         except OSError:
-            lent.close()
+            pooled.close()
         except BaseException:  # an interrupt: bytes may be lost
-            lent.close()
+            pooled.close()
             raise
         else:
             self._end()
 
     async def arun(self) -> None:
         """The same as `run`, on any event loop that can watch a descriptor."""
-        lent, loop, woken = self._lent, asyncio.get_running_loop(), asyncio.Event()
+        pooled, loop, woken = self._pooled, asyncio.get_running_loop(), asyncio.Event()
         try:
-            loop.add_reader(lent.descriptor, woken.set)
+            loop.add_reader(pooled.descriptor, woken.set)
             try:
-                lent.send(self._request)
+                pooled.send(self._request)
                 while not self.is_answered and (seconds := self._next_wait_seconds()) > 0:
                     timer = loop.call_later(seconds, woken.set)
                     await woken.wait()
                     timer.cancel()
                     woken.clear()
-                    lent.receive(self._take)
+                    pooled.receive(self._take)
             finally:
-                loop.remove_reader(lent.descriptor)
+                loop.remove_reader(pooled.descriptor)
         except (OSError, NotImplementedError):
-            lent.close()
+            pooled.close()
         except BaseException:  # a cancellation or an interrupt
-            lent.close()
+            pooled.close()
             raise
         else:
             self._end()
@@ -212,7 +212,7 @@ class Exchange:
         except OSError:
             is_in_order = False
         if not is_in_order:
-            self._lent.close()
+            self._pooled.close()
 
     def _next_wait_seconds(self) -> float:
         return min(LOOK_SECONDS, self._until - _system.monotonic()) if self._is_awaited() else 0.0
