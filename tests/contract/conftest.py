@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.contract.forms import FORMS, SHORT_WAY, InCluster, InDirectory, asyncio_client
-from tests.support.short_way import WARM_TOPIC, warm_producer
+from tests.contract.forms import FAST_PATH, FORMS, InCluster, InDirectory, asyncio_client
+from tests.support.fast_path import WARM_TOPIC, warm_producer
 
 
 @pytest.fixture(scope="module")
@@ -20,13 +20,13 @@ def millpond_cluster():
 
 @pytest.fixture(scope="module", params=FORMS)
 def way(request) -> str:
-    """A file may add SHORT_WAY to the forms."""
+    """A file may add FAST_PATH to the forms."""
     return request.param
 
 
 @pytest.fixture(scope="module")
 def form(way) -> str:
-    return "sync" if way == SHORT_WAY else way
+    return "sync" if way == FAST_PATH else way
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +48,7 @@ def make(client_of_form, way, tmp_path_factory):
             if client_of_form is None:
                 return InDirectory(stack, tmp_path_factory.mktemp("queue"), partitions, config)
             queue = InCluster(stack, client_of_form, partitions, config)
-            if way == SHORT_WAY:
+            if way == FAST_PATH:
                 client_of_form.admin.create_topic(WARM_TOPIC, partitions=1, exist_ok=True)
                 warm_producer(queue._producer)
             return queue

@@ -16,8 +16,8 @@ from millpond import embedded
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 FORMS = ("asyncio", "sync", "embedded")
-SHORT_WAY = "short way"
-"""The sync SDK, whose lone sends use a pooled socket (rule N6)."""
+FAST_PATH = "fast path"
+"""The sync SDK, whose sends take the fast path on a pooled socket (rule N6)."""
 
 
 class Awaited:

@@ -11,11 +11,11 @@ import pytest
 
 from millpond.errors import ClientClosed, InvalidRecord, RecordTooLarge
 from tests.contract.differences import expected
-from tests.contract.forms import FORMS, SHORT_WAY, outcome
+from tests.contract.forms import FAST_PATH, FORMS, outcome
 from tests.support.waiting import block_until
 
 
-@pytest.fixture(scope="module", params=[*FORMS, SHORT_WAY])
+@pytest.fixture(scope="module", params=[*FORMS, FAST_PATH])
 def way(request):
     return request.param
 

@@ -1,4 +1,4 @@
-"""Awkward data, and short ways to name the parts of a view."""
+"""Awkward data, and brief names for the parts of a view."""
 
 from __future__ import annotations
 

@@ -49,10 +49,10 @@ greenlet.settrace(None)
 nothing.enqueue()
 assert asyncio._get_running_loop() is None
 """,
-    "lone calls keep to the usual way, whose waits let others run": """
+    "single calls keep to the normal path, whose waits let others run": """
 for _ in range(40):
     nothing.enqueue()
-(topic,) = app.session.short_way.lanes.values()
+(topic,) = app.session.fast_path.lanes.values()
 assert not topic.pipeline.socket_pool.wanted and not topic.pipeline.socket_pool._members
 """,
     "a busy loop lets others run": """

@@ -14,7 +14,7 @@ from millpond._core.producer.keyed import IdempotencyKey
 from millpond._transport.producer.stream import ProduceStreams
 from millpond.errors import PartialDelivery
 from millpond.tasks import App
-from millpond.tasks.backends import _short_way as backend
+from millpond.tasks.backends import _fast_path as backend
 from millpond.testing import LocalCluster
 from tests.support.cluster import led_by
 

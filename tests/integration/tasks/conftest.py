@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from millpond.tasks import App
-from tests.support.short_way import warm_app
+from tests.support.fast_path import warm_app
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -86,7 +86,7 @@ class World:
 
 def world_of(request, name, tmp_path):
     memory, where = None, {}
-    if request.param in ("cluster", "short way"):
+    if request.param in ("cluster", "fast path"):
         where = {"bootstrap": request.getfixturevalue("millpond_cluster").bootstrap}
     elif request.param == "directory":
         where = {"directory": tmp_path / "jobs"}
@@ -94,7 +94,7 @@ def world_of(request, name, tmp_path):
         memory = request.getfixturevalue("millpond_tasks")
     world = World(lambda: App(name, timeout=WAIT_SECONDS, **where), memory)
     with world.stack:
-        if request.param == "short way":
+        if request.param == "fast path":
             warm_app(world.app)
         yield world
 

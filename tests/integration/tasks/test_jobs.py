@@ -32,7 +32,7 @@ from tests.support.waiting import WAIT_SECONDS as WAIT
 HOUR = timedelta(hours=1)
 
 
-@pytest.fixture(params=["memory", "cluster", "short way", "directory"])
+@pytest.fixture(params=["memory", "cluster", "fast path", "directory"])
 def world(request, name, tmp_path):
     yield from world_of(request, name, tmp_path)
 

@@ -23,7 +23,7 @@ from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.lone_keys import KeySocket
+from millpond._transport.fast_keys import KeySocket
 from millpond._transport.producer import pipeline
 from millpond._transport.socket_pool import SocketPool
 from millpond._transport.stream_pump import StreamPump
@@ -96,7 +96,7 @@ class KeyStreams:
         lost: LostRound | None = None,
     ) -> None:
         """Wait until each call has its result, which is OperationTimeout at the deadline. `topic` is from the
-        current view. `lost`: the round in which the short way has sent the only call.
+        current view. `lost`: the round in which the fast path has sent the only call.
         """
         if not calls:
             return
@@ -174,7 +174,7 @@ class KeyStreams:
             self._pool_if_idle(broker)
 
     def _pool_if_idle(self, broker: int) -> None:
-        """Give a stream's connection to the short way (rule N6). Later calls get another stream."""
+        """Give a stream's connection to the fast path (rule N6). Later calls get another stream."""
         stream = self._streams.get(broker)
         if stream is None or stream.pump is None or not stream.pump.can_be_pooled:
             return

@@ -1,4 +1,4 @@
-"""A pool of direct connections that the event loop has given to callers, for the short way (rule N6).
+"""A pool of direct connections that the event loop has given to callers, for the fast path (rule N6).
 
 One caller at a time checks a socket out, writes a request and reads the answer itself. The loop never uses
 a pooled socket again, so the two share no lock. A socket that is not checked in is closed, whatever has
@@ -22,7 +22,7 @@ from millpond._streams.notices import END_FRAME
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
 WAIT_SECONDS: Final = 0.5
-"""How long a caller waits on a pooled socket. The usual way then takes over, and notices silent brokers."""
+"""How long a caller waits on a pooled socket. The normal path then takes over, and notices silent brokers."""
 LOOK_SECONDS: Final = 0.1
 """How often it looks meanwhile whether its broker still leads."""
 VALUE_BYTES_MAX: Final = 15 << 10
@@ -152,7 +152,7 @@ class SocketPool(Generic[Pooled]):
 
 class Exchange:
     """One request on a pooled socket, and the wait for its answer. It raises no error of its own: afterwards
-    it `is_answered`, or its caller takes the usual way.
+    it `is_answered`, or its caller takes the normal path.
     """
 
     def __init__(self, pooled: PooledSocket, request: bytes, seconds: float) -> None:

@@ -11,7 +11,7 @@ from millpond._core.keys.entries import Entry, Write, checked_version
 from millpond._core.keys.router import LostRound
 from millpond._core.retry import Deadline
 from millpond._runtime.loop_thread import LoopThread
-from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, check_out_route
+from millpond._transport.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
 from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS
 from millpond.sync.closing import Closing
 from millpond.wire.batch import BODY_BYTES_MAX
@@ -52,15 +52,15 @@ class LazyTable(Closing, Generic[K, V]):
     def _read(self, key: K, unless_version: int | None, timeout: Duration | None) -> Entry[V] | None:
         deadline = self._connection.deadline(timeout)
         if (route := self._take_route(key, 0, deadline)) is not None:
-            lone = LoneRead(route, unless_version, WAIT_SECONDS)
-            lone.run()
-            if (result := lone.finish()) is not None:
+            fast = FastRead(route, unless_version, WAIT_SECONDS)
+            fast.run()
+            if (result := fast.finish()) is not None:
                 return self._coding.entry(route.key, result, route.topic.partition_for)
         read = self._inner._read  # noqa: SLF001 - one table with two surfaces
         return self._thread.run(lambda: read([key], unless_version, deadline))[0]
 
     def _take_route(self, key: object, value_bytes: int, deadline: Deadline) -> KeyRoute | None:
-        """Return a route if the call can take the short way (rule N6)."""
+        """Return a route if the call can take the fast path (rule N6)."""
         is_plain = self._coding.is_plain and deadline.timeout >= 2 * WAIT_SECONDS
         if not is_plain or type(key) is not bytes or len(key) + value_bytes > VALUE_BYTES_MAX:
             return None
@@ -87,11 +87,11 @@ class LazyTable(Closing, Generic[K, V]):
         deadline, write, lost = self._connection.deadline(timeout), Write(key, value, if_version, ttl), None
         coded = self._coding.write(write, BODY_BYTES_MAX)  # the topic's own limit is checked by its broker
         if (route := self._take_route(key, size_bytes, deadline)) is not None:
-            lone = LoneWrite(route, coded)
-            lone.run()
-            if (version := lone.finish()) is not None:
+            fast = FastWrite(route, coded)
+            fast.run()
+            if (version := fast.finish()) is not None:
                 return version
-            lost = lone.round if lone.is_in_doubt else None
+            lost = fast.round if fast.is_in_doubt else None
         return self._write(write, deadline, lost)
 
     def _write(self, write: Write[K, V], deadline: Deadline, lost: LostRound | None) -> int:

@@ -18,7 +18,7 @@ from millpond._core.serdes import Deserializer, Value
 from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
-from millpond._transport.producer.short_way import LoneSend, Record, lone_send
+from millpond._transport.producer.fast_path import FastSend, Record, fast_send
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
 from millpond._transport.socket_pool import WAIT_SECONDS
@@ -484,26 +484,26 @@ class BoundTopic(Generic[K, V]):
         began = time.monotonic()
         seconds = self._learn_topic(timeout)
         record = self._inner.record(value, key, headers, timestamp)
-        lone = lone_send(self._inner, record, partition) if seconds >= WAIT_SECONDS else None
-        if lone is not None:
+        fast = fast_send(self._inner, record, partition) if seconds >= WAIT_SECONDS else None
+        if fast is not None:
             try:
-                lone.run()
+                fast.run()
             except BaseException:  # an interrupt: the record goes on, before any later one
-                if lone.is_in_doubt:
+                if fast.is_in_doubt:
                     with suppress(MillpondError):
-                        self._hand_over(lone)
+                        self._hand_over(fast)
                 raise
-            if (ack := lone.finish()) is not None:
+            if (ack := fast.finish()) is not None:
                 return ack
-        if lone is not None and lone.is_in_doubt:
-            delivery = self._hand_over(lone)
+        if fast is not None and fast.is_in_doubt:
+            delivery = self._hand_over(fast)
         else:
             delivery = self._enqueue(record, partition, seconds, began)
         return delivery._result(timeout, time.monotonic() - began)  # noqa: SLF001 - made in this module
 
-    def _hand_over(self, lone: LoneSend) -> Delivery:
+    def _hand_over(self, fast: FastSend) -> Delivery:
         try:
-            batch = self._thread.call(partial(self._inner.pipeline.adopt, lone))
+            batch = self._thread.call(partial(self._inner.pipeline.adopt, fast))
         except ClientClosed:
             raise ClientClosed(what="producer", outcome=Outcome.UNKNOWN) from None
         return Delivery(batch, 0, self._shared)

@@ -36,8 +36,8 @@ from millpond.tasks._working.abandoned import REMARK, stand_in
 from millpond.tasks._working.budgets import Gate
 from millpond.tasks._working.executors import is_at_work
 from millpond.tasks._working.failures import claim_telling, failure_of_batch, failures_of, final_failures
+from millpond.tasks._working.fast_results import FastJob, FastResults
 from millpond.tasks._working.listeners import Listeners
-from millpond.tasks._working.lone_results import LoneJob, LoneResults
 from millpond.tasks._working.metrics import Metrics
 from millpond.tasks._working.overruns import Overruns
 from millpond.tasks._working.spans import in_span, trace_of
@@ -118,7 +118,7 @@ class Dispatch:
             tell=lambda then: self._tell(*failure_of_batch(app.name, then)),
             failing=self._failing,
         )
-        self._lone = LoneResults(getattr(jobs.port, "short_way", None), self._attempts)
+        self._fast_results = FastResults(getattr(jobs.port, "fast_path", None), self._attempts)
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs
@@ -283,7 +283,7 @@ class Dispatch:
         ending: Ending | None
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
-        is_alone = self._lone.begin() and not self._unstored
+        is_alone = self._fast_results.begin() and not self._unstored
         try:
             if task.settings.is_in_process:
                 if self._pool is None:
@@ -298,8 +298,8 @@ class Dispatch:
                 )
                 return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
             if not task.is_async:
-                lone = LoneJob(message, admission) if is_alone else None
-                return await self._threads.call((task, job, call, lone), time_limit=limit_s)
+                fast = FastJob(message, admission) if is_alone else None
+                return await self._threads.call((task, job, call, fast), time_limit=limit_s)
             async with asyncio.timeout(limit_s):
                 running = body.run_async(task, job, call.arguments)
                 begun = asyncio.run_coroutine_threadsafe(running, self._user.loop)
@@ -315,7 +315,7 @@ class Dispatch:
             ending = Ending("cancelled") if message.is_cancelled else None
         finally:
             self._begun.pop(job, None)
-            self._lone.end()
+            self._fast_results.end()
             figures.running -= 1
         job.is_stopped = True
         figures.running += 1
@@ -332,10 +332,10 @@ class Dispatch:
         has_steps = ending.has_steps or job.stepper is not None
         return ending._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
 
-    def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call, LoneJob | None]) -> Ending:
-        task, job, call, lone = given
+    def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call, FastJob | None]) -> Ending:
+        task, job, call, fast = given
         ending = body.run_plain(task, job, call.arguments, self._user)
-        return ending if lone is None else self._lone.store(lone, job, ending)
+        return ending if fast is None else self._fast_results.store(fast, job, ending)
 
     # --- statuses ---------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from millpond.tasks.session import Work, new_id
 from millpond.wire.errors import OperationTimeout
 
 if TYPE_CHECKING:
-    from millpond._transport.lone_keys import LoneRead
+    from millpond._transport.fast_keys import FastRead
     from millpond.tasks.app import App
 
 R = TypeVar("R")
@@ -75,28 +75,28 @@ class Job(Generic[R]):
         TimeoutError, after `timeout`.
         """
         waiting, view, spent_s = self._waiting(timeout), None, 0.0
-        if (lone := self._lone_read(timeout)) is not None:
-            lone.run()
-            view, spent_s = self._view_if_done(lone), lone.spent_s
+        if (fast := self._fast_read(timeout)) is not None:
+            fast.run()
+            view, spent_s = self._view_if_done(fast), fast.spent_s
         return self._result_of(view or self._app.session.wait(waiting, timeout, spent_s), timeout)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
         waiting, view, spent_s = self._waiting(timeout), None, 0.0
-        if (lone := self._lone_read(timeout)) is not None:
-            await lone.arun()
-            view, spent_s = self._view_if_done(lone), lone.spent_s
+        if (fast := self._fast_read(timeout)) is not None:
+            await fast.arun()
+            view, spent_s = self._view_if_done(fast), fast.spent_s
         return self._result_of(view or await self._app.session.await_(waiting, timeout, spent_s), timeout)
 
-    def _lone_read(self, timeout: Duration | None) -> LoneRead | None:
-        """Prepare the short way for a job that this process has just sent (rule N6)."""
+    def _fast_read(self, timeout: Duration | None) -> FastRead | None:
+        """Prepare the fast path for a job that this process has just sent (rule N6)."""
         session = self._app.session
-        if self._sent is None or (short_way := session.short_way) is None:
+        if self._sent is None or (fast_path := session.fast_path) is None:
             return None
         seconds = session.seconds_of(timeout)
-        return None if seconds == 0 else short_way.waiting(self.id, seconds or math.inf)
+        return None if seconds == 0 else fast_path.waiting(self.id, seconds or math.inf)
 
-    def _view_if_done(self, lone: LoneRead) -> View | None:
-        found = lone.finish()
+    def _view_if_done(self, fast: FastRead) -> View | None:
+        found = fast.finish()
         if found is None or not found.version:
             return None
         return view_if_done(Stored(found.value, found.version), self._app.session.now_ms())

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from millpond._core.tasks.call import Call
     from millpond._core.tasks.jobs import Enqueued
     from millpond.tasks.app import App
-    from millpond.tasks.backends._short_way import ShortWay
+    from millpond.tasks.backends._fast_path import FastPath
     from millpond.tasks.outbox import Outbox
 
 T = TypeVar("T")
@@ -78,7 +78,7 @@ class Session:
         raise NotImplementedError
 
     def enqueue(self, _call: Call, work: Work[Enqueued]) -> Enqueued:
-        """Enqueue a job without a chosen id: the short way if there is one, or else by `work`."""
+        """Enqueue a job without a chosen id: on the fast path if there is one, or else by `work`."""
         return self.call(work)
 
     async def aenqueue(self, _call: Call, work: Work[Enqueued]) -> Enqueued:
@@ -96,8 +96,8 @@ class Session:
         return await self.acall(work, repeats=True)
 
     @property
-    def short_way(self) -> ShortWay | None:
-        """For a lone `result` or the result of a lone job, if this session is open on a cluster."""
+    def fast_path(self) -> FastPath | None:
+        """The fast path for reading and storing results (rule N6), if this session is open on a cluster."""
         return None
 
     def close(self) -> None:

@@ -112,8 +112,8 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     Raises TypeError for a value or key that is neither bytes nor None.
     """
     values, keys, headers, timestamp_deltas, offset_deltas = columns
-    is_lone = len(values) == 1 and headers is None and timestamp_deltas is None and offset_deltas is None
-    if is_lone and type(value := values[0]) is bytes:  # most batches of a web application
+    is_single = len(values) == 1 and headers is None and timestamp_deltas is None and offset_deltas is None
+    if is_single and type(value := values[0]) is bytes:  # most batches of a web application
         if keys is None:
             return Attributes.COLUMNS, _LENGTH.pack(len(value)) + value
         if len(keys) == 1 and type(key := keys[0]) is bytes:
@@ -161,7 +161,7 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these."""
     if count == 1 and flags & _COLUMNS_BESIDES_VALUES == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
         value_bytes, key_bytes = _TWO_LENGTHS.unpack_from(body)
-        if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):  # a lone job
+        if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):  # a single job
             return Columns([body[value_at:]], [body[_TWO_LENGTHS.size : value_at]])
     reader = _Reader(body)
     value_lengths = reader.column(_U32, count)

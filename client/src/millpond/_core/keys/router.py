@@ -116,7 +116,7 @@ class _Route:
 
 
 class LostRound(NamedTuple):
-    """A round of one write that the short way has sent without a clear answer (rule N6)."""
+    """A round of one write that the fast path has sent without a clear answer (rule N6)."""
 
     topic_id: bytes
     partition: int

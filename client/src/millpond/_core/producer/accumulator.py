@@ -335,7 +335,7 @@ class Accumulator:
         return batch
 
     def is_quiet(self, topic: TopicView, partition: int) -> bool:
-        """Whether a record for this partition may take the short way. Any thread may ask."""
+        """Whether a record for this partition may take the fast path. Any thread may ask."""
         if self.unsettled or self.avoided or self._waiters:
             return False
         queue = self.queues.get((topic.topic_id, partition, 0))
@@ -344,7 +344,7 @@ class Accumulator:
     def adopt(
         self, topic: TopicView, partition: int, columns: Columns, position: Position, spent_s: float = 0.0
     ) -> PendingBatch:
-        """Queue a record that the short way has sent without a clear answer (rule N6). It needs no room,
+        """Queue a record that the fast path has sent without a clear answer (rule N6). It needs no room,
         since each pooled socket leaves at most one. `spent_s` of its delivery timeout have passed.
         """
         self.tick()

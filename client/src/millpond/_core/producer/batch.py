@@ -55,7 +55,7 @@ class Columns(NamedTuple):
 
 
 class Position(NamedTuple):
-    """The numbers under which the short way has sent a batch. Its producer epoch is 0."""
+    """The numbers under which the fast path has sent a batch. Its producer epoch is 0."""
 
     producer_id: int
     sequence: int

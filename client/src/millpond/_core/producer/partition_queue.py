@@ -82,7 +82,7 @@ class PartitionQueue:
         self.retired: Identity | None = None
         """The identity that ended with a hole and must not be used again."""
         self.adopted: Identity | None = None
-        """Once it has adopted a batch of the short way, it goes on with that producer id (rule N6)."""
+        """Once it has adopted a batch of the fast path, it goes on with that producer id (rule N6)."""
         self.next_sequence = 0
         self.confirmed = False
         """The broker has acknowledged a batch of this identity (invariant 3)."""
@@ -179,7 +179,7 @@ class PartitionQueue:
             self.identity, self.next_sequence, self.confirmed = identity, 0, False
 
     def continue_adopted(self) -> PendingBatch:
-        """Give the next batch the numbers that it had on the short way. The caller must send it at once."""
+        """Give the next batch the numbers that it had on the fast path. The caller must send it at once."""
         batch = self.ready[0]
         assert batch.position is not None, "it was adopted"
         self.adopted = Identity(batch.position.producer_id, 0)

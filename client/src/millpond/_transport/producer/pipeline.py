@@ -29,7 +29,7 @@ from millpond._core.retry import Deadline
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import clock_of
 from millpond._transport.connection import Connection
-from millpond._transport.producer import short_way
+from millpond._transport.producer import fast_path
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ACKS, ProduceStreams
 from millpond._transport.socket_pool import SocketPool
@@ -42,7 +42,7 @@ from millpond.wire.errors import (
     caused,
 )
 
-LONE_POLL_SECONDS: Final = 0.002
+FAST_SEND_POLL_SECONDS: Final = 0.002
 YIELD_SECONDS: Final = 0.003
 """How long a task may send without a wait until `enqueue` lets others run. Any sooner, and batches would
 leave before they are full.
@@ -90,9 +90,9 @@ class Pipeline:
         self.transactional_id = ""
         self.closed = False
         """The producer accepts no more records."""
-        self.socket_pool: Final = SocketPool(short_way.ProduceSocket)
-        self.lone_sends: Final[dict[int, float]] = {}
-        """By broker: when the lone send began that is under way to it. Callers' threads change it."""
+        self.socket_pool: Final = SocketPool(fast_path.ProduceSocket)
+        self.fast_sends: Final[dict[int, float]] = {}
+        """By broker: when the `FastSend` began that is under way to it. Callers' threads change it."""
         self.acks_code: Final = ACKS[acks]
         self._is_stopped = False
         self._acks = acks
@@ -145,8 +145,8 @@ class Pipeline:
         """The deadline of a call that begins now. `timeout` defaults to delivery_timeout."""
         return self.connection.deadline(self.delivery_timeout if timeout is None else timeout)
 
-    def adopt(self, sent: short_way.LoneSend) -> PendingBatch:
-        """Go on with a record whose outcome the short way has left in doubt. Call it on the event loop."""
+    def adopt(self, sent: fast_path.FastSend) -> PendingBatch:
+        """Go on with a record whose outcome the fast path has left in doubt. Call it on the event loop."""
         sent.leave()
         if self._is_stopped or self.connection.closed:
             raise ClientClosed(what="producer", outcome=Outcome.UNKNOWN)
@@ -238,18 +238,18 @@ class Pipeline:
         self.connection.check_place()
         try:
             async with asyncio.timeout(timeout):
-                await self._wait_for_lone_sends()
+                await self._wait_for_fast_sends()
                 await self._wait_for_batches()
         except TimeoutError:
             assert timeout is not None, "only a wait with a timeout can time out"
             late = OperationTimeout(what="flush", timeout=timeout, reason=self.sender.awaited_broker())
             raise caused(late, self.sender.trouble())  # noqa: B904 - `caused` chains it
 
-    async def _wait_for_lone_sends(self) -> None:
-        for broker, began in self.lone_sends.copy().items():
-            until = began + short_way.HAND_OVER_SECONDS
-            while self.lone_sends.get(broker) == began and _system.monotonic() < until:  # noqa: ASYNC110 - callers tell nobody
-                await asyncio.sleep(LONE_POLL_SECONDS)
+    async def _wait_for_fast_sends(self) -> None:
+        for broker, began in self.fast_sends.copy().items():
+            until = began + fast_path.HAND_OVER_SECONDS
+            while self.fast_sends.get(broker) == began and _system.monotonic() < until:  # noqa: ASYNC110 - callers tell nobody
+                await asyncio.sleep(FAST_SEND_POLL_SECONDS)
 
     async def _wait_for_batches(self) -> None:
         loop = asyncio.get_running_loop()

@@ -290,7 +290,7 @@ class ProduceStreams:
             self._loop.call_soon(self._pool_if_idle, stream)
 
     def _pool_if_idle(self, stream: _Stream) -> None:
-        """Give a stream's connection to the short way (rule N6). Later batches get another stream."""
+        """Give a stream's connection to the fast path (rule N6). Later batches get another stream."""
         session, pump = stream.session, stream.pump
         if pump is None or not pump.can_be_pooled or session.number in self._ending:
             return

@@ -62,10 +62,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         sending = pipeline.sender.options
         has_plain_sends = sending.answered and sending.linger is None and not self.is_transactional
         has_time = pipeline.delivery_timeout >= WAIT_SECONDS
-        self._has_short_way = (
+        self._has_fast_path = (
             has_plain_sends and has_time and pipeline.accumulator.options.partitioner is None
         )
-        """Whether the producer's options allow the short way (rule N6)."""
+        """Whether the producer's options allow the fast path (rule N6)."""
         self._key_encode = key_encode
         self._value_encode = value_encode
         self._key_context = SerdeContext(name, "key")

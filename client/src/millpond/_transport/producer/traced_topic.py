@@ -36,7 +36,7 @@ class TracedTopic(BoundTopic[K, V]):
     ) -> None:
         self._tracer = tracer
         super().__init__(pipeline, name, key_encode, value_encode)
-        self._has_short_way = False  # its spans end with batches of the sender
+        self._has_fast_path = False  # its spans end with batches of the sender
 
     def follow_view(self, view: ClusterView) -> None:
         super().follow_view(view)

@@ -33,12 +33,12 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
 from millpond._transport.admin.topics import create_companion
 from millpond._transport.producer.delivery import Delivery
-from millpond._transport.producer.short_way import LoneSend
+from millpond._transport.producer.fast_path import FastSend
 from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.producer import Producer
-from millpond.tasks.backends._short_way import IN_TURN, ShortWay
+from millpond.tasks.backends._fast_path import IN_TURN, FastPath
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
     LOST_WAITS,
@@ -99,7 +99,7 @@ class ClusterPort(RealPort):
         self._creation = asyncio.Lock()
         self._creations = Counter[str | None]()
         self._half_made: set[str] = set()  # lanes whose topic exists, but perhaps not its queue
-        self.short_way: Final = ShortWay(client.connection, self._table._streams, self._state)  # noqa: SLF001 - it is not for programs
+        self.fast_path: Final = FastPath(client.connection, self._table._streams, self._state)  # noqa: SLF001 - it is not for programs
 
     def _topic(self, lane: str) -> str:
         return self._prefix + LANE + lane
@@ -159,7 +159,7 @@ class ClusterPort(RealPort):
                 await self._client.admin.alter_queue(topic := self._topic(lane), topic)
         except BaseException:  # of any kind; re-raised
             self._half_made.add(lane)
-            self.short_way.lanes.clear()
+            self.fast_path.lanes.clear()
             raise
 
     async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
@@ -208,10 +208,10 @@ class ClusterPort(RealPort):
                 values, keys=keys, headers=headers if any(headers) else None, partition=spread
             )
         if lane not in self._half_made:
-            self.short_way.lanes[lane, priority] = bound
+            self.fast_path.lanes[lane, priority] = bound
 
-    async def adopt(self, sent: LoneSend) -> bool:
-        """Deliver a message that the short way has left in doubt. False: its topic is gone."""
+    async def adopt(self, sent: FastSend) -> bool:
+        """Deliver a message that the fast path has left in doubt. False: its topic is gone."""
         producer = await self._opened_producer()
         try:
             await Delivery(producer.topic(sent.view.name).pipeline.adopt(sent), 0)

@@ -27,9 +27,9 @@ from millpond.tasks.session import Session, Work
 from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, Outcome
 
 if TYPE_CHECKING:
-    from millpond._transport.producer.short_way import LoneSend
+    from millpond._transport.producer.fast_path import FastSend
     from millpond.tasks.app import App
-    from millpond.tasks.backends._short_way import ShortWay
+    from millpond.tasks.backends._fast_path import FastPath
 
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ class _Connection:
         self._opening: asyncio.Task[Jobs | Exception] | None = None
         self._jobs: Jobs | None = None
         self._backend: Backend | None = None
-        self.short_way: ShortWay | None = None
+        self.fast_path: FastPath | None = None
         self._running: set[asyncio.Task[Any]] = set()
         self.is_closed = False
 
@@ -66,12 +66,12 @@ class _Connection:
     def survives_fork(self) -> bool:
         return self._app.directory is None and self._jobs is not None
 
-    def free_short_way(self, workers: int) -> ShortWay | None:
-        """In a caller's thread: return the short way (rule N6), unless other calls are under way. Those share
+    def free_fast_path(self, workers: int) -> FastPath | None:
+        """In a caller's thread: return the fast path (rule N6), unless other calls are under way. Those share
         messages, which is cheaper. Each of the `workers` is a call that lasts.
         """
         is_alone = len(self._running) <= workers
-        return self.short_way if is_alone and not self.thread.is_current else None
+        return self.fast_path if is_alone and not self.thread.is_current else None
 
     async def run(self, work: Work[T]) -> T:
         task = asyncio.current_task()
@@ -121,7 +121,7 @@ class _Connection:
                 options: dict[str, Any] = {"client_id": f"tasks-{app.name}", "timeout": app.timeout}
                 client = await connect(**options | app.connect_options)
                 self._backend = port = ClusterPort(client, app.name, app.timeout)
-                self.short_way = port.short_way
+                self.fast_path = port.fast_path
         except Exception as error:  # raised by each caller
             return error
         self._jobs = Jobs(self._backend)
@@ -139,11 +139,11 @@ class _Connection:
                 await self._backend.close()
 
 
-def _rest_of(call: Call, lone: LoneSend, usual: Work[Enqueued]) -> Work[Enqueued]:
-    """Return what is left to do for a job that the short way has sent without an acknowledgement."""
-    from millpond.tasks.backends._short_way import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
+def _rest_of(call: Call, fast: FastSend, normal_path: Work[Enqueued]) -> Work[Enqueued]:
+    """Return what is left to do for a job that the fast path has sent without an acknowledgement."""
+    from millpond.tasks.backends._fast_path import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
 
-    return partial(finish_enqueueing, call, lone) if lone.is_in_doubt else usual
+    return partial(finish_enqueueing, call, fast) if fast.is_in_doubt else normal_path
 
 
 class ThreadSession(Session):
@@ -188,20 +188,20 @@ class ThreadSession(Session):
 
     def enqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
-            if (lone := self._lone_send(connection, call)) is not None:
-                lone.run()
-                if lone.finish() is not None:
+            if (fast := self._fast_send(connection, call)) is not None:
+                fast.run()
+                if fast.finish() is not None:
                     return Enqueued(call.id, is_new=True)
-                work = _rest_of(call, lone, work)
+                work = _rest_of(call, fast, work)
             return connection.thread.run(lambda: connection.run(work))
 
     async def aenqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
-            if (lone := self._lone_send(connection, call)) is not None:
-                await lone.arun()
-                if lone.finish() is not None:
+            if (fast := self._fast_send(connection, call)) is not None:
+                await fast.arun()
+                if fast.finish() is not None:
                     return Enqueued(call.id, is_new=True)
-                work = _rest_of(call, lone, work)
+                work = _rest_of(call, fast, work)
             return await connection.thread.run_async(lambda: connection.run(work))
 
     def wait(self, work: Work[T], timeout: Duration | None, spent_s: float = 0.0) -> T:
@@ -219,13 +219,13 @@ class ThreadSession(Session):
                 )
 
     @property
-    def short_way(self) -> ShortWay | None:
+    def fast_path(self) -> FastPath | None:
         connection = self._connection
-        return None if connection is None else connection.free_short_way(self.workers)
+        return None if connection is None else connection.free_fast_path(self.workers)
 
-    def _lone_send(self, connection: _Connection, call: Call) -> LoneSend | None:
-        short_way = connection.free_short_way(self.workers)
-        return None if short_way is None else short_way.enqueueing(call)
+    def _fast_send(self, connection: _Connection, call: Call) -> FastSend | None:
+        fast_path = connection.free_fast_path(self.workers)
+        return None if fast_path is None else fast_path.enqueueing(call)
 
     @property
     def tasks(self) -> Tasks | None:

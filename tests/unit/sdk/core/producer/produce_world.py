@@ -72,7 +72,7 @@ class Wire:
 
 
 class Acknowledged:
-    """Stands for the batch of a record that the short way has delivered."""
+    """Stands for the batch of a record that the fast path has delivered."""
 
     settled, error, places = True, None, MappingProxyType({})
 
@@ -128,7 +128,7 @@ class World:
         self.zombies: list[Wire] = []
         self.sent: list[list[tuple[PendingBatch, int]]] = [[] for _ in self.logs]
         """By partition, in order; the value of the nth is str(n)."""
-        self.has_short_way = False
+        self.has_fast_path = False
         self.pooled: dict[int, tuple[int, dict[int, int]]] = {}
         """By broker: the producer id of its pooled socket, and its next sequence number for each
         partition.
@@ -156,7 +156,7 @@ class World:
         return True
 
     def send_alone(self, partition: int) -> None:
-        """What the short way does (rule N6). Its request may be served at once, later, or never."""
+        """What the fast path does (rule N6). Its request may be served at once, later, or never."""
         topic = self.view.topics[TOPIC]
         if not self.accumulator.is_quiet(topic, partition):
             return
@@ -310,7 +310,7 @@ class World:
         roll = self.random.random()
         partition = self.random.randrange(len(self.logs))
         wires = list(self.wires)
-        if roll < 0.25 and self.has_short_way and self.random.random() < 0.9:
+        if roll < 0.25 and self.has_fast_path and self.random.random() < 0.9:
             self.send_alone(partition)
             self.end_tick()
         elif roll < 0.25:

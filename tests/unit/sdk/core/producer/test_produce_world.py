@@ -207,12 +207,12 @@ def test_behind_a_slow_disk_a_record_does_not_wait_for_another_partitions_answer
 
 
 @pytest.mark.parametrize("delivery_timeout", [2.0, 20.0])
-def test_records_of_the_short_way_are_stored_once_and_in_order(delivery_timeout: float) -> None:
+def test_records_of_the_fast_path_are_stored_once_and_in_order(delivery_timeout: float) -> None:
     """Rule N6. With the short timeout, many adopted records are given up."""
     adoptions = 0
-    for seed in range(int(os.environ.get("SHORT_WAY_SEEDS", "100"))):
+    for seed in range(int(os.environ.get("FAST_PATH_SEEDS", "100"))):
         world = World(seed, faults=0.1 * (seed % 3), delivery_timeout=delivery_timeout)
-        world.has_short_way = True
+        world.has_fast_path = True
         for _ in range(400):
             world.step()
         world.heal()

@@ -1,5 +1,5 @@
-"""The short way of an app on a cluster: a lone `enqueue`, `result` or result of a job, in the thread that has
-it (rule N6).
+"""The fast path of an app on a cluster: an `enqueue`, a `result` or the result of a job that is alone, in the
+thread that has it (rule N6).
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.connection import Connection
+from millpond._transport.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
 from millpond._transport.keys import KeyStreams
-from millpond._transport.lone_keys import KeyRoute, LoneRead, LoneWrite, check_out_route
-from millpond._transport.producer.short_way import LoneSend, lone_send
+from millpond._transport.producer.fast_path import FastSend, fast_send
 from millpond._transport.producer.topic import BoundTopic
 from millpond._transport.socket_pool import VALUE_BYTES_MAX
 from millpond.tasks.backends.base import headers_for
@@ -30,17 +30,17 @@ if TYPE_CHECKING:
 IN_TURN: Final = Preferred(lambda _key, _value, partitions: partition_in_turn(partitions))
 
 
-class ShortWay:
-    """Prepares exchanges for any thread. None means that the caller takes the usual way."""
+class FastPath:
+    """Prepares exchanges for any thread. None means that the caller takes the normal path."""
 
     def __init__(self, connection: Connection, keys: KeyStreams, state_topic: str) -> None:
         self.lanes: Final[dict[tuple[str, Priority], BoundTopic[Any, Any]]] = {}
-        """The topics to which the usual way has sent a job, so that their queues exist."""
+        """The topics to which the normal path has sent a job, so that their queues exist."""
         self._connection = connection
         self._keys = keys
         self._state_topic = state_topic
 
-    def enqueueing(self, call: Call) -> LoneSend | None:
+    def enqueueing(self, call: Call) -> FastSend | None:
         """Prepare to send a job without a chosen id."""
         topic = self.lanes.get((call.lane, call.priority))
         if topic is None or call.key or call.due_ms is not None:
@@ -48,23 +48,23 @@ class ShortWay:
         value = encode(call)
         record = value, call.message_key.encode(), headers_of(headers_for(value, current_trace())), None
         try:
-            return lone_send(topic, record, IN_TURN)
-        except MillpondError:  # the usual way knows what to do
+            return fast_send(topic, record, IN_TURN)
+        except MillpondError:  # the normal path knows what to do
             return None
 
-    def waiting(self, job: str, seconds: float) -> LoneRead | None:
+    def waiting(self, job: str, seconds: float) -> FastRead | None:
         """Prepare to wait for the first status of a job."""
         route = self._take_route(JOB + job)
-        return None if route is None else LoneRead(route, ABSENT, seconds)
+        return None if route is None else FastRead(route, ABSENT, seconds)
 
     def create(self, write: Put) -> bool:
         """Write a key if it is absent, and return whether that is known to have happened. It blocks."""
         key, value, _, ttl_ms = write
         if value is None or len(value) > VALUE_BYTES_MAX or (route := self._take_route(key)) is None:
             return False
-        lone = LoneWrite(route, KeyWrite(route.key, value, ABSENT, ttl_ms or 0))
-        lone.run()
-        return lone.finish() is not None
+        fast = FastWrite(route, KeyWrite(route.key, value, ABSENT, ttl_ms or 0))
+        fast.run()
+        return fast.finish() is not None
 
     def _take_route(self, key: str) -> KeyRoute | None:
         try:
@@ -73,9 +73,9 @@ class ShortWay:
             return None
 
 
-async def finish_enqueueing(call: Call, sent: LoneSend, jobs: Jobs) -> Enqueued:
-    """Go on the usual way with a job whose message may be in its queue."""
-    port: ClusterPort = jobs.port  # type: ignore[assignment] # only that has a short way
+async def finish_enqueueing(call: Call, sent: FastSend, jobs: Jobs) -> Enqueued:
+    """Continue on the normal path with a job whose message may be in its queue."""
+    port: ClusterPort = jobs.port  # type: ignore[assignment] # only that has a fast path
     if not await port.adopt(sent):
         await jobs.send([call])
     return Enqueued(call.id, is_new=True)

@@ -1,4 +1,4 @@
-"""Brings a client to the short way (rule N6), which otherwise begins only after some lone calls."""
+"""Brings a client to the fast path (rule N6), which otherwise begins only after some calls in a row."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from millpond._transport.lone_keys import check_out_route
+from millpond._transport.fast_keys import check_out_route
 from millpond._transport.socket_pool import Exchange, PooledSocket
 from tests.support.waiting import block_until
 
@@ -73,7 +73,7 @@ def warm_table(table):
 
 @contextmanager
 def held_send(monkeypatch, call, is_in_doubt):
-    """Run a call in a thread, and yield its future while its lone send waits for a fifth of a second."""
+    """Run a call in a thread, and yield its future while its `FastSend` waits for a fifth of a second."""
     send, has_begun = PooledSocket.send, threading.Event()
 
     def send_late(pooled, frame):

@@ -1,4 +1,7 @@
-"""Lets the thread of a lone job store its result, which spares the event loop several turns (rule N6)."""
+"""The fast path of a result: a job that runs alone stores it in its own thread (rule N6).
+
+That spares the event loop several turns.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from millpond.tasks.context import Current
 from millpond.tasks.session import now_ms
 
 if TYPE_CHECKING:
-    from millpond.tasks.backends._short_way import ShortWay
+    from millpond.tasks.backends._fast_path import FastPath
 
 PAUSE_SECONDS: Final = 0.0005
 """A job that begins sooner after another has waited in a backlog. Its slot is needed, and must not wait."""
@@ -20,18 +23,18 @@ SPARE_SECONDS: Final = 2.0
 """A job's time limit must be so far away, lest it end during the write."""
 
 
-class LoneJob(NamedTuple):
+class FastJob(NamedTuple):
     """An attempt that began while its worker had nothing else to do."""
 
     message: Message[Any, Any]
     admission: Admission
 
 
-class LoneResults:
+class FastResults:
     """Counts the attempts of a worker, on its event loop. `store` runs in the threads of bodies."""
 
-    def __init__(self, short_way: ShortWay | None, attempts: Attempts) -> None:
-        self._short_way = short_way
+    def __init__(self, fast_path: FastPath | None, attempts: Attempts) -> None:
+        self._fast_path = fast_path
         self._attempts = attempts
         self._running = 0
         self._ended_at = 0.0
@@ -39,7 +42,7 @@ class LoneResults:
     def begin(self) -> bool:
         """Count an attempt, and return whether it is alone."""
         self._running += 1
-        if self._short_way is None or self._running > 1:
+        if self._fast_path is None or self._running > 1:
             return False
         return _system.monotonic() - self._ended_at >= PAUSE_SECONDS
 
@@ -49,18 +52,18 @@ class LoneResults:
         if not self._running:
             self._ended_at = _system.monotonic()
 
-    def store(self, lone: LoneJob, job: Current, ending: Ending) -> Ending:
+    def store(self, fast: FastJob, job: Current, ending: Ending) -> Ending:
         """Try to store a plain result, if its job is still alone. Returns the ending, with `stored_ms` if
         that has worked. Otherwise the worker stores it as usual, also if this write arrives after all.
         """
-        message, admission = lone
+        message, admission = fast
         has_time = _system.monotonic() + SPARE_SECONDS < job.limit_at
         is_undisturbed = has_time and not (job.is_stopped or message.is_cancelled)
-        if self._short_way is None or self._running > 1 or not is_undisturbed:
+        if self._fast_path is None or self._running > 1 or not is_undisturbed:
             return ending
         ended = Ended(admission.delivery.call, message, admission, ending, None, now_ms())
         if not is_plain_result(ended):
             return ending
-        if not self._short_way.create(self._attempts.plain_write_of(ended, ended.now_ms)):
+        if not self._fast_path.create(self._attempts.plain_write_of(ended, ended.now_ms)):
             return ending
         return ending._replace(stored_ms=ended.now_ms)

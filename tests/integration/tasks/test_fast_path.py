@@ -1,4 +1,4 @@
-"""A lone job on pooled sockets, and each way in which it hands over to the usual path (rule N6)."""
+"""A job on the fast path, and each way in which it hands over to the normal path (rule N6)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 from millpond._transport.socket_pool import Exchange, PooledSocket
 from millpond.tasks import App, JobFailed
 from tests.integration.tasks.conftest import working
-from tests.support.short_way import exchanges, held_send, warm_app
+from tests.support.fast_path import exchanges, held_send, warm_app
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-KINDS = ["LoneRead", "LoneSend", "LoneWrite"]
+KINDS = ["FastRead", "FastSend", "FastWrite"]
 
 
 class Shop:
@@ -43,7 +43,7 @@ class Shop:
         block_until(is_idle)
 
     def warm(self, seen):
-        def takes_short_way():
+        def takes_fast_path():
             seen.clear()
             self.invert.enqueue(1).result(WAIT_SECONDS)
             self.until_idle()
@@ -51,7 +51,7 @@ class Shop:
 
         for app in (self.caller, self.worker):
             warm_app(app)
-        block_until(takes_short_way)
+        block_until(takes_fast_path)
         self.runs.clear()
         seen.clear()
 
@@ -75,12 +75,12 @@ def shop(millpond_cluster, name, seen):
 
 
 @pytest.mark.everyday
-def test_a_coroutine_takes_the_short_way_and_a_failure_is_raised_as_usual(shop, seen):
+def test_a_coroutine_takes_the_fast_path_and_a_failure_is_raised_as_usual(shop, seen):
     async def run():
         return await (await shop.invert.aenqueue(4)).aresult(WAIT_SECONDS)
 
     assert asyncio.run(run()) == 0.25
-    assert "LoneSend" in seen
+    assert "FastSend" in seen
     with pytest.raises(JobFailed, match="ZeroDivisionError"):
         shop.invert.enqueue(0).result(WAIT_SECONDS)
 
@@ -118,7 +118,7 @@ def test_a_wait_that_ends_first_keeps_its_socket(shop, seen):
         job.result(0.05)
     shop.may_end.set()
     assert job.result(WAIT_SECONDS) == 0.5
-    assert "LoneRead" in seen
+    assert "FastRead" in seen
 
 
 def test_a_cancelled_wait_leaves_the_job_alone(shop):
@@ -147,7 +147,7 @@ def test_a_job_in_doubt_makes_its_deleted_queue_again(shop, millpond_cluster, na
 
 
 @pytest.mark.parametrize("is_in_doubt", [False, True])
-def test_closing_an_app_waits_for_a_lone_enqueue_and_stays_closed(shop, monkeypatch, is_in_doubt):
+def test_closing_an_app_waits_for_a_fast_enqueue_and_stays_closed(shop, monkeypatch, is_in_doubt):
     with held_send(monkeypatch, lambda: shop.invert.enqueue(2), is_in_doubt) as sending:
         shop.caller.close()
         job = sending.result()

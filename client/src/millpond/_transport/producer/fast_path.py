@@ -1,4 +1,4 @@
-"""Sends a lone record from its caller's own thread, on a pooled socket (rule N6).
+"""The fast path of a producer: sends one record from its caller's own thread, on a pooled socket (rule N6).
 
 Each pooled socket has a producer id of its own. A record without a clear answer goes to the sender together
 with that id and its sequence number, so that only the sender retries, and no record is written twice.
@@ -27,7 +27,7 @@ Record = tuple[bytes | None, bytes | None, Headers, int | None]
 """Value, key, headers and timestamp, as `BoundTopic.record` returns them."""
 
 HAND_OVER_SECONDS: Final = 2 * WAIT_SECONDS
-"""A lone send that has neither an outcome nor been adopted after this long was given up by its caller."""
+"""A `FastSend` that has neither an outcome nor been adopted after this long was given up by its caller."""
 
 _parse_response: Final[Any] = produce_pb2.ProduceResponse.FromString
 
@@ -41,13 +41,13 @@ class ProduceSocket(PooledSocket):
     """The next sequence number, by topic id and partition."""
 
 
-def lone_send(
+def fast_send(
     topic: BoundTopic[Any, Any], record: Record, asked: int | Partitioner | None
-) -> LoneSend | None:
-    """Prepare to send a record the short way, or return None. Raises as `TopicIntake.add`."""
+) -> FastSend | None:
+    """Prepare to send a record on the fast path, or return None. Raises as `TopicIntake.add`."""
     pipeline, view = topic.pipeline, topic.view
     accumulator = pipeline.accumulator
-    is_allowed = topic._has_short_way and topic._is_current and pipeline.sender.acked_in is None
+    is_allowed = topic._has_fast_path and topic._is_current and pipeline.sender.acked_in is None
     if accumulator.unsettled or not is_allowed:
         return None
     if callable(asked) and type(asked) is not Preferred:  # a program's partitioner runs under the lock
@@ -64,17 +64,17 @@ def lone_send(
     broker = view.partitions[partition].leader
     if broker is None or (pooled := pipeline.socket_pool.check_out(broker)) is None:
         return None
-    lone = LoneSend(topic, view, partition, broker, pooled, record=record)
+    fast = FastSend(topic, view, partition, broker, pooled, record=record)
     if pipeline.closed:  # since the check above, so its flush has not seen this send
-        lone.is_in_doubt = False
-        lone.finish()
+        fast.is_in_doubt = False
+        fast.finish()
         return None
     if placed is None:
         topic._end_turn()
-    return lone
+    return fast
 
 
-class LoneSend(Exchange):
+class FastSend(Exchange):
     """One record on a pooled socket. After `run`, call `finish`."""
 
     def __init__(
@@ -108,12 +108,12 @@ class LoneSend(Exchange):
         self._offset: int | None = None
         pooled.last_id += 1
         super().__init__(pooled, self._encode_request(), WAIT_SECONDS)
-        self._pipeline.lone_sends[broker] = self._began
+        self._pipeline.fast_sends[broker] = self._began
 
     def leave(self) -> None:
         """Tell a flush that the record has its outcome, or is one of the sender's now."""
-        if self._pipeline.lone_sends.get(self._broker) == self._began:
-            self._pipeline.lone_sends.pop(self._broker, None)
+        if self._pipeline.fast_sends.get(self._broker) == self._began:
+            self._pipeline.fast_sends.pop(self._broker, None)
 
     def _encode_request(self) -> bytes:
         values, keys, headers, _ = self.columns

@@ -55,7 +55,7 @@ def check_out_route(
     return KeyRoute(connection, sockets, pooled, broker, view, partition, key)
 
 
-class _LoneCall(Exchange):
+class _FastKeyCall(Exchange):
     """One call about a key. After `run`, call `finish`."""
 
     def __init__(self, route: KeyRoute, request: pb.KeyRequest, seconds: float) -> None:
@@ -77,7 +77,7 @@ class _LoneCall(Exchange):
         self._route.sockets.check_in(self._route.broker, self._route.socket)
 
 
-class LoneRead(_LoneCall):
+class FastRead(_FastKeyCall):
     """Reads a key as soon as it has another version than `unless_version`."""
 
     def __init__(self, route: KeyRoute, unless_version: int | None, seconds: float) -> None:
@@ -108,7 +108,7 @@ class LoneRead(_LoneCall):
         return KeyResult(0, KeyOutcome.READ, result.version, result.expires_ms, result.value)
 
 
-class LoneWrite(_LoneCall):
+class FastWrite(_FastKeyCall):
     """Writes a key."""
 
     def __init__(self, route: KeyRoute, write: KeyWrite, seconds: float = WAIT_SECONDS) -> None:
