@@ -537,7 +537,7 @@ def test_a_restore_stops_waiting_for_a_write_that_hangs():
         await client.admin.create_topic("t", partitions=1, config={"restoring": "1"})
         partitions = world.hosts[1].broker._partitions
         await asyncio.sleep(1)
-        Hung(partitions.bookkeeper)
+        Hung(partitions.background_writer)
         with pytest.raises(OperationTimeout, match="restored records"):
             await Restoring(partitions, None, None, None).begin(*replica(world, 1, "t").key, 5)
 

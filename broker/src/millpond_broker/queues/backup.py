@@ -136,7 +136,7 @@ class Restoring:
         partition = self._find_restoring_partition(topic_id, number)
         async with _deadline():
             while batches and partition.bounds().log_end == log_end and not self._append(partition, batches):
-                await self._partitions.bookkeeper.written(partition)
+                await self._partitions.background_writer.written(partition)
                 partition = self._find_restoring_partition(topic_id, number)
             return await _wait_until_committed(partition)
 
@@ -177,7 +177,7 @@ class Restoring:
             leader.begin_at(offset)
             partition.advance()
         async with _deadline():
-            await self._partitions.bookkeeper.written(partition)
+            await self._partitions.background_writer.written(partition)
             return await _wait_until_committed(partition)
 
     def _find_restoring_partition(self, topic_id: bytes, number: int) -> Partition:

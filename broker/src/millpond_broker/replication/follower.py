@@ -23,7 +23,7 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 
 if TYPE_CHECKING:
-    from millpond_broker.replication.bookkeeper import Bookkeeper
+    from millpond_broker.replication.background_writer import BackgroundWriter
     from millpond_broker.replication.partition import Partition
     from millpond_broker.replication.producer_loans import ProducerLoans
 
@@ -41,7 +41,7 @@ again."""
 class FollowerHost(Protocol):
     """What a follower needs from its broker. None of these methods block."""
 
-    bookkeeper: Bookkeeper
+    background_writer: BackgroundWriter
     producer_loans: ProducerLoans
 
     def request_sync(self, partition: Partition) -> None:
@@ -194,7 +194,7 @@ class Following:
                 log.adopt_compacted(push.high_watermark)  # no leader compacts beyond it
             if not log.prepare_replica(parsed):
                 self._is_holding = True
-                self._host.bookkeeper.request(self._partition, is_awaited=True)
+                self._host.background_writer.request(self._partition, is_awaited=True)
                 return False
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
@@ -370,7 +370,7 @@ class Following:
             return message
         if not self._owes_start:
             self._owes_start = True
-            self._host.bookkeeper.request(self._partition, is_awaited=True)
+            self._host.background_writer.request(self._partition, is_awaited=True)
         return replace(message, log_start=log.stored_start)
 
     def _handle_fault(self, trouble: FollowerFault) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError, StorageFailed, UnsupportedFormat
 from millpond_broker.observe.logs import event
-from millpond_broker.replication.bookkeeper import Bookkeeper
+from millpond_broker.replication.background_writer import BackgroundWriter
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.last_copies import LastCopies
@@ -100,7 +100,7 @@ class LogWork:
         done: Callable[[Partition, Work], None],
         *,
         cleaner: Cleaner,
-        bookkeeper: Bookkeeper,
+        background_writer: BackgroundWriter,
         last_copies: LastCopies,
         at_once: int = 1,
     ) -> None:
@@ -110,7 +110,7 @@ class LogWork:
         self._disk = disk
         self._syncer = syncer
         self._cleaner = cleaner
-        self.bookkeeper: Final = bookkeeper
+        self.background_writer: Final = background_writer
         self._done = done
         # The next operation for each partition, in the order of the requests.
         self._due: dict[Partition, Work] = {}
@@ -141,7 +141,7 @@ class LogWork:
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._at_once):
                 tasks.create_task(self._run_worker(), name=f"log work {number}")
-            tasks.create_task(self.bookkeeper.run(), name="bookkeeper")
+            tasks.create_task(self.background_writer.run(), name="background writer")
 
     async def _run_worker(self) -> None:
         while True:
@@ -241,9 +241,9 @@ class LogWork:
             # durable.
             self._syncer.request(partition)
         if log is not None:
-            log.postponed.on_added = partial(self.bookkeeper.request, partition)
+            log.postponed.on_added = partial(self.background_writer.request, partition)
             if log.postponed.added or partition.following is not None:
-                self.bookkeeper.request(partition)
+                self.background_writer.request(partition)
         self._done(partition, work)
 
     async def _is_gone(self, partition: Partition, log: Log) -> bool:

@@ -74,7 +74,7 @@ _log: Final = logging.getLogger(__name__)
 _FRAMED: Final = attrgetter("framed")
 
 if TYPE_CHECKING:
-    from millpond_broker.replication.bookkeeper import Bookkeeper
+    from millpond_broker.replication.background_writer import BackgroundWriter
     from millpond_broker.replication.cold_reads import ColdReads
     from millpond_broker.replication.follower import Following
 
@@ -158,7 +158,7 @@ class PartitionHost(Protocol):
     """What a partition needs from its broker. None of these methods block."""
 
     broker_id: int
-    bookkeeper: Bookkeeper
+    background_writer: BackgroundWriter
     cold_reads: ColdReads
 
     def has_lease(self) -> bool:
@@ -945,7 +945,7 @@ class Partition:
         deleted records (rule 7). The caller sets the time-out. Raises the errors of `leading` if the
         leadership ends, and StorageFailed and StorageFull.
         """
-        await self._host.bookkeeper.written(self)
+        await self._host.background_writer.written(self)
         _, leader = self.leading()
         answer = WaitingCaller(asyncio.get_running_loop().create_future())
         if not leader.wait_for_log_start(log_start, answer):

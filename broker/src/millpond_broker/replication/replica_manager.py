@@ -58,7 +58,7 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.peers.control_messages import Borrow, Coordinated
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStream, PeerStreams
-from millpond_broker.replication.bookkeeper import Bookkeeper
+from millpond_broker.replication.background_writer import BackgroundWriter
 from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Cleaning
 from millpond_broker.replication.cold_reads import ColdReads
 from millpond_broker.replication.disk_stalls import DiskStalls
@@ -160,7 +160,7 @@ class ReplicaManager:
         self._metrics = metrics
         self._streams = streams
         self.cleaner = self._make_cleaner(cleaning or BlockingCleaning(files, disk))
-        self.bookkeeper = Bookkeeper(disk, self.syncer, self._log_failed)
+        self.background_writer = BackgroundWriter(disk, self.syncer, self._log_failed)
         others = OtherBrokers(streams, self._peer_address)
         self._work = self._make_log_work(others)
         self._requests = Requests(metadata, self._me, self._state_of)
@@ -218,7 +218,7 @@ class ReplicaManager:
             self.syncer,
             self._log_task_done,
             cleaner=self.cleaner,
-            bookkeeper=self.bookkeeper,
+            background_writer=self.background_writer,
             last_copies=LastCopies(
                 self._files, self._directory.path, self._disk, others, self._lenders_in_sync
             ),

@@ -94,7 +94,7 @@ class Upkeep:
                     )
                 self._release_idle_space(partition, partition.log)
             if partition.log is not None and partition.log.postponed.is_due:
-                self._work.bookkeeper.request(partition)
+                self._work.background_writer.request(partition)
             if partition.state is State.LEADING:
                 if partition.log is not None and partition.log.corruption is not None:
                     self._corrupt(partition)

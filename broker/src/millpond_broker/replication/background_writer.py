@@ -24,7 +24,7 @@ AT_ONCE: Final = 3
 """Of the threads for logs, so that a fail-over can still truncate and open some."""
 
 
-class Bookkeeper:
+class BackgroundWriter:
     """`run` is its task. `log_failed` is called for a log that an error has put out of service."""
 
     def __init__(self, disk: Blocking, syncer: Syncer, log_failed: Callable[[Partition], None]) -> None:
@@ -61,7 +61,7 @@ class Bookkeeper:
         """Write until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(AT_ONCE):
-                tasks.create_task(self._work(), name=f"bookkeeper {number}")
+                tasks.create_task(self._work(), name=f"background writer {number}")
 
     async def _work(self) -> None:
         while True:
