@@ -28,11 +28,11 @@ def main() -> None:
     if URGENT not in sys.argv:
         lower_priority()
     # Importing takes a tenth of a second of CPU time, so it too runs at the low priority.
-    from millpond_broker.storage.gentle_cleaning import clean_gently  # noqa: PLC0415 - see above
+    from millpond_broker.storage.throttled_cleaning import clean_throttled  # noqa: PLC0415 - see above
 
     job = sys.stdin.buffer.readline()
     threading.Thread(target=_exit_with_broker, daemon=True).start()
-    for line in clean_gently(job):
+    for line in clean_throttled(job):
         sys.stdout.buffer.write(line)
         sys.stdout.buffer.flush()
 

@@ -17,7 +17,7 @@ from millpond.wire.batch import encode_batch
 from millpond.wire.record import TopicPartition
 from millpond_broker.json_lines import from_line, to_line
 from millpond_broker.replication.cleaning_process import ProcessCleaning
-from millpond_broker.storage import gentle_cleaning
+from millpond_broker.storage import throttled_cleaning
 from millpond_broker.storage.cleaning import CleanerMessage, CleaningReport
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.log import Log, LogOptions
@@ -78,9 +78,9 @@ def log_and_job(tmp_path: Path):
 @pytest.mark.skipif(sys.platform != "linux", reason="it looks at /proc")
 def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypatch) -> None:
     """Otherwise the broker's event loop would wait while the file is freed."""
-    monkeypatch.setattr(gentle_cleaning, "HELD_SECONDS_MAX", 3600.0)  # it has to notice the replacement
+    monkeypatch.setattr(throttled_cleaning, "HELD_SECONDS_MAX", 3600.0)  # it has to notice the replacement
     log, job = log_and_job(tmp_path)
-    lines = gentle_cleaning.clean_gently(to_line(job))
+    lines = throttled_cleaning.clean_throttled(to_line(job))
     assert log.put_cleaned(job, from_line(next(lines), CleanerMessage))
     assert len(removed_but_open(tmp_path)) == 1
     assert from_line(next(lines), CleanerMessage) == CleaningReport(20, 19, None)

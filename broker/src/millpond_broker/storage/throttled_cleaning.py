@@ -44,7 +44,7 @@ class Pacer:
         time.sleep(max(PAUSE_SECONDS, self._free_at - now))
 
 
-def clean_gently(job_line: bytes) -> Iterator[bytes]:
+def clean_throttled(job_line: bytes) -> Iterator[bytes]:
     """Run a compaction job at a limited rate, and yield the encoded `CleanerMessage`s for the broker."""
     files, job = OsFiles(), from_line(job_line, CleaningJob)
     try:
