@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from millpond_broker.replication.cold_reads import PER_STREAM
-from millpond_broker.replication.warmth import FRESH_SECONDS
+from millpond_broker.replication.preloader import FRESH_SECONDS
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.reading import LogReader
 from tests.sim.cluster.script import play, values_of, within

@@ -92,7 +92,7 @@ class SlowCalls:
             setattr(os, name, self.slowed(getattr(os, name)))
         for name in ("pread", "preadv", "pwritev", "sendfile"):
             setattr(os, name, getattr(self, name))
-        vars(os)["RWF_NOWAIT"] = NO_WAIT  # or the broker would ask the C library, and find all warm
+        vars(os)["RWF_NOWAIT"] = NO_WAIT  # or the broker would ask the C library, and find all cached
         syncfs = staticmethod(self.slowed(ctypes.CDLL(None, use_errno=True).syncfs))
         setattr(ctypes.CDLL, "syncfs", syncfs)  # noqa: B010 - the type checker knows no such attribute
         from millpond_broker import platforms  # noqa: PLC0415 - only now, as in `main`
@@ -112,7 +112,7 @@ class SlowCalls:
 
     def preadv(self, descriptor: int, buffers: Sequence[Any], position: int, flags: int = 0) -> int:
         self._load(descriptor, position, sum(map(len, buffers)), may_wait=not flags & NO_WAIT)
-        # What is warm here is so on any file system, also on one that does not know the flag.
+        # What is cached here is so on any file system, also on one that does not know the flag.
         return self._preadv(descriptor, buffers, position, flags & ~NO_WAIT)
 
     def pwritev(self, descriptor: int, buffers: Sequence[Any], position: int, flags: int = 0) -> int:

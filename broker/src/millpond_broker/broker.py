@@ -59,7 +59,7 @@ from millpond_broker.queues.service import WorkQueues
 from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.cleaner import Cleaning
 from millpond_broker.replication.confirming import Confirmations
-from millpond_broker.replication.lag import Counter, warm_for_lag
+from millpond_broker.replication.lag import Counter, preload_for_lag
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager, ReplicaManagerOptions
 from millpond_broker.replication.troubles import POLL_SECONDS, Troubles
@@ -714,16 +714,16 @@ class Broker:
         """
         return self._running_replicas().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
-    async def warm(self, topic_id: bytes, number: int, timestamp: int | None, offset: int | None) -> None:
+    async def preload(self, topic_id: bytes, number: int, timestamp: int | None, offset: int | None) -> None:
         """Return when neither `offsets` with this time nor a `counter` with this offset would wait for the
         disk. Raises as `counter`.
         """
         partition = self._running_replicas().find(topic_id, number)
         partition.leading()
         if timestamp is not None:
-            await partition.warmth.wait_for_time(timestamp)
+            await partition.preloader.wait_for_time(timestamp)
         if offset is not None:
-            await warm_for_lag(partition, offset)
+            await preload_for_lag(partition, offset)
 
     def counter(self, topic_id: bytes, number: int) -> Counter:
         """Return a record counter for a partition. Raises as `ReplicaManager.find`, and NotLeader."""

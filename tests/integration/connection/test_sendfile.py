@@ -156,7 +156,7 @@ async def test_a_cold_page_in_the_middle_is_left_to_a_thread(scene, monkeypatch)
         await at.write(values := large(3))
         in_thread, run = [], ColdRead.run
         monkeypatch.setattr(files, "is_resident", lambda _, start, size: not start <= cold < start + size)
-        monkeypatch.setattr("millpond_broker.replication.warmth.FRESH_SECONDS", 0.0)
+        monkeypatch.setattr("millpond_broker.replication.preloader.FRESH_SECONDS", 0.0)
         monkeypatch.setattr(ColdRead, "run", lambda read: in_thread.append(read.offsets.start) or run(read))
         assert await at.read(3) == values
         assert (in_thread, at.sent) == ([1], [])

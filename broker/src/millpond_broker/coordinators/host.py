@@ -282,7 +282,7 @@ class MachineHost:
         stored.lost_to = max(log.hole_ends, default=0)
         turn = TimeSlice(self._clock)
         while self.is_leading and offset < end:
-            if await self.partition.warmth.wait(offset, READ_BYTES) and not self.is_leading:
+            if await self.partition.preloader.wait(offset, READ_BYTES) and not self.is_leading:
                 break
             for found in self.partition.read(offset, READ_BYTES):
                 stored.add(decode_batch(found.batch))

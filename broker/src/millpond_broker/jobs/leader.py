@@ -56,7 +56,7 @@ class PartitionJobs:
             home=name_of_id(keys.partition.topic_id),
             packs_journals=lambda: feature_level() >= CATALOG_LEVEL,
             log_start=lambda: keys.partition.leading()[0].log_start,
-            is_warm=keys.partition.is_warm,
+            is_cached=keys.partition.is_cached,
             is_local=self.is_local,
             no_room=self._no_room,
             check_space=keys.partition.check_space,
@@ -87,8 +87,8 @@ class PartitionJobs:
             self._records.appended(writes, self._partition.append_keys(batch_of(writes, self.now_ms())))
         return self.keys.committed(arrived_at)
 
-    async def warm(self, version: int, size_bytes: int) -> None:
-        await self._partition.warmth.wait(version - 1, size_bytes)
+    async def preload(self, version: int, size_bytes: int) -> None:
+        await self._partition.preloader.wait(version - 1, size_bytes)
         self._records.note_brought(version)
 
     async def send(self, commands: Sequence[Command]) -> list[Answer]:

@@ -23,7 +23,7 @@ from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.keys.writes import Round, batch_of, changes_of, current, decide, tombstones
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition, WaitingCaller
-from millpond_broker.replication.warmth import Wake
+from millpond_broker.replication.preloader import Wake
 from millpond_broker.storage.keys import (
     OVERFLOW,
     catch_up,
@@ -144,8 +144,8 @@ class PartitionKeys:
         log, _ = self.partition.leading()
         return self.partition.read(offset, bytes_max, log.log_end)
 
-    def _is_warm(self, offset: int, bytes_max: int) -> bool:
-        self._is_cold = not self.partition.is_warm(offset, bytes_max, self._has_work)
+    def _is_cached(self, offset: int, bytes_max: int) -> bool:
+        self._is_cold = not self.partition.is_cached(offset, bytes_max, self._has_work)
         return not self._is_cold
 
     def _leading(self) -> tuple[Log, KeyRules]:
@@ -162,7 +162,7 @@ class PartitionKeys:
         """As `_leading`, and raises BrokerNotReady until the index has reached the end of the log."""
         log, rules = self._leading()
         if not is_current(self.index, log):
-            catch_up(self.index, log, self.read_log, self._is_warm)  # enough for a short log
+            catch_up(self.index, log, self.read_log, self._is_cached)  # enough for a short log
             if not is_current(self.index, log):
                 name, progress = self.partition.name, f"offset {self.index.end} of {log.log_end}"
                 raise BrokerNotReady(
@@ -250,7 +250,7 @@ class PartitionKeys:
         versions = list(self._in_doubt(map(digest_of, due), self._trusted_ms(now_ms)))
         if self._is_state_of_app:
             versions = [self.index.slots.get(digest_of(key))[0] for key in due]
-        return [version - 1 for version in versions if not self.partition.is_warm(version - 1)]
+        return [version - 1 for version in versions if not self.partition.is_cached(version - 1)]
 
     # --- reading ----------------------------------------------------------------------------------------
 
@@ -406,13 +406,13 @@ class PartitionKeys:
         self._is_cold = False
         log, _ = self._leading()
         if not is_current(self.index, log):
-            catch_up(self.index, log, self.read_log, self._is_warm)
+            catch_up(self.index, log, self.read_log, self._is_cached)
             if self.index.changed and is_current(self.index, log):
                 self._look_at_changes()
             return not self._is_cold
         now_ms = self._clock.retention_ms()
         if expiring is None and self.index.slots.next_expiry_ms <= now_ms:
-            expiring = expiring_keys(self.index, self.read_log, now_ms, self._is_warm)
+            expiring = expiring_keys(self.index, self.read_log, now_ms, self._is_cached)
         if expiring is None or (keys := next(expiring, None)) is None:
             return False
         self._delete_expired(keys, self._now_ms())

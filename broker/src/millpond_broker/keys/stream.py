@@ -88,7 +88,7 @@ class KeySession:
 
     async def _read_later(self, calls: Calls, reads: Sequence[tuple[bytes, int | None]]) -> None:
         try:
-            await self._warm(calls, (key for key, _ in reads))
+            await self._preload(calls, (key for key, _ in reads))
         except MillpondError as error:
             self.refuse(calls, error)
         else:
@@ -112,7 +112,7 @@ class KeySession:
         try:
             if self._checks.are_needed(calls.topic_id):  # rule C2
                 await self._checks.check(calls.topic_id, bytes(batch_of(writes, 0).data))
-            await self._warm(calls, _compared_keys(writes))
+            await self._preload(calls, _compared_keys(writes))
         except MillpondError as error:
             self.refuse(calls, error)
             self.count_refusal(calls.topic_id, error)
@@ -126,9 +126,9 @@ class KeySession:
         except MillpondError:  # `_serve` meets it too, and refuses the calls
             return False
 
-    async def _warm(self, calls: Calls, keys: Iterable[bytes]) -> None:
+    async def _preload(self, calls: Calls, keys: Iterable[bytes]) -> None:
         found = self._keys.find(calls.topic_id, calls.partition)
-        await found.partition.warmth.wait_for_each(found.cold_offsets(keys))
+        await found.partition.preloader.wait_for_each(found.cold_offsets(keys))
 
     def _write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
         if error := self._serve(calls, lambda keys: keys.write(self, calls.first_id, its, writes)):
@@ -276,7 +276,9 @@ class KeySession:
                 if (
                     keys
                     and reader
-                    and not (reader.has(version) or keys.partition.is_warm(version - 1, 1, self._warmed))
+                    and not (
+                        reader.has(version) or keys.partition.is_cached(version - 1, 1, self._on_preloaded)
+                    )
                 ):
                     self._cold.add(keys)
                     break
@@ -292,7 +294,7 @@ class KeySession:
         self._has_room.set()
         return taken
 
-    def _warmed(self) -> None:
+    def _on_preloaded(self) -> None:
         self._cold.clear()
         self.wake()
 

@@ -38,7 +38,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.filter_reader import count_accepted
-from millpond_broker.replication.lag import hidden_offset_counter, lag_at, warm_for_lag
+from millpond_broker.replication.lag import hidden_offset_counter, lag_at, preload_for_lag
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
@@ -284,7 +284,7 @@ class Backlogs:
     def _has_waited(self, partition: Partition, end: int, uptime_ms: int) -> bool:
         """Whether the records before `end` are known to have been there for so much uptime."""
         sent_ms = self._clock.uptime.time_before(uptime_ms)
-        if not sent_ms or not partition.warmth.is_warm_for_times((sent_ms,), _at_next_round):
+        if not sent_ms or not partition.preloader.is_cached_for_times((sent_ms,), _at_next_round):
             return False
         try:
             return partition.leading()[0].find_time(sent_ms, end) is None
@@ -404,7 +404,7 @@ def _first_unfinished(letters: Partition, states: list[LeaseTable]) -> int:
 
 async def _is_older(partition: Partition, offset: int, time_ms: int) -> bool:
     """Whether the first record from an offset on is from before a time. Raises as `lag_at`."""
-    await warm_for_lag(partition, offset)
+    await preload_for_lag(partition, offset)
     timestamp = lag_at(partition, offset).timestamp
     return timestamp is not None and timestamp < time_ms
 

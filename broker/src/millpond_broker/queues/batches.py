@@ -26,7 +26,7 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.warmth import Wake
+from millpond_broker.replication.preloader import Wake
 from millpond_broker.storage.scan import StoredBatch
 
 LEASES_MAX: Final = 1000
@@ -155,7 +155,7 @@ class Parcel:
         if (piece := self._find(offset)) is None:
             if offset == table.next_offset:
                 self._runs[offset] = RUN_READ_BYTES
-            if wake is not None and not self._partition.is_warm(offset, self._runs.get(offset, 1), wake):
+            if wake is not None and not self._partition.is_cached(offset, self._runs.get(offset, 1), wake):
                 return None
             if (piece := self._read(offset)) is None:
                 return None

@@ -62,7 +62,7 @@ class DeadLetters:
         """Post dead letters. With the same `posting` they are stored once, however often this is called.
         Raises retriable errors, and OutOfOrderSequence if the topic expects another sequence.
         """
-        await source.warmth.wait_for_each(offset for offset, _ in letters)
+        await source.preloader.wait_for_each(offset for offset, _ in letters)
         messages = _MessageReader(source)
         found = [(messages.find(offset), again) for offset, again in letters]
         if len(found) == 1 and found[0][0] is None:
@@ -80,7 +80,7 @@ class DeadLetters:
         """Return how many of these dead letters fit in one batch, up to the first cold one."""
         messages, size = _MessageReader(source), 0
         for number, (offset, again) in enumerate(letters):
-            if not messages.is_warm(offset):
+            if not messages.is_cached(offset):
                 return number
             message = messages.find(offset)
             if message is not None:
@@ -128,9 +128,9 @@ class _MessageReader:
         self._batch: dict[int, Message] = {}
         self.read_bytes = 0
 
-    def is_warm(self, offset: int) -> bool:
+    def is_cached(self, offset: int) -> bool:
         """Whether `find` would not wait for the disk."""
-        return offset in self._batch or self._source.is_warm(offset)
+        return offset in self._batch or self._source.is_cached(offset)
 
     def find(self, offset: int) -> Message | None:
         """Return the message at this offset; None if it has been removed."""

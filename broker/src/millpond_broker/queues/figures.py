@@ -20,7 +20,7 @@ from millpond_broker.core.queues.settings import is_dead_letter_topic, queue_top
 from millpond_broker.queues.counters import WAITS_MS
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.metrics import Name, record_time_ms
-from millpond_broker.replication.lag import hidden_offset_counter, warm_for_lag
+from millpond_broker.replication.lag import hidden_offset_counter, preload_for_lag
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -136,7 +136,7 @@ class QueueCensus:
             offset = description.oldest_offset
             if offset is not None:
                 async with asyncio.timeout(READ_SECONDS if may_ask else 0):
-                    await warm_for_lag(partition, offset)
+                    await preload_for_lag(partition, offset)
             oldest_at_ms = None if offset is None else record_time_ms(partition, offset, now_ms)
         self._known[place] = described = _Described(stamp, description, oldest_at_ms, demand)
         return described

@@ -20,7 +20,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.queues.key_reader import BATCH_WORK, READ_BYTES, RETRY_SECONDS
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.warmth import Wake
+from millpond_broker.replication.preloader import Wake
 from millpond_broker.storage.scan import StoredBatch
 
 _log: Final = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class FilterReader:
                 table.take_verdicts(start, accepted)
                 self._at, work = (sieve.filter, start + len(accepted)), work + cost
             elif not self._read:
-                if not partition.is_warm(offset, READ_BYTES, self._wake):
+                if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
                 stored = partition.read(offset, READ_BYTES)
                 self._read = deque(with_gaps_marked(partition, offset, stored))

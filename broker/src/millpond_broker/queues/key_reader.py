@@ -22,7 +22,7 @@ from millpond_broker.core.queues.placement.record_keys import (
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.warmth import Wake
+from millpond_broker.replication.preloader import Wake
 from millpond_broker.storage.scan import StoredBatch
 
 _log: Final = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class KeyReader:
             if self._source == table.placement.source and self._keys.start <= offset < self._keys.end:
                 work += BATCH_WORK + table.take_keys(self._keys, now, now_ms)
             elif not read or read[0].batch.header.base_offset > offset:
-                if not partition.is_warm(offset, READ_BYTES, self._wake):
+                if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
                 stored = partition.read(offset, READ_BYTES, partition.stable_end)
                 if not (read := deque(with_gaps_marked(partition, offset, stored))):

@@ -44,7 +44,7 @@ class MessageKeys:
         if offset in self._kept:
             return self._kept[offset]
         # A step that lacks one key may lack thousands, and does not probe for each.
-        if offset in self._batch or (not self._missed and self._partition.is_warm(offset)):
+        if offset in self._batch or (not self._missed and self._partition.is_cached(offset)):
             self._read(offset)
         elif offset not in self._unreadable:
             self._missed.add(offset)
@@ -90,7 +90,7 @@ class MessageKeys:
             if offset not in self._kept:
                 if offset not in self._batch:
                     await asyncio.sleep(0)
-                    await self._partition.warmth.wait(offset)
+                    await self._partition.preloader.wait(offset)
                 self._read(offset)
             self._missed.discard(offset)
 

@@ -20,7 +20,7 @@ from millpond_broker.core.queues.settings import queue_topic
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.replication.lag import hidden_offset_counter, is_warm_for_lag, lag_at
+from millpond_broker.replication.lag import hidden_offset_counter, is_cached_for_lag, lag_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -111,7 +111,7 @@ class QueueGauges:
                     # While the record comes from the disk, the time of the last scrape stands.
                     is_outdated = since is None or since[0] != offset
                     read_later = _OldestRead(self, group, partition, offset, now_ms)
-                    if is_outdated and is_warm_for_lag(partition, offset, read_later):
+                    if is_outdated and is_cached_for_lag(partition, offset, read_later):
                         since = offset, record_time_ms(partition, offset, now_ms)
                     if since is not None:
                         self._oldest[group, partition] = since
@@ -119,7 +119,7 @@ class QueueGauges:
 
     def note_oldest(self, group: str, partition: Partition, offset: int, now_ms: int) -> None:
         """Keep the time of a queue's first unsettled message for the next scrape, if it can be read now."""
-        if partition.leader is not None and is_warm_for_lag(partition, offset, _at_next_scrape):
+        if partition.leader is not None and is_cached_for_lag(partition, offset, _at_next_scrape):
             self._oldest[group, partition] = offset, record_time_ms(partition, offset, now_ms)
 
 

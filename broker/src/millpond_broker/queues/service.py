@@ -323,7 +323,7 @@ class WorkQueues:
             found.look()
             end = found.partition.stable_end
             prepared_by = max(until, self._clock.monotonic()) + PREPARE_SECONDS
-            warmed: int | None = None
+            preloaded: int | None = None
             while True:
                 table, now = await call.wait_for_table(), self._clock.monotonic()
                 if table.is_in_order:
@@ -334,10 +334,10 @@ class WorkQueues:
                     if not wanted.messages_max:
                         return [], True
                     offset, read_bytes = next_read(table, now)
-                    if offset != warmed and await found.partition.warmth.wait(offset, read_bytes):
-                        warmed = offset  # another message may be next by now
+                    if offset != preloaded and await found.partition.preloader.wait(offset, read_bytes):
+                        preloaded = offset  # another message may be next by now
                         continue
-                    warmed = None
+                    preloaded = None
                     if leased := await self._hand_out(found, table, call, room, wanted):
                         return leased, table.available(self._clock.monotonic()) > 0
                 if now >= until:

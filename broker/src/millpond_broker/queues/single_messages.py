@@ -76,23 +76,23 @@ class SingleMessages:
         searches[group] = search
         if len(searches) > SEARCHES_MAX:
             del searches[next(iter(searches))]
-        warmed = asyncio.Event()
+        preloaded = asyncio.Event()
 
-        def is_warm(offset: int, bytes_max: int) -> bool:
-            if not partition.is_warm(offset, bytes_max, warmed.set):
-                warmed.clear()
-            return warmed.is_set()
+        def is_cached(offset: int, bytes_max: int) -> bool:
+            if not partition.is_cached(offset, bytes_max, preloaded.set):
+                preloaded.clear()
+            return preloaded.is_set()
 
-        warmed.set()
+        preloaded.set()
         records = Log(
-            partition.name, bounds.log_start, bounds.high_watermark, partial(_read, partition), is_warm
+            partition.name, bounds.log_start, bounds.high_watermark, partial(_read, partition), is_cached
         )
         message = None
         try:
             for message in search.search(key, records, table):
                 if message is None:
                     await asyncio.sleep(0)
-                    await warmed.wait()
+                    await preloaded.wait()
         except OffsetOutOfRange:
             raise BrokerNotReady(reason="retention has removed messages during the search") from None
         if message is None:
@@ -178,10 +178,10 @@ async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) 
     left, found = sorted((offset for offset in keys if offset < end), reverse=True), []
     while left:
         await asyncio.sleep(0)
-        offsets, warmed = [left.pop()], asyncio.Event()
+        offsets, preloaded = [left.pop()], asyncio.Event()
         try:
-            if not partition.is_warm(offsets[0], 1, warmed.set):
-                await warmed.wait()
+            if not partition.is_cached(offsets[0], 1, preloaded.set):
+                await preloaded.wait()
             batches = _read(partition, offsets[0], 1)
         except OffsetOutOfRange:
             continue

@@ -143,7 +143,7 @@ class PartitionWork:
             self._connect()
         return self.session.ready(self)
 
-    def warmed(self) -> None:
+    def on_preloaded(self) -> None:
         """Go on after a wait for the disk. If this worker has no credit left, another may."""
         self.session.ready(self)
         self.dispatcher.look()
@@ -511,7 +511,7 @@ class WorkSession:
                 return None
             bytes_max = min(KEPT_BYTES_MAX, (self._granted_bytes or CREDIT_BYTES_MAX) // len(self._works))
             read_bytes = max(1, min(CHUNK_BYTES, bytes_max // 3)) if room >= SMALL_CREDIT else 1
-            if not work.dispatcher.partition.is_warm(first, read_bytes, work.warmed):
+            if not work.dispatcher.partition.is_cached(first, read_bytes, work.on_preloaded):
                 return []
             batches, size = sent.read(table, read_bytes, bytes_max)
             if not batches or table.has_due(now):  # passing a loss may have left only redeliveries
@@ -539,7 +539,9 @@ class WorkSession:
         while room > 0 and not parcel.is_full:
             if (due := table.first_due(now)) is None and not table.available(now):
                 break
-            if (end := parcel.reach(table, table.next_offset if due is None else due, work.warmed)) is None:
+            if (
+                end := parcel.reach(table, table.next_offset if due is None else due, work.on_preloaded)
+            ) is None:
                 break
             if due is None:
                 leases = table.take(work.worker, room, now, end)

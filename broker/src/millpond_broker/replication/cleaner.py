@@ -176,7 +176,7 @@ class Cleaner:
         """
         async with self._turn:
             if partition.log is not None and (rules := partition.log.options.compaction) and rules.lag_ms_min:
-                await partition.warmth.wait_for_time(self._clock.now_ms() - rules.lag_ms_min)
+                await partition.preloader.wait_for_time(self._clock.now_ms() - rules.lag_ms_min)
             if needs_sure_time and self._clock.is_in_doubt():  # it may have jumped during these waits
                 return None
             log = partition.log

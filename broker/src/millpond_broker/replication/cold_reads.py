@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, Protocol
 
 from millpond_broker.replication.partition import Partition, Watcher
-from millpond_broker.replication.warmth import Job
+from millpond_broker.replication.preloader import Job
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.page_cache import ColdIndex

@@ -14,8 +14,8 @@ from millpond.wire.errors import CorruptBatch, MillpondError
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Leader
 from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.preloader import Wake
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.replication.warmth import Wake
 
 BATCHES_MAX: Final = 2
 """The maximum number of batches decoded for one position. Compaction may have removed the rest of the first
@@ -54,16 +54,18 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
     return _lag_at(partition, next_offset, None)[0]
 
 
-async def warm_for_lag(partition: Partition, next_offset: int) -> None:
-    """Return when `lag_at` would not wait for the disk. Raises as `Warmth.wait`."""
+async def preload_for_lag(partition: Partition, next_offset: int) -> None:
+    """Return when `lag_at` would not wait for the disk. Raises as `Preloader.wait`."""
     if partition.leader is not None:
         for offset in _offsets_read_for_lag(partition, next_offset):
-            await partition.warmth.wait(offset)
+            await partition.preloader.wait(offset)
 
 
-def is_warm_for_lag(partition: Partition, next_offset: int, wake: Wake) -> bool:
-    """Whether `lag_at` would not wait for the disk. See `Warmth.is_warm`."""
-    return all(partition.is_warm(offset, 1, wake) for offset in _offsets_read_for_lag(partition, next_offset))
+def is_cached_for_lag(partition: Partition, next_offset: int, wake: Wake) -> bool:
+    """Whether `lag_at` would not wait for the disk. See `Preloader.is_cached`."""
+    return all(
+        partition.is_cached(offset, 1, wake) for offset in _offsets_read_for_lag(partition, next_offset)
+    )
 
 
 def _offsets_read_for_lag(partition: Partition, next_offset: int) -> Iterator[int]:
@@ -185,7 +187,7 @@ class LagReader:
                 next_offset = partition.resumed_at(committed, leader_epoch)
                 before, known = self._known.get((topic_id, number), (None, None))
                 if before is not partition.leader or not (known and known.start <= next_offset < known.end):
-                    await warm_for_lag(partition, next_offset)
+                    await preload_for_lag(partition, next_offset)
                 _, leader = partition.leading()
                 lag, known = _lag_at(partition, next_offset, known if before is leader else None)
                 if len(self._known) >= KNOWN_MAX:

@@ -61,7 +61,7 @@ from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.latest_batches import LatestBatches
-from millpond_broker.replication.warmth import Wake, Warmth
+from millpond_broker.replication.preloader import Preloader, Wake
 from millpond_broker.storage.inventory import LostRange
 from millpond_broker.storage.keys import is_current
 from millpond_broker.storage.log import Log, LogOptions
@@ -273,7 +273,7 @@ class Partition:
         self._contradicted_start = 0
         self._latest = LatestBatches()  # of this leadership
         reads = host.cold_reads
-        self.warmth: Final = Warmth(lambda: self.log, clock, add=reads.add, discard=reads.discard)
+        self.preloader: Final = Preloader(lambda: self.log, clock, add=reads.add, discard=reads.discard)
         self._cold_followers: dict[int, None] = {}  # their next push is on its way from the disk
         self._clock = clock
         self._metrics = metrics
@@ -566,7 +566,7 @@ class Partition:
         except CorruptBatch as error:
             raise self._handle_read_error(error) from None
         self._latest.add(*appended, log.last_append)
-        self.warmth.note_append(appended.base_offset, began)
+        self.preloader.note_append(appended.base_offset, began)
         if index is not None:
             (batch,) = batches
             if changes is not None:
@@ -693,7 +693,7 @@ class Partition:
         if push.from_offset < self.log.log_end:
             if not bytes_max:
                 return None
-            if not self.is_warm(push.from_offset, bytes_max, self._push_warmed):
+            if not self.is_cached(push.from_offset, bytes_max, self._on_push_preloaded):
                 self._cold_followers[follower] = None
                 return None
             data, next_offset = self._read_framed(self.log, push.from_offset, bytes_max)
@@ -705,7 +705,7 @@ class Partition:
         self.leader.pushed(follower, push, next_offset)
         return push, data, self.leader.due(follower) is not None
 
-    def _push_warmed(self) -> None:
+    def _on_push_preloaded(self) -> None:
         followers, self._cold_followers = self._cold_followers, {}
         self._host.push(self, list(followers))
 
@@ -764,15 +764,15 @@ class Partition:
 
     def is_recent(self, offset: int) -> bool:
         """Whether the batches from this offset on are in memory."""
-        return self._latest.reaches(offset) or self.warmth.is_fresh(offset)
+        return self._latest.reaches(offset) or self.preloader.is_fresh(offset)
 
     def forget_latest_batches(self) -> None:
-        """Empty their cache before a compaction. It would call batches warm that it no longer serves."""
+        """Empty their cache before a compaction. `is_cached` would count batches that it no longer serves."""
         self._latest.clear()
 
-    def is_warm(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
-        """Whether `read` would not wait for the disk. See `Warmth.is_warm`."""
-        return self._latest.reaches(offset) or self.warmth.is_warm(offset, bytes_max, wake)
+    def is_cached(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
+        """Whether `read` would not wait for the disk. See `Preloader.is_cached`."""
+        return self._latest.reaches(offset) or self.preloader.is_cached(offset, bytes_max, wake)
 
     def without_aborted(self, stored: Sequence[StoredBatch]) -> list[bytes | memoryview]:
         """Return these batches for a reader of committed records: aborted ones are empty (rule 21)."""
@@ -1006,7 +1006,7 @@ class Partition:
         others_limit_ms = now_ms + SKEW_MS_MAX - age_ms_max
         # Once the records are kept, nobody waits for the answer, and the next push asks anyway.
         wake = (lambda: None) if was_contradicted else ask_again
-        if not self.warmth.is_warm_for_times((own_limit_ms, others_limit_ms), wake):
+        if not self.preloader.is_cached_for_times((own_limit_ms, others_limit_ms), wake):
             return log.log_start
         try:
             young = log.find_time(own_limit_ms, leaders_start)

@@ -74,7 +74,7 @@ class Upkeep:
         behind = self._clock.take_times_behind()
         turn_until, reads_until = 0.0, self._clock.monotonic() + READS_SECONDS_MAX
         for partition in list(self._held.values()):
-            is_warm = partition.state is State.LEADING and await partition.warmth.wait_for_retention(
+            is_cached = partition.state is State.LEADING and await partition.preloader.wait_for_retention(
                 self._clock.retention_ms(), reads_until - self._clock.monotonic()
             )
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
@@ -98,7 +98,7 @@ class Upkeep:
             if partition.state is State.LEADING:
                 if partition.log is not None and partition.log.corruption is not None:
                     self._corrupt(partition)
-                if is_warm:
+                if is_cached:
                     self._apply_retention(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
                 if partition.log is not None and partition.log.failure is not None:

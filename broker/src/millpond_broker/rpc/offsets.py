@@ -72,7 +72,7 @@ class OffsetService:
         try:
             asked = query.topic_id, query.partition
             next_offset = self._next_offset_of(query)
-            await self._broker.warm(*asked, timestamp, next_offset)
+            await self._broker.preload(*asked, timestamp, next_offset)
             next_offset = self._next_offset_of(query)  # the wait may have outlasted a leadership
             stable, offset = self._broker.offsets(*asked, timestamp, is_committed=True)
             bounds = stable

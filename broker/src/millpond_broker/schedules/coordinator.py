@@ -171,11 +171,11 @@ class ScheduleCoordinator:
         while self._machine.staged and (found := self.host.next_committed()) is not None:
             transaction, offset = found
             # During a wait, another request may release the batch.
-            if await self.host.warm_for_release([offset]) and self.host.next_committed() != found:
+            if await self.host.preload_for_release([offset]) and self.host.next_committed() != found:
                 continue
             records = self.host.staged_records(offset)
             replaced = self._offsets_read_for(records)
-            if await self.host.warm_for_release(replaced) and self.host.next_committed() != found:
+            if await self.host.preload_for_release(replaced) and self.host.next_committed() != found:
                 continue
             request = self._request_for_staged(offset, records)
             self.host.serve([Call(None, Release(transaction, offset, request))])
@@ -214,7 +214,7 @@ class ScheduleCoordinator:
             if now_ms < latest_ms - CLOCKS_DIFFER_MS:
                 with suppress(MillpondError):  # the next check tries again
                     for entry in self._machine.recurring_entries():
-                        await self.host.partition.warmth.wait(entry.offset)
+                        await self.host.partition.preloader.wait(entry.offset)
                         self._correct_next_run(entry, now_ms)
                         await asyncio.sleep(0)
                     latest_ms = now_ms
@@ -244,7 +244,7 @@ class ScheduleCoordinator:
         """Schedule messages, and return once they are durable. A repeated request schedules nothing. Raises
         RefusedMessage, and as `ScheduledLog.schedule`.
         """
-        await self._warm_replaced(messages, guard)
+        await self._preload_replaced(messages, guard)
         await self._apply_committed_batches()
         found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
@@ -264,7 +264,7 @@ class ScheduleCoordinator:
         """Stage messages, or one cancellation, in the producer's transaction; they take effect when it
         commits. Raises as `schedule` and `ScheduledLog.stage`.
         """
-        await self._warm_replaced(messages, guard)
+        await self._preload_replaced(messages, guard)
         await self._apply_committed_batches()
         if len(messages) == 1 and messages[0].is_cancellation:
             return [await self._stage_cancellation(producer, messages[0], guard)]
@@ -375,7 +375,7 @@ class ScheduleCoordinator:
         """Cancel a message, and return whether there was one. For a `repeated` request, an earlier
         cancellation counts too. Raises Forbidden, and as `MachineHost.ask`.
         """
-        await self._warm(topic_id, message_id)
+        await self._preload(topic_id, message_id)
         await self._apply_committed_batches()
         self.host.check_serving()
         while (entry := self._find_by_id(topic_id, message_id)) is not None:
@@ -390,16 +390,16 @@ class ScheduleCoordinator:
             return True
         return False
 
-    async def _warm_replaced(self, messages: Sequence[NewMessage], guard: Guard) -> None:
-        """As `_warm`, for the messages that are read before these take their place."""
+    async def _preload_replaced(self, messages: Sequence[NewMessage], guard: Guard) -> None:
+        """As `_preload`, for the messages that are read before these take their place."""
         for new in messages:
             if new.id and (new.cron or new.is_cancellation or guard is not None):
-                await self._warm(new.topic_id, new.id)
+                await self._preload(new.topic_id, new.id)
 
-    async def _warm(self, topic_id: bytes, message_id: str) -> None:
+    async def _preload(self, topic_id: bytes, message_id: str) -> None:
         """Return when the message with this id, if any, can be read without a wait for the disk."""
         if (entry := self._find_by_id(topic_id, message_id)) is not None:
-            await self.host.partition.warmth.wait(entry.offset)
+            await self.host.partition.preloader.wait(entry.offset)
 
     def _remove_request(self, entry: Entry) -> Remove:
         return Remove([entry], [len(self.host.records([entry.offset])[entry.offset])])
@@ -412,7 +412,7 @@ class ScheduleCoordinator:
 
     async def find(self, topic_id: bytes, message_id: str) -> Listed | None:
         """Return a message; None only if it was cancelled, is in its topic, or never was (rule Q14)."""
-        await self._warm(topic_id, message_id)
+        await self._preload(topic_id, message_id)
         await self.host.partition.confirm_leadership()
         await self._apply_committed_batches()
         self.host.check_serving()
@@ -450,7 +450,7 @@ class ScheduleCoordinator:
 
     async def listed(self, entry: Entry) -> Listed | None:
         """Read a message. None: it was posted or cancelled meanwhile, or is not durable yet."""
-        await self.host.partition.warmth.wait(entry.offset)
+        await self.host.partition.preloader.wait(entry.offset)
         self.host.check_serving()
         offset = self._machine.pending.find(entry.when, entry.number)
         if offset is None or entry.number >= self.host.leader.high_watermark:

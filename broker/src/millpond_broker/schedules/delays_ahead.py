@@ -84,7 +84,7 @@ class DelaysAhead:
         find = partial(log.messages.find_by_number, delayed.topic_id, delayed.due_ms, delayed.number)
         if (entry := find()) is None:
             return
-        await log.partition.warmth.wait(entry.offset)
+        await log.partition.preloader.wait(entry.offset)
         if (entry := find()) is None:
             return
         data, now_ms = log.records([entry.offset])[entry.offset], self._clock.now_ms()

@@ -174,11 +174,11 @@ class ScheduledLog(MachineHost):
         """Return the records of the batch that `next_committed` has named. Raises as `Partition.read`."""
         return _values(self._batch_at(offset))
 
-    async def warm_for_release(self, offsets: Iterable[int]) -> bool:
-        """As `Warmth.wait`, for records that the release of a committed batch reads."""
-        if cold := [offset for offset in offsets if not self.partition.is_warm(offset)]:
+    async def preload_for_release(self, offsets: Iterable[int]) -> bool:
+        """As `Preloader.wait`, for records that the release of a committed batch reads."""
+        if cold := [offset for offset in offsets if not self.partition.is_cached(offset)]:
             self.is_release_late = True
-            await self.partition.warmth.wait_for_each(cold)
+            await self.partition.preloader.wait_for_each(cold)
         return bool(cold)
 
     async def find_earlier_attempt(self, producer: Producer, count: int) -> list[StoredMessage] | None:
@@ -192,7 +192,7 @@ class ScheduledLog(MachineHost):
             if seen.first_sequence == producer.base_sequence and size == count:
                 await self.ask(Post())
                 try:
-                    await self.partition.warmth.wait(seen.base_offset)
+                    await self.partition.preloader.wait(seen.base_offset)
                 except MillpondError as error:
                     error.outcome = Outcome.UNKNOWN
                     raise
@@ -260,7 +260,7 @@ class ScheduledLog(MachineHost):
         (None after the last). A message that is rewritten meanwhile may appear twice. Raises as
         `Partition.read`.
         """
-        await self._warm_for_chunk(max(offset or 0, self.partition.bounds().log_start))
+        await self._preload_for_chunk(max(offset or 0, self.partition.bounds().log_start))
         self.check_serving()
         log_start = self.partition.bounds().log_start
         offset = log_start if offset is None else max(offset, log_start)
@@ -275,18 +275,18 @@ class ScheduledLog(MachineHost):
             offset = each.batch.header.next_offset
         return found, offset if stored else None
 
-    async def _warm_for_chunk(self, offset: int) -> None:
-        """As `Warmth.wait`, for a chunk of the log. A message in it that is being posted is rewritten with
+    async def _preload_for_chunk(self, offset: int) -> None:
+        """As `Preloader.wait`, for a chunk of the log. A message in it that is being posted is rewritten with
         the others of its batch, wherever they are.
         """
-        await self.partition.warmth.wait(offset, READ_BYTES)
+        await self.partition.preloader.wait(offset, READ_BYTES)
         offset = max(offset, self.partition.bounds().log_start)
         if not self.messages.batches or not (stored := self.partition.read(offset, READ_BYTES)):
             return
         chunk = range(stored[0].batch.header.base_offset, stored[-1].batch.header.next_offset)
         batches = [batch.offsets.values() for batch in self.messages.batches.values()]
         touched = [offsets for offsets in batches if any(each in chunk for each in offsets)]
-        await self.partition.warmth.wait_for_each(chain.from_iterable(touched))
+        await self.partition.preloader.wait_for_each(chain.from_iterable(touched))
 
     async def _restore(self) -> bool:
         while self.is_leading and not self.leader.can_report_offsets:
@@ -300,7 +300,7 @@ class ScheduledLog(MachineHost):
             await self._wait_for_partition_change()
         offset = max(self._restored_to, log.log_start)
         while self.is_leading and offset < end:
-            if await self.partition.warmth.wait(offset, READ_BYTES) and not self.is_leading:
+            if await self.partition.preloader.wait(offset, READ_BYTES) and not self.is_leading:
                 break
             for found in self.partition.read(offset, READ_BYTES):
                 header = found.batch.header
@@ -384,7 +384,7 @@ class ScheduledLog(MachineHost):
         if not self.messages.pending and not self.messages.batches:
             offset = end  # nothing is live, so nothing has to be read
         while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):
-            await self._warm_for_chunk(offset)
+            await self._preload_for_chunk(offset)
             self.check_serving()
             offset, size = self._rewrite_chunk(offset)
             done += size

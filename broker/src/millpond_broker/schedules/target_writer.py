@@ -267,7 +267,7 @@ class TargetWriter:
         count = min(AHEAD_MESSAGES // len(pending.targets()), BYTES_MAX // self._average_bytes)
         entries = pending.due(self._number, count)
         self._read = {}
-        await self._log.partition.warmth.wait_for_each(entry.offset for entry in entries)
+        await self._log.partition.preloader.wait_for_each(entry.offset for entry in entries)
         if len(entries) <= MESSAGES_MAX:
             return
         parts = self._log.records_by_batch(entry.offset for entry in entries if entry.offset < end)
@@ -422,7 +422,7 @@ class TargetWriter:
             batch = Batch(batch.opened, stored.offsets)  # its messages may have been rewritten meanwhile
             try:
                 if is_refused or partition not in self._chosen:
-                    await self._log.partition.warmth.wait_for_each(batch.offsets.values())
+                    await self._log.partition.preloader.wait_for_each(batch.offsets.values())
                     if (stored := self._log.messages.batches.get(batch.place)) is None:
                         return
                     batch = Batch(batch.opened, stored.offsets)

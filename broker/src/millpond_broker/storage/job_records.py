@@ -17,7 +17,7 @@ from millpond.wire.jobs import JOB, MARK, Need
 from millpond.wire.record import Headers
 from millpond.wire.slices import Slices
 from millpond_broker.core.keys.index import KeyIndex, digest_of
-from millpond_broker.storage.keys import IsWarm, Read, RecordReader
+from millpond_broker.storage.keys import IsCached, Read, RecordReader
 
 RECENT_BYTES_MAX: Final = 2 << 20
 """The latest records stay in memory up to this size, since the next command often needs them."""
@@ -47,7 +47,7 @@ class JobRecords:
         home: str = "",
         packs_journals: Callable[[], bool] = lambda: True,
         log_start: Callable[[], int],
-        is_warm: IsWarm,
+        is_cached: IsCached,
         is_local: Callable[[str], bool],
         no_room: Callable[[], TooManyKeys | None],
         check_space: CheckSpace,
@@ -61,7 +61,7 @@ class JobRecords:
         self.check_space: Final = check_space
         self._read = read
         self._log_start = log_start
-        self._is_warm = is_warm
+        self._is_cached = is_cached
         self._no_room = no_room
         self._reader = RecordReader(read)
         self._recent: dict[int, tuple[str, bytes]] = {}
@@ -92,7 +92,7 @@ class JobRecords:
         offset = max(version, self._log_start())
         if offset >= self.keys.end:
             return Stretch([], offset, is_last=True)
-        if not (offset + 1 in self._brought or self._is_warm(offset, STRETCH_BYTES)):
+        if not (offset + 1 in self._brought or self._is_cached(offset, STRETCH_BYTES)):
             raise Cold(offset + 1, STRETCH_BYTES)
         batches = [stored.batch for stored in self._read(offset, STRETCH_BYTES)]
         records = [found for batch in batches for found in self._current_jobs(batch) if found[0] > version]
@@ -113,7 +113,7 @@ class JobRecords:
                 yield version, records.value(position)
 
     def _reader_of(self, version: int) -> RecordReader:
-        if not (self._reader.has(version) or version in self._brought or self._is_warm(version - 1, 1)):
+        if not (self._reader.has(version) or version in self._brought or self._is_cached(version - 1, 1)):
             raise Cold(version)
         return self._reader
 

@@ -21,7 +21,7 @@ from millpond_broker.storage.scan import StoredBatch
 
 Read = Callable[[int, int], Sequence[StoredBatch]]
 """`Log.read` up to the end of the log, with an offset and the most bytes."""
-IsWarm = Callable[[int, int], bool]
+IsCached = Callable[[int, int], bool]
 """Whether such a read may be done now. If not, the step ends without it."""
 
 OVERFLOW: Final = 2
@@ -46,10 +46,10 @@ def _always(_offset: int, _bytes_max: int) -> bool:
     return True
 
 
-def catch_up(index: KeyIndex, log: Log, read: Read, is_warm: IsWarm = _always) -> None:
+def catch_up(index: KeyIndex, log: Log, read: Read, is_cached: IsCached = _always) -> None:
     """Do one step towards the end of the log."""
     if not index.is_busy and index.end < log.log_end:
-        if not is_warm(index.end, _FEED_BYTES):
+        if not is_cached(index.end, _FEED_BYTES):
             return
         if batches := [stored.batch for stored in read(index.end, _FEED_BYTES)]:
             index.feed(batches, log.producers.transactions)
@@ -143,7 +143,7 @@ def _is_only_result(key: bytes, value: bytes | None) -> bool:
 
 
 def expiring_keys(
-    index: KeyIndex, read: Read, now_ms: int, is_warm: IsWarm = _always
+    index: KeyIndex, read: Read, now_ms: int, is_cached: IsCached = _always
 ) -> Iterator[list[bytes]]:
     """Yield, step by step, the keys that had expired at this time. One may have been written again before it
     is yielded, so pass them through `KeyIndex.expired_among`.
@@ -152,16 +152,16 @@ def expiring_keys(
     for found in index.slots.expired(now_ms):
         versions += found
         if len(versions) >= _EXPIRED_MAX:
-            yield from _keys_of(versions, read, is_warm)
+            yield from _keys_of(versions, read, is_cached)
             versions = []
         yield []
-    yield from _keys_of(versions, read, is_warm)
+    yield from _keys_of(versions, read, is_cached)
 
 
-def _keys_of(versions: list[int], read: Read, is_warm: IsWarm) -> Iterator[list[bytes]]:
+def _keys_of(versions: list[int], read: Read, is_cached: IsCached) -> Iterator[list[bytes]]:
     reader, keys = RecordReader(read), list[bytes]()
     for version in sorted(versions):
-        while not (reader.has(version) or is_warm(version - 1, 1)):
+        while not (reader.has(version) or is_cached(version - 1, 1)):
             yield keys
             keys = []
         if (key := reader.key(version)) is not None:

@@ -87,7 +87,7 @@ class Host(Surroundings, Protocol):
         written is committed. The call and the future raise MillpondError.
         """
 
-    async def warm(self, version: int, size_bytes: int) -> None:
+    async def preload(self, version: int, size_bytes: int) -> None:
         """Wait until so much of the log, from a record on, can be read without waiting for the disk."""
 
 
@@ -226,7 +226,7 @@ class JobOwner:
         answered = []
         for each in batch.inputs:
             if isinstance(each.result, Cold):
-                self._tasks.start(self._add_when_warm(each, each.result), "warming")
+                self._tasks.start(self._add_when_cached(each, each.result), "preloading")
             elif isinstance(each.result, Later) and self._loop.time() < each.until:
                 self._add(each) if each.is_outdated or each.result.is_reading else self._park(each)
             else:
@@ -238,9 +238,9 @@ class JobOwner:
         if batch.written:
             self._has_changed.set()
 
-    async def _add_when_warm(self, given: _Input, cold: Cold) -> None:
+    async def _add_when_cached(self, given: _Input, cold: Cold) -> None:
         try:
-            await self._host.warm(cold.version, cold.size_bytes)
+            await self._host.preload(cold.version, cold.size_bytes)
         except MillpondError as error:
             given.done(error)
             return

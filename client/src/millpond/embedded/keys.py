@@ -256,7 +256,7 @@ class Keys:
                     index,
                     partial(_read, partition),
                     log_start=lambda: partition.log.log_start,
-                    is_warm=lambda _offset, _bytes_max: True,
+                    is_cached=lambda _offset, _bytes_max: True,
                     is_local=lambda _: True,
                     no_room=lambda: self._too_many(partition) if index.weight >= self._keys_max else None,
                     check_space=self._reserve.check,

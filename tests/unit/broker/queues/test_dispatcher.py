@@ -69,7 +69,7 @@ class Partition:
     def without_aborted(self, stored):
         return [each.batch.data for each in stored]
 
-    def is_warm(self, *_: object) -> bool:
+    def is_cached(self, *_: object) -> bool:
         return True
 
     def read(self, offset, bytes_max, end=None):

@@ -40,7 +40,7 @@ class Log(NamedTuple):
     """Given an offset and a size limit, returns batches from the one with that offset on; aborted ones are
     empty.
     """
-    is_warm: Callable[[int, int], bool] = lambda _offset, _bytes_max: True
+    is_cached: Callable[[int, int], bool] = lambda _offset, _bytes_max: True
     """Asked before each `read`. If not, the search yields once before it reads."""
 
 
@@ -64,7 +64,7 @@ class KeySearch:
         wanted = max(log.start, table.changes.progress.head - SETTLED_MAX if table.has_letters else 0)
         self._drop_before(max(wanted, log.end - INDEXED_MAX))
         while self._end < log.end:
-            if not log.is_warm(self._end, READ_BYTES):
+            if not log.is_cached(self._end, READ_BYTES):
                 yield None
             if not (batches := log.read(self._end, READ_BYTES)):
                 break
@@ -73,7 +73,7 @@ class KeySearch:
             yield None
         before = self._end
         while (offset := self._last_before(key, before)) is not None:
-            if not log.is_warm(offset, 1):
+            if not log.is_cached(offset, 1):
                 yield None
             message, before = _read_message(log, offset), offset
             if message is not None and message.key == key and self._is_for_group(message, table):

@@ -380,7 +380,7 @@ class _OwnerHost(RealPort):
         (committed := asyncio.get_running_loop().create_future()).set_result(None)
         return committed
 
-    async def warm(self, _version: int, _size_bytes: int) -> None:
+    async def preload(self, _version: int, _size_bytes: int) -> None:
         pass  # its threads may wait for the disk
 
     async def post(self, post: Post) -> str:

@@ -12,7 +12,7 @@ from millpond.wire.errors import BrokerNotReady, OperationTimeout
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.queues.backup import Restoring
 from millpond_broker.queues.message_keys import KEEP_SECONDS
-from millpond_broker.replication.warmth import COMING_MAX, FRESH_SECONDS, WAIT_SECONDS_MAX, Warmth
+from millpond_broker.replication.preloader import COMING_MAX, FRESH_SECONDS, WAIT_SECONDS_MAX, Preloader
 from millpond_broker.storage.page_cache import BLOCK_BYTES
 from tests.sim.cluster.process import _Crowded
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -395,11 +395,11 @@ def test_more_readers_than_a_partition_serves_at_once_all_get_their_turn():
         await fill(client)
         await evict(world)
         world.hosts[1].disk.is_cold = True
-        warmth, coming = replica(world, 1, "t").warmth, []
+        preloader, coming = replica(world, 1, "t").preloader, []
 
         async def read(offset):
-            while not warmth.is_warm(offset, 1, (woken := asyncio.Event()).set):
-                coming.append(len(warmth._coming))
+            while not preloader.is_cached(offset, 1, (woken := asyncio.Event()).set):
+                coming.append(len(preloader._coming))
                 await woken.wait()
 
         await asyncio.wait_for(asyncio.gather(*map(read, range(3 * COMING_MAX))), 10)
@@ -417,7 +417,7 @@ def test_fresh_batches_need_no_probe_and_others_one_for_a_block(monkeypatch):
         assert not probes
         await asyncio.sleep(2 * FRESH_SECONDS)
         partition = replica(world, 1, "t")
-        assert all(map(partition.is_warm, range(len(VALUES))))
+        assert all(map(partition.is_cached, range(len(VALUES))))
         assert 0 < len(probes) <= partition.log.size_bytes // BLOCK_BYTES + 1
 
     monkeypatch.setattr(_Crowded, "is_short_of_descriptors", lambda _: False)  # a closed file is cold
@@ -449,7 +449,7 @@ def test_a_read_that_hangs_holds_up_only_the_retention_of_its_partition():
             await within(100, lambda: retain.call_count >= 3)
         assert (hung.calls, partition.log.log_start) == (1, 0)
         with pytest.raises(BrokerNotReady, match="disk has not answered"):
-            await asyncio.wait_for(partition.warmth.wait(0), 2 * WAIT_SECONDS_MAX)
+            await asyncio.wait_for(partition.preloader.wait(0), 2 * WAIT_SECONDS_MAX)
         hung.go_on.set()
         await within(100, lambda: partition.log.log_start >= 12)
         assert world.hosts[1].cold_reads_on_loop == []
@@ -549,14 +549,14 @@ def test_a_message_is_not_posted_while_its_committed_cancellation_waits_for_the_
         await client.admin.create_topic("t", partitions=1)
         async with client.producer() as producer:
             await producer.schedule("t", VALUES[0], delay=8, id="x")
-        go_on, wait_for_each = asyncio.Event(), Warmth.wait_for_each
+        go_on, wait_for_each = asyncio.Event(), Preloader.wait_for_each
 
-        async def late_for_releases(warmth, offsets):
+        async def late_for_releases(preloader, offsets):
             if isinstance(offsets, list):
                 await go_on.wait()
-            await wait_for_each(warmth, offsets)
+            await wait_for_each(preloader, offsets)
 
-        with patch.object(Warmth, "wait_for_each", late_for_releases):
+        with patch.object(Preloader, "wait_for_each", late_for_releases):
             async with client.producer(transactional_id="p") as producer, producer.transaction():
                 await producer.cancel("t", "x")
                 await evict(world)
@@ -577,14 +577,14 @@ def test_commits_that_wait_for_the_disk_take_effect_in_their_order(restarts):
         await client.admin.create_topic("t", partitions=1)
         async with client.producer() as producer:
             await producer.schedule("t", VALUES[0], delay=500, id="x")
-        go_on, wait_for_each = asyncio.Event(), Warmth.wait_for_each
+        go_on, wait_for_each = asyncio.Event(), Preloader.wait_for_each
 
-        async def late_for_releases(warmth, offsets):
+        async def late_for_releases(preloader, offsets):
             if isinstance(offsets, list):
                 await go_on.wait()
-            await wait_for_each(warmth, offsets)
+            await wait_for_each(preloader, offsets)
 
-        with patch.object(Warmth, "wait_for_each", late_for_releases):
+        with patch.object(Preloader, "wait_for_each", late_for_releases):
             async with client.producer(transactional_id="outer") as outer, outer.transaction():
                 await outer.schedule("t", b"committed last", delay=15, id="x")
                 async with client.producer(transactional_id="inner") as inner, inner.transaction():

@@ -19,9 +19,9 @@ from millpond_broker.storage.scan import CHUNK_BYTES
 from millpond_broker.system import Blocking, Clock
 
 FRESH_SECONDS: Final = 1.0
-"""What a leader has appended counts as warm for at least so long, and at most twice as long."""
+"""What a leader has appended counts as cached for at least so long, and at most twice as long."""
 COMING_MAX: Final = 8
-"""For how many places of a partition `is_warm` has threads read. Further readers wait for one of those."""
+"""For how many places of a partition `is_cached` has threads read. Further readers wait for one of those."""
 TURN_PROBES: Final = 500
 """How many batches `wait_for_each` asks for before it lets other tasks run."""
 BROUGHT_SECONDS: Final = 5.0
@@ -34,7 +34,7 @@ Wake = Callable[[], object]
 _Question = Callable[[Log], Cold | None]
 
 
-class Warmth:
+class Preloader:
     """Answers for one partition. Anything may have changed after a wait, also who leads."""
 
     def __init__(
@@ -71,7 +71,7 @@ class Warmth:
         first, since = self._newer if offset >= self._newer[0] else self._older
         return offset >= first and self._now() - since < 2 * FRESH_SECONDS
 
-    def is_warm(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
+    def is_cached(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
         """Whether to read now. If not, `wake` is called when it is time to ask again; equal ones once."""
         if self.is_fresh(offset) or (wake is not None and self._was_just_brought(offset, bytes_max)):
             return True
@@ -112,8 +112,8 @@ class Warmth:
         """As `wait`, for `Log.find_time`."""
         await self._wait(partial(self._lacks_at_time, timestamp))
 
-    def is_warm_for_times(self, timestamps: Iterable[int], wake: Wake) -> bool:
-        """As `is_warm`, for `Log.find_time`. It has one reader, so only the latest `wake` is called."""
+    def is_cached_for_times(self, timestamps: Iterable[int], wake: Wake) -> bool:
+        """As `is_cached`, for `Log.find_time`. It has one reader, so only the latest `wake` is called."""
         if self._has_brought_times:
             self._has_brought_times = False
             return True
