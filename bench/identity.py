@@ -1,7 +1,7 @@
 """What it costs a broker to know its callers: `python -m bench identity`.
 
 A produce stream is checked once, when it is opened. Short calls are checked each by itself, and so the
-entrance that all calls pass is measured alone as well.
+interceptor that all calls pass is measured alone as well.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL
-from millpond_broker.rpc.entrance import require_identity
+from millpond_broker.rpc.interceptor import require_identity
 from millpond_broker.system import SystemClock
 
 ROUNDS = 5
@@ -41,11 +41,11 @@ def identity() -> Iterator[Row]:
     began = time.process_time()
     verifier_of("correct horse", bytes(16))
     yield row("check a password for the first time", "us", [(time.process_time() - began) * 1e6])
-    yield from asyncio.run(_entrance())
+    yield from asyncio.run(_interceptor())
     yield from asyncio.run(_batches())
 
 
-async def _entrance() -> list[Row]:
+async def _interceptor() -> list[Row]:
     tokens = MappingProxyType({"aa": Token("bench", hash_of(TOKEN))})
     image = replace(EMPTY, access=AccessImage(tokens), feature_level=ACCESS_LEVEL)
     broker: Any = SimpleNamespace(metadata=lambda: image, access=SimpleNamespace(is_required=False))

@@ -34,7 +34,7 @@ SAMPLES = {
 class BySdk:
     """One queue. `create` and `change` return whether they were accepted."""
 
-    entrance = "SDK"
+    interface = "SDK"
 
     def __init__(self, admin, bootstrap, gateway, name):
         self.admin, self.bootstrap, self.gateway, self.name = admin, bootstrap, gateway, name
@@ -56,7 +56,7 @@ class BySdk:
 
 
 class ByCommand(BySdk):
-    entrance = "command line"
+    interface = "command line"
 
     def change(self, **settings):
         words = ["queue", "alter", self.name, "--group", self.name]
@@ -77,7 +77,7 @@ class ByCommand(BySdk):
 
 
 class ByHttp(BySdk):
-    entrance = "HTTP"
+    interface = "HTTP"
 
     def change(self, **settings):
         answer = self.gateway.call("POST", "/v1/queues", {"topic": self.name, "group": self.name, **settings})
@@ -88,7 +88,7 @@ class ByHttp(BySdk):
 
 
 class ByMqtt(BySdk):
-    entrance = "MQTT"
+    interface = "MQTT"
 
     def create(self, **settings):
         with MqttClient(self.gateway.ready["mqtt"]) as device:
@@ -147,7 +147,7 @@ def test_a_new_queue_has_the_defaults_of_its_topic_except_where_one_was_chosen(q
     assert queue.settings == QueueSettings(**defaults | {"depth": 100_000, "ttl": None})
 
 
-def test_a_change_undoes_one_that_came_through_another_entrance(queue):
+def test_a_change_undoes_one_that_came_through_another_interface(queue):
     assert queue.create(lease=30)
     queue.admin.alter_queue(queue.name, queue.name, rate=5, lease=60)
     assert queue.change(rate=None, lease=30)
@@ -215,14 +215,14 @@ def test_the_intended_differences(queue):
     assert queue.create(retries=3)
     found = queue.settings
     assert (
-        expected("the default order, depth and ttl", queue.entrance)
+        expected("the default order, depth and ttl", queue.interface)
         == f"{found.order}, {found.depth}, {found.ttl}"
     )
-    assert expected("the lease, if queue defaults has none or 120", queue.entrance) == f"{found.lease:g}"
-    assert expected("the waits of three retries", queue.entrance) == ", ".join(
+    assert expected("the lease, if queue defaults has none or 120", queue.interface) == f"{found.lease:g}"
+    assert expected("the waits of three retries", queue.interface) == ", ".join(
         f"{it:g}" for it in found.retries
     )
-    assert expected("resetting the lease", queue.entrance) == verdict(queue.change(lease=None))
-    assert expected("a webhook without a secret", queue.entrance) == verdict(
+    assert expected("resetting the lease", queue.interface) == verdict(queue.change(lease=None))
+    assert expected("a webhook without a secret", queue.interface) == verdict(
         queue.change(webhook=SAMPLES["webhook"])
     )

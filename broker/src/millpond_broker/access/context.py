@@ -1,6 +1,6 @@
 """The context of the call that is being served: who the caller is.
 
-`rpc.entrance` creates the context when a call arrives. All code that serves the call can get it with
+`rpc.interceptor` creates the context when a call arrives. All code that serves the call can get it with
 `current()`, including tasks that the call starts, which inherit it. The broker's own tasks belong to no call,
 so work that is passed to them carries the context as a value.
 """

@@ -35,11 +35,11 @@ from millpond_broker.rpc.backup import BackupService
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, bidi
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.encryption import Encryption
-from millpond_broker.rpc.entrance import require_identity
 from millpond_broker.rpc.fetch import FetchService
 from millpond_broker.rpc.groups import GroupService
 from millpond_broker.rpc.health import SERVICE as HEALTH
 from millpond_broker.rpc.health import Health
+from millpond_broker.rpc.interceptor import require_identity
 from millpond_broker.rpc.keys import KeyService
 from millpond_broker.rpc.metadata import MetadataService
 from millpond_broker.rpc.offsets import OffsetService

@@ -67,7 +67,7 @@ class QueueChanges(TypedDict, total=False):
 
 
 class Setting(NamedTuple):
-    """What the entrances have to know of a setting."""
+    """What the SDK, the command line and the gateways have to know of a setting."""
 
     kind: Kind
     meaning: str
