@@ -10,7 +10,7 @@ from typing import Any, Final
 import grpc
 
 from millpond._streams.frame_socket import Part
-from millpond._streams.outlet import Messages
+from millpond._streams.message_writer import Messages
 from millpond.v1 import fetch_pb2
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.fields import LARGE_BYTES, before_bytes

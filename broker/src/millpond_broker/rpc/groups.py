@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import grpc
 
-from millpond._streams.outlet import Messages
+from millpond._streams.message_writer import Messages
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond_broker.access.context import current

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import grpc
 
-from millpond._streams.outlet import Messages
+from millpond._streams.message_writer import Messages
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond.wire.header import KEYED_ID_MIN

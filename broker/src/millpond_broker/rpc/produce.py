@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import grpc
 
-from millpond._streams.outlet import Messages, pause
+from millpond._streams.message_writer import Messages, pause
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import InvalidRequest

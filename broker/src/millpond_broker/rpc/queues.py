@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import grpc
 
-from millpond._streams.outlet import Messages
+from millpond._streams.message_writer import Messages
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidRequest

@@ -12,6 +12,7 @@ from typing import Final, Generic, Protocol
 import grpc
 
 from millpond._streams.frame_socket import FrameSocket
+from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._streams.notices import (
     ALIVE,
     END_FRAME,
@@ -26,7 +27,6 @@ from millpond._streams.notices import (
     WISH_KEY,
     Offer,
 )
-from millpond._streams.outlet import Messages, Outlet
 from millpond._streams.pieces import Pieces
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome
 from millpond_broker.access.identity import open_call
@@ -96,10 +96,10 @@ class Stream(Generic[M]):
         self._take = take
         self._direct = direct
         self._bytes_max = bytes_max
-        self._outlet = Outlet(responses)
-        self.flush: Final = partial(copy_context().run, self._outlet.flush)
+        self._writer = MessageWriter(responses)
+        self.flush: Final = partial(copy_context().run, self._writer.flush)
         """Writes the responses within the call if possible, with the context variables of this stream."""
-        self.abort: Final = self._outlet.stop
+        self.abort: Final = self._writer.stop
         """Ends the stream with an error, even if its direct connection is full. gRPC finishes its write."""
         self._messages = 0
         self._offer: Offer | None = None
@@ -108,7 +108,7 @@ class Stream(Generic[M]):
         self._pause_seconds: float | None = None
         self._paused = asyncio.Event()
         self._closed = asyncio.Event()
-        session.wake = self._outlet.wake
+        session.wake = self._writer.wake
         self._loop = asyncio.get_running_loop()
         self._knows_signs = SIGNS_KEY in dict(context.invocation_metadata() or ())
         self._pieces = Pieces(bytes_max)
@@ -117,7 +117,7 @@ class Stream(Generic[M]):
         self._pulse: asyncio.TimerHandle | None = None
         self._greets = greets and self._knows_signs
         if self._greets:
-            self._outlet.tell(ALIVE)
+            self._writer.tell(ALIVE)
 
     async def serve(self) -> None:
         """Run the stream until its responses end. Raises the error that ended the session."""
@@ -128,7 +128,7 @@ class Stream(Generic[M]):
                 failure = await self._exchange()
             finally:
                 self._session.close()
-            if self._socket is not None and self._outlet.has_moved:
+            if self._socket is not None and self._writer.has_moved:
                 # Closing with unread requests would reset the connection, and could destroy responses.
                 self._socket.on_frame = lambda _frame: None
                 self._socket.resume()
@@ -151,7 +151,7 @@ class Stream(Generic[M]):
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._read())
                 try:
-                    await self._outlet.run(self._write)
+                    await self._writer.run(self._write)
                 except MillpondError as error:
                     failure = error
                 reading.cancel()
@@ -203,17 +203,17 @@ class Stream(Generic[M]):
             return None
         if data in (PROBE, RECEIVING):
             if data == PROBE:
-                self._outlet.tell(ALIVE)
+                self._writer.tell(ALIVE)
             return None
         if data.startswith((PIECE, LAST_PIECE)):
             self._tell_receiving()
-            return self._pieces.join(data, self._loop.time(), self._outlet.tell)
+            return self._pieces.join(data, self._loop.time(), self._writer.tell)
         return data
 
     def _tell_receiving(self) -> None:
         if self._knows_signs and (now := self._loop.time()) >= self._signed_at + SIGN_SECONDS:
             self._signed_at = now
-            self._outlet.tell(RECEIVING)
+            self._writer.tell(RECEIVING)
 
     def _pause(self) -> None:
         """Note that no request is read. No probe is seen meanwhile, so they are answered unasked."""
@@ -223,7 +223,7 @@ class Stream(Generic[M]):
 
     def _tell_alive(self) -> None:
         self._pulse = None
-        self._outlet.tell(ALIVE)
+        self._writer.tell(ALIVE)
         if self._paused.is_set():
             self._pause()
 
@@ -233,7 +233,7 @@ class Stream(Generic[M]):
         """About how many bytes the next response can take from files without a copy. None: it must have no
         such parts, since it goes through gRPC or TLS.
         """
-        if self._socket is None or not self._outlet.has_moved or self._socket.is_encrypted:
+        if self._socket is None or not self._writer.has_moved or self._socket.is_encrypted:
             return None
         return room_for_files(self._socket.connection)
 
@@ -244,7 +244,7 @@ class Stream(Generic[M]):
             wished = dict(self._context.invocation_metadata() or ()).get(WISH_KEY)
             self._offer = self._direct.offer(wished, self._connected)
             if self._offer is not None:
-                self._outlet.tell(self._offer.pack())
+                self._writer.tell(self._offer.pack())
 
     def _connected(self, socket: FrameSocket) -> None:
         self._socket = socket
@@ -254,7 +254,7 @@ class Stream(Generic[M]):
 
     def _move(self, socket: FrameSocket) -> None:
         self._has_moved = True
-        self._outlet.move(socket)
+        self._writer.move(socket)
         self._pause()
         if socket.is_closed:
             self._lost()
@@ -267,7 +267,7 @@ class Stream(Generic[M]):
                 self._session.end_of_input()
                 return
             if frame and not frame[0] and bytes(frame) in (PROBE, FAST, RECEIVING):  # two may be late
-                self._outlet.tell(ALIVE)
+                self._writer.tell(ALIVE)
                 return
             self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))
             if self._pause_seconds or not self._session.has_room():
@@ -280,4 +280,4 @@ class Stream(Generic[M]):
     def _lost(self) -> None:
         self._closed.set()
         if self._has_moved:
-            self._outlet.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))
+            self._writer.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))

@@ -19,7 +19,7 @@ from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.keys.router import Call, LostRound, Message, Router
 from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outlet import Messages, Outlet
+from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -45,7 +45,7 @@ class _Stream:
     """The stream to one broker."""
 
     def __init__(self) -> None:
-        self.outlet: Outlet | None = None
+        self.writer: MessageWriter | None = None
         """None until the broker is connected: a write that was taken may have been written (rule 8)."""
         self.pump: StreamPump | None = None
         self.pooled: asyncio.Future[None] | None = None
@@ -165,8 +165,8 @@ class KeyStreams:
                 stream = self._streams[broker] = _Stream()
                 running = self._connection.start(self._run_stream(broker, stream), f"keys-{broker}")
                 running.add_done_callback(partial(self._stream_ended, broker, stream))
-            elif stream.outlet is not None:
-                stream.outlet.flush()
+            elif stream.writer is not None:
+                stream.writer.flush()
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if math.isinf(wake_at) else self._loop.call_at(wake_at, self._send)
@@ -209,10 +209,10 @@ class KeyStreams:
                         await pump.call.wait_for_connection()
                 except TimeoutError:
                     return silence
-                stream.outlet = Outlet(self._requests(broker, stream))
-                pump.start_writer(stream.outlet)
+                stream.writer = MessageWriter(self._requests(broker, stream))
+                pump.start_writer(stream.writer)
                 stream.pump = pump
-            while stream.outlet is not None and pump.is_running:
+            while stream.writer is not None and pump.is_running:
                 stream.has_heard, progress_at = False, pump.progress_at
                 await pump.wait(timeout=PING_SECONDS)
                 if stream.pooled is not None:
@@ -223,7 +223,7 @@ class KeyStreams:
                 if stream.pings > PINGS_MAX:
                     return silence
                 stream.is_ping_due = stream.pings > 0
-                stream.outlet.flush()
+                stream.writer.flush()
             return await pump.result()
 
     def _receive(self, stream: _Stream, response: pb.KeyResponse) -> None:

@@ -24,6 +24,7 @@ from google.protobuf.message_factory import GetMessageClass
 from millpond._runner import forks
 from millpond._runtime.tasks import Tasks, end
 from millpond._streams.frame_socket import FrameSocket
+from millpond._streams.message_writer import MessageWriter
 from millpond._streams.notices import (
     ALIVE,
     END_FRAME,
@@ -36,7 +37,6 @@ from millpond._streams.notices import (
     RECEIVING,
     Offer,
 )
-from millpond._streams.outlet import Outlet
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport.channel import MESSAGE_BYTES_MAX, NOTHING, WRITE_ERRORS, Link, read_within
@@ -97,7 +97,7 @@ class StreamPump:
         self._tasks = tasks
         self._method = method
         self._loop = asyncio.get_running_loop()
-        self._outlet: Outlet | None = None
+        self._writer: MessageWriter | None = None
         self._socket: FrameSocket | None = None
         self._moving: list[asyncio.Task[None]] = []
         self._direct_ended: asyncio.Event | None = None
@@ -155,17 +155,17 @@ class StreamPump:
                 self._link.greeting.discard(self._method)
         return self.is_running
 
-    def start_writer(self, outlet: Outlet, *, once_accepted: bool = False) -> None:
-        """Write the requests of the outlet, and half-close the stream after the last."""
-        self._outlet = outlet
-        writing = self._write(outlet, once_accepted=once_accepted)
+    def start_writer(self, writer: MessageWriter, *, once_accepted: bool = False) -> None:
+        """Let `writer` write its requests, and half-close the stream after the last."""
+        self._writer = writer
+        writing = self._write(writer, once_accepted=once_accepted)
         self._running.append(self._tasks.start(writing, f"{self._method.lower()}-write"))
 
-    async def _write(self, outlet: Outlet, *, once_accepted: bool) -> None:
+    async def _write(self, writer: MessageWriter, *, once_accepted: bool) -> None:
         if once_accepted and not await self.is_accepted():
             return
         with suppress(*WRITE_ERRORS):  # the reader says why
-            await outlet.run(self._write_message)
+            await writer.run(self._write_message)
             await self.call.done_writing()
 
     async def _write_message(self, message: bytes) -> None:
@@ -197,8 +197,8 @@ class StreamPump:
         return self._probes <= (direct_max if self._direct_ended else GRPC_PROBES_MAX)
 
     def _tell(self, notice: bytes) -> None:
-        if self._outlet is not None:
-            self._outlet.tell(notice)
+        if self._writer is not None:
+            self._writer.tell(notice)
 
     def _note_progress(self) -> None:
         self._progress_at = self._loop.time()
@@ -274,10 +274,10 @@ class StreamPump:
             _log.debug("no direct connection to %s, so the stream stays on gRPC: %r", link.address, error)
             link.direct_again_at = self._loop.time() + DIRECT_AGAIN_SECONDS
             return
-        assert self._outlet is not None, "the broker offers it only after requests"
+        assert self._writer is not None, "the broker offers it only after requests"
         self._socket, socket.on_frame, socket.on_closed = socket, self._receive_frame, self._direct_closed
         socket.on_part = self._note_progress
-        self._outlet.move(socket)
+        self._writer.move(socket)
         try:
             with forks.private(socket.connection):
                 await asyncio.Event().wait()  # until the stream ends
@@ -317,8 +317,8 @@ class StreamPump:
             self._socket.close()
 
     def _direct_closed(self) -> None:
-        if self._outlet is not None:
-            self._outlet.stop()
+        if self._writer is not None:
+            self._writer.stop()
         if self._direct_ended is not None:
             self._direct_ended.set()
 

@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outlet import Outlet
+from millpond._streams.message_writer import MessageWriter
 from millpond._transport.consumer.stream import FETCH
 from millpond._transport.stream_pump import StreamPump
 from millpond.v1.fetch_pb2 import FetchResponse
@@ -72,7 +72,7 @@ BROKEN = grpc.StatusCode.UNAVAILABLE
 async def test_responses_arrive_in_order_and_a_read_or_the_status_says_why_they_end(last, code, error):
     stream, received = Stream(*(each.SerializeToString() for each in PONGS), last, code=code), []
     async with StreamPump(Tasks("test"), stream, FETCH, "Fetch", received.append) as pump:
-        pump.start_writer(Outlet(None for _ in itertools.count()))
+        pump.start_writer(MessageWriter(None for _ in itertools.count()))
         await pump.wait()
         assert not pump.is_running
         assert await pump.result() == error
@@ -83,7 +83,7 @@ async def test_responses_arrive_in_order_and_a_read_or_the_status_says_why_they_
 async def test_a_stream_that_the_broker_does_not_end_is_cancelled_and_leaves_no_task():
     stream, before = Stream(), asyncio.all_tasks()
     async with StreamPump(Tasks("test"), stream, FETCH, "Fetch", print) as pump:
-        pump.start_writer(Outlet(None for _ in itertools.count()))
+        pump.start_writer(MessageWriter(None for _ in itertools.count()))
         assert await pump.result(timeout=0) is None
     assert stream.is_cancelled
     assert asyncio.all_tasks() == before

@@ -15,7 +15,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outlet import Messages, Outlet
+from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.lost_ends import EndOf, OnLost, watch_ends
@@ -59,7 +59,7 @@ class FetchStreams:
         self._tasks = Tasks("consumer")
         self._wake = asyncio.Event()
         """Wakes the supervisor after a seek, or when a stream has ended."""
-        self._streams: dict[int, Outlet] = {}
+        self._streams: dict[int, MessageWriter] = {}
         """By session."""
         self._loop = asyncio.get_running_loop()
         self._closing = False
@@ -79,14 +79,14 @@ class FetchStreams:
 
     def handed_out(self) -> None:
         """Grant new credit after records left the buffer."""
-        for number, outlet in self._streams.items():
+        for number, writer in self._streams.items():
             session = self._fetcher.sessions[number]
             if session.closing or self._fetcher.has_request(session):
-                outlet.wake()
+                writer.wake()
 
     def _wake_writers(self) -> None:
-        for outlet in self._streams.values():
-            outlet.wake()
+        for writer in self._streams.values():
+            writer.wake()
 
     async def close(self, timeout: float | None) -> None:
         """End every stream, then every task."""
@@ -117,7 +117,7 @@ class FetchStreams:
                 self._follow(view)
                 seen = view
             for session in self._fetcher.plan(view, self._loop.time()):
-                self._streams[session.id] = Outlet(self._requests(session))
+                self._streams[session.id] = MessageWriter(self._requests(session))
                 running = self._tasks.start(self._run(session), f"fetch-{session.broker}")
                 running.add_done_callback(partial(self._on_stream_ended, session))
             self._wake_writers()  # they send the changed subscriptions

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outlet import Messages, Outlet
+from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -70,7 +70,7 @@ class _Stream:
         self.is_closing = False
         self.close_seconds = HALF_CLOSE_SECONDS
         """How long the broker may take to end the stream when the writer closes."""
-        self.outlet = Outlet(_serialized_requests(self))
+        self.writer = MessageWriter(_serialized_requests(self))
 
     def fail(self, error: MillpondError) -> None:
         """Fail all batches, including the unsent ones, which must not overtake those before them."""
@@ -155,7 +155,7 @@ class BatchWriter:
         )
         answer: asyncio.Future[Written] = self._loop.create_future()
         stream.waiting.append(_PendingWrite(topic.name, request, acks, answer))
-        stream.outlet.wake()
+        stream.writer.wake()
         return answer
 
     async def close(self, timeout: float | None = None) -> None:
@@ -163,7 +163,7 @@ class BatchWriter:
         self._is_closing = True
         for stream in self._streams.values():
             stream.is_closing = True
-            stream.outlet.wake()
+            stream.writer.wake()
         if timeout is None:
             timeout = max((stream.close_seconds for stream in self._streams.values()), default=0.0)
         await until_ended(self._streams, self._ended, timeout)
@@ -196,7 +196,7 @@ class BatchWriter:
         async with StreamPump(
             self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream), may_break=False
         ) as pump:
-            pump.start_writer(stream.outlet, once_accepted=True)
+            pump.start_writer(stream.writer, once_accepted=True)
             probe_at = 0.0
             checked: ClusterView | None = None
             while pump.is_running:

@@ -20,7 +20,7 @@ from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender,
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import Part
-from millpond._streams.outlet import Messages, Outlet
+from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -60,7 +60,7 @@ class _Stream:
 
     def __init__(self, session: Session, requests: Messages, loop: asyncio.AbstractEventLoop) -> None:
         self.session = session
-        self.outlet = Outlet(requests)
+        self.writer = MessageWriter(requests)
         self.stalled: asyncio.Future[None] = loop.create_future()
         self.connecting: asyncio.Task[Any] | None = None
         """The stream's task, until it has its connection."""
@@ -138,7 +138,7 @@ class ProduceStreams:
                 return
             unplaced = self._sender.place_new(self._connection.view)
         for stream in self._streams.values():
-            stream.outlet.flush()
+            stream.writer.flush()
         if unplaced or self._wake_at > self._now() + self._look_seconds:
             self._wake.set()
 
@@ -162,7 +162,7 @@ class ProduceStreams:
         patience = self._end_seconds + 1.0
         self._ending.update(self._streams)
         for stream in self._streams.values():
-            stream.outlet.wake()
+            stream.writer.wake()
             if stream.connecting is not None and not self._sender.accumulator.unsettled:
                 stream.connecting.cancel()  # it only looks whether an avoided broker is back
         await until_ended(self._ending, self._ended, patience if seconds is None else min(patience, seconds))
@@ -219,7 +219,7 @@ class ProduceStreams:
             for stream in self._streams.values():
                 if stream.session.failed is not None and not stream.stalled.done():
                     stream.stalled.set_result(None)
-                stream.outlet.flush()
+                stream.writer.flush()
             await _wait_for_event(self._wake, self._wake_at, self._loop)
 
     def _deduct_search(self, broker: int, view: ClusterView) -> None:
@@ -266,7 +266,7 @@ class ProduceStreams:
         ) as pump:
             if await self._wait_for_connection(pump, stream):
                 stream.connecting, stream.pump = None, pump
-                pump.start_writer(stream.outlet)
+                pump.start_writer(stream.writer)
                 await pump.wait(stream.stalled)
             if stream.pooled is not None:
                 await pump.wait(stream.pooled)
@@ -285,7 +285,7 @@ class ProduceStreams:
                 self._sender.note_epochs(stream.session, epochs)
             self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
-            stream.outlet.flush()  # before tasks that waited for room go on
+            stream.writer.flush()  # before tasks that waited for room go on
         elif self._socket_pool.wanted and stream.pump is not None and stream.pump.can_be_pooled:
             self._loop.call_soon(self._pool_if_idle, stream)
 

@@ -18,7 +18,7 @@ from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Request, Settled, Stream, Tier
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outlet import Messages, Outlet
+from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -126,7 +126,7 @@ class WorkerStreams:
         self._progress = progress
         self._cancelled = cancelled
         self._tasks = Tasks("worker")
-        self._outlets: dict[Stream, Outlet] = {}
+        self._writers: dict[Stream, MessageWriter] = {}
         self._gathering: dict[Stream, bool] = {}
         """The streams that pause between two requests, and whether the longer pause applies."""
         self._resting: set[Stream] = set()
@@ -168,14 +168,14 @@ class WorkerStreams:
 
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
-        for stream in self._outlets:
+        for stream in self._writers:
             if stream in self._resting or stream not in self._gathering:
                 self._resting.discard(stream)
-                self._outlets[stream].wake()
+                self._writers[stream].wake()
 
     def hurry(self) -> None:
         """Wake the writers for an urgent request, which waits only the shorter of GATHER_SECONDS."""
-        for stream in self._outlets:
+        for stream in self._writers:
             self._hurry(stream)
 
     def _hurry(self, stream: Stream) -> None:
@@ -184,7 +184,7 @@ class WorkerStreams:
             self._gathering[stream] = False
         elif stream in self._gathering:
             return
-        self._outlets[stream].wake()
+        self._writers[stream].wake()
 
     async def close(self) -> None:
         """End all streams and tasks."""
@@ -192,7 +192,7 @@ class WorkerStreams:
         self.hurry()
         if self._looking is not None:
             self._looking.cancel()
-        await until_ended(self._outlets, self._wake, 2 * HALF_CLOSE_SECONDS)
+        await until_ended(self._writers, self._wake, 2 * HALF_CLOSE_SECONDS)
         await self._tasks.stop()
 
     async def _watch_metadata(self) -> None:
@@ -217,7 +217,7 @@ class WorkerStreams:
                 self.pulse.beat()
             for tier in prefetcher.tiers if may_subscribe else ():
                 for stream in tier.plan(self._connection.view, self._topics_of_tier(tier), now, self.begin):
-                    self._outlets[stream] = Outlet(self._requests(stream))
+                    self._writers[stream] = MessageWriter(self._requests(stream))
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
                     running.add_done_callback(partial(self._on_stream_ended, stream))
                 if any(stream.start for stream in tier.streams.values()):
@@ -283,7 +283,7 @@ class WorkerStreams:
     # --- streams --------------------------------------------------------------------------------------
 
     def _on_stream_ended(self, stream: Stream, _task: asyncio.Task[None]) -> None:
-        del self._outlets[stream]
+        del self._writers[stream]
         self._gathering.pop(stream, None)
         self._resting.discard(stream)
         stream.tier.lost(stream, self._loop.time(), random.random())  # noqa: S311 - spreads attempts
@@ -302,7 +302,7 @@ class WorkerStreams:
 
     async def _stream(self, link: Link, stream: Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
-            pump.start_writer(self._outlets[stream])
+            pump.start_writer(self._writers[stream])
             while pump.is_running:
                 if stream.is_deserted(self._connection.view):
                     return ClusterUnavailable(tried={link.address: "the cluster has lost touch with it"})
@@ -313,7 +313,7 @@ class WorkerStreams:
                 await pump.wait(self._view_changed, timeout=IDLE_POLL_SECONDS)
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
-                self._outlets[stream].flush()  # a ping may be due
+                self._writers[stream].flush()  # a ping may be due
             return await pump.result()
 
     def _requests(self, stream: Stream) -> Messages:

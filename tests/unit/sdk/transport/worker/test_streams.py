@@ -45,7 +45,7 @@ def a_pause(*, credit, ready=0, is_ordered=False, has_outcome=True):
     connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
     woken = []
-    working._outlets[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
+    working._writers[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
     return working, working._pause_between_requests(stream), woken
 
 

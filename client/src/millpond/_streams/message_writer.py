@@ -31,7 +31,7 @@ def pause(seconds: float) -> Generator[float, None, None]:
         yield until
 
 
-class Outlet:
+class MessageWriter:
     """Writes what `messages` yields. `run` is its task, and `wake` says that there may be more."""
 
     def __init__(self, messages: Messages) -> None:
