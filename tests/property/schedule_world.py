@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from millpond_broker.core.coordination import Call, Coordinator
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
-from millpond_broker.core.schedules.agenda import due_ms_of
+from millpond_broker.core.schedules.due_index import due_ms_of
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Post, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import Message, decode_message

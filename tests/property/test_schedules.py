@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from millpond_broker.core.schedules import agenda as agendas
+from millpond_broker.core.schedules import due_index
 from millpond_broker.core.schedules import machine as machines
-from millpond_broker.core.schedules.agenda import Agenda, Entry, Pending
+from millpond_broker.core.schedules.due_index import DueIndex, Entry, Pending
 from millpond_broker.core.schedules.machine import ScheduleMachine
 from tests.property.schedule_world import Violation, run
 from tests.support.seeds import seeds
@@ -31,51 +31,51 @@ def test_an_open_batch_whose_first_records_were_trimmed_away_is_posted_after_a_l
     run(1798347991240)
 
 
-def test_the_agenda_does_what_a_sorted_list_does(monkeypatch):
+def test_the_due_index_does_what_a_sorted_list_does(monkeypatch):
     """Rule S2."""
-    monkeypatch.setattr(agendas, "LEAF_MAX", 8)
+    monkeypatch.setattr(due_index, "LEAF_MAX", 8)
     for seed in range(20):
-        random, agenda, naive = Random(seed), Agenda(), {}
+        random, index, naive = Random(seed), DueIndex(), {}
         for number in range(400):
             if random.random() < 0.6:
                 when = random.randint(0, 50)
-                agenda.add(when, number, number)
+                index.add(when, number, number)
                 naive[when, number] = number
             elif naive:
                 when, old = random.choice(list(naive))
                 if random.random() < 0.5:
-                    assert agenda.pop(when, old) == naive.pop((when, old))
+                    assert index.pop(when, old) == naive.pop((when, old))
                 else:  # also further than four bytes can tell
                     naive[when, old] = old + random.choice((1, 1 << 33))
-                    assert agenda.move(when, old, naive[when, old])
+                    assert index.move(when, old, naive[when, old])
             if random.random() < 0.1:
                 before, count = random.randint(0, 50), random.randint(1, 20)
-                part = agenda.take(count, before)
+                part = index.take(count, before)
                 taken = [] if part is None else [part.entry(at) for at in range(len(part.whens))]
                 assert taken == [Entry(*key, naive[key]) for key in sorted(naive)[: len(taken)]]
                 assert all(entry.when < before for entry in taken)
                 assert taken or not any(when < before for when, _ in naive)
                 if part is not None and random.random() < 0.5:
-                    agenda.put(part)
+                    index.put(part)
                 else:
                     for entry in taken:
                         del naive[entry[:2]]
             if random.random() < 0.1 and naive:
                 keys = sorted(naive)[: random.randint(1, 20)]
-                assert agenda.pop_head([*keys, (99, 0)]) is None
-                assert agenda.pop_head(keys) == [naive.pop(key) for key in keys]
-            assert agenda.head(1000) == [Entry(*key, naive[key]) for key in sorted(naive)]
-            assert len(agenda) == len(naive)
+                assert index.pop_head([*keys, (99, 0)]) is None
+                assert index.pop_head(keys) == [naive.pop(key) for key in keys]
+            assert index.head(1000) == [Entry(*key, naive[key]) for key in sorted(naive)]
+            assert len(index) == len(naive)
 
 
 def test_a_million_messages_take_little_memory():
     """Rule S2."""
-    random, agenda, count = Random(1), Agenda(), 100_000
+    random, index, count = Random(1), DueIndex(), 100_000
     for number in range(count):
-        agenda.add(random.getrandbits(60), number, number)
-    for when, number, _ in agenda.head(count):
-        agenda.move(when, number, number + count)  # what the log was trimmed of takes more
-    assert agenda.size_bytes < 20 * 1.1 * count
+        index.add(random.getrandbits(60), number, number)
+    for when, number, _ in index.head(count):
+        index.move(when, number, number + count)  # what the log was trimmed of takes more
+    assert index.size_bytes < 20 * 1.1 * count
 
 
 # --- planted bugs --------------------------------------------------------------------------------------

@@ -34,7 +34,7 @@ from millpond_broker.core.metadata.commands import (
     WAITS_LEVEL,
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
-from millpond_broker.core.schedules.agenda import Entry, due_ms_of, instant, target_of
+from millpond_broker.core.schedules.due_index import Entry, due_ms_of, instant, target_of
 from millpond_broker.core.schedules.events import CODEC, Cancelling
 from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message

@@ -11,7 +11,7 @@ from typing import Final
 
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.core.metadata.image import MetadataImage
-from millpond_broker.core.schedules.agenda import Entry, due_ms_of, target_of
+from millpond_broker.core.schedules.due_index import Entry, due_ms_of, target_of
 from millpond_broker.core.schedules.machine import Batch, Target
 from millpond_broker.core.schedules.messages import Message
 from millpond_broker.schedules.log import ScheduledLog

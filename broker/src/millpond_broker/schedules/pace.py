@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 from weakref import WeakSet
 
-from millpond_broker.core.schedules.agenda import Pending
+from millpond_broker.core.schedules.due_index import Pending
 
 BACKLOG_SECONDS: Final = 12.0
 """The time over which a backlog of any size is spread."""

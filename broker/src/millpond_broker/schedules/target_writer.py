@@ -31,7 +31,7 @@ from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
-from millpond_broker.core.schedules.agenda import Entry, due_ms_of
+from millpond_broker.core.schedules.due_index import Entry, due_ms_of
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Batch, Place, Post, Remove, Target
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message

@@ -30,7 +30,7 @@ from millpond_broker.core.metadata.commands import (
     SetTopicConfig,
 )
 from millpond_broker.core.schedules import runs
-from millpond_broker.core.schedules.agenda import due_ms_of
+from millpond_broker.core.schedules.due_index import due_ms_of
 from millpond_broker.core.schedules.messages import decode_message
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.storage.batch_checks import AdmissionLimits

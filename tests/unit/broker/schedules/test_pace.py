@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_broker.core.schedules.agenda import Pending, instant
+from millpond_broker.core.schedules.due_index import Pending, instant
 from millpond_broker.schedules.pace import BACKLOG_SECONDS, RATE_MIN, Pace
 
 

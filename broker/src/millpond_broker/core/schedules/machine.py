@@ -14,7 +14,14 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.schedules import made_id
 from millpond_broker.core.coordination import Decision, Event, EventCodec
 from millpond_broker.core.schedules import events as e
-from millpond_broker.core.schedules.agenda import TARGETS_MAX, Entry, Pending, due_ms_of, instant, target_of
+from millpond_broker.core.schedules.due_index import (
+    TARGETS_MAX,
+    Entry,
+    Pending,
+    due_ms_of,
+    instant,
+    target_of,
+)
 from millpond_broker.core.schedules.messages import (
     MESSAGE,
     NEW,

@@ -12,7 +12,7 @@ from millpond.errors import MillpondError
 from millpond_gateway.mqtt.messages import Message, decode_message, encode_message
 from millpond_gateway.mqtt.routing.filters import is_topic
 from millpond_gateway.mqtt.routing.trees import TopicTree
-from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
+from millpond_gateway.mqtt.sessions.deadlines import DeadlineQueue
 
 RETAINED: Final = "mqtt.retained"
 
@@ -40,7 +40,7 @@ class RetainedMessages:
     def __init__(self) -> None:
         self._table: millpond.Table[bytes, bytes] | None = None
         self._topics = TopicTree()
-        self._agenda = DeadlineQueue()
+        self._deadlines = DeadlineQueue()
         self._newer: dict[str, Message] = {}
         """Messages that are being stored. New subscribers get them already."""
         self._removing: dict[str, bytes | None] = {}
@@ -79,11 +79,11 @@ class RetainedMessages:
                 self._removing[topic] = value
         elif topic not in self._newer:
             self._topics.discard(topic)
-        self._agenda.set(topic, expires_ms)
+        self._deadlines.set(topic, expires_ms)
 
     async def remove_expired(self, now_ms: int) -> None:
         """Remove up to REMOVALS_MAX messages that expired over LINGER_MS ago. One pool does this for all."""
-        expired = self._agenda.take(now_ms - LINGER_MS, REMOVALS_MAX)
+        expired = self._deadlines.take(now_ms - LINGER_MS, REMOVALS_MAX)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for topic in expired:
@@ -91,7 +91,7 @@ class RetainedMessages:
                         tasks.create_task(self._remove(topic), name="mqtt-expired")
         except BaseException:  # of any kind, also a cancellation; re-raised
             for topic in expired:
-                self._agenda.set(topic, now_ms)
+                self._deadlines.set(topic, now_ms)
             raise
 
     async def _remove(self, topic: str) -> None:

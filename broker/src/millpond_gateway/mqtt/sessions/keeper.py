@@ -13,7 +13,7 @@ from typing import Final
 
 from millpond.errors import MillpondError
 from millpond_gateway.mqtt.peers import Peers
-from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
+from millpond_gateway.mqtt.sessions.deadlines import DeadlineQueue
 from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.mqtt.sessions.table import CLIENT, POOL, TOGETHER, WITH_POOL, Sessions, now_ms
 
@@ -33,7 +33,7 @@ class SessionKeeper:
     def __init__(self, sessions: Sessions, peers: Peers) -> None:
         self._sessions = sessions
         self._peers = peers
-        self._agenda = DeadlineQueue()
+        self._deadlines = DeadlineQueue()
 
     async def load(self) -> None:
         """Schedule the wills and expiries of the sessions that are already in the table."""
@@ -45,7 +45,7 @@ class SessionKeeper:
 
     def reschedule(self, client_id: str, value: bytes | None) -> None:
         """Reschedule a session that was stored or deleted."""
-        self._agenda.set(client_id, self._next_deadline_ms(value))
+        self._deadlines.set(client_id, self._next_deadline_ms(value))
 
     def _next_deadline_ms(self, value: bytes | None) -> int | None:
         """Return when a stored offline session's will or expiry is next due, in ms, or None."""
@@ -82,7 +82,7 @@ class SessionKeeper:
             for pool_id in dead:
                 await self._sessions.table.delete(POOL + pool_id.encode())
                 self._peers.forget(pool_id)
-        while names := self._agenda.take(now_ms() - rank * RANK_DELAY_MS, TOGETHER):
+        while names := self._deadlines.take(now_ms() - rank * RANK_DELAY_MS, TOGETHER):
             await self._expire_sessions(names)
 
     async def _adopt_sessions(self) -> None:
@@ -107,4 +107,4 @@ class SessionKeeper:
             pause_ms = int(1000 * POLL_SECONDS) if is_done else RETRY_MS
             for client_id in names:
                 due_ms = self._next_deadline_ms(self._sessions.table.get(CLIENT + client_id.encode()))
-                self._agenda.set(client_id, due_ms and max(due_ms, now_ms() + pause_ms))
+                self._deadlines.set(client_id, due_ms and max(due_ms, now_ms() + pause_ms))

@@ -116,7 +116,7 @@ class _Leaf:
 _FIRST: Final = (-1, -1)
 
 
-class Agenda:
+class DueIndex:
     """An index of scheduled messages, sorted by instant (due time and target), then by number."""
 
     def __init__(self) -> None:
@@ -236,7 +236,7 @@ class Agenda:
         return leaf
 
     def put(self, leaf: _Leaf) -> None:
-        """Add a leaf of messages that `take` has removed from another agenda."""
+        """Add a leaf of messages that `take` has removed from another index."""
         last = self._leaves[-1]
         if last.whens and (last.whens[-1], last.numbers[-1]) < (leaf.whens[0], leaf.numbers[0]):
             self._leaves.append(leaf)
@@ -283,10 +283,10 @@ class Pending:
     """
 
     def __init__(self) -> None:
-        self.later: Final = Agenda()
-        self._due: dict[int, Agenda] = {}
-        self._held: dict[int, Agenda] = {}
-        self._aside: dict[int, Agenda] = {}
+        self.later: Final = DueIndex()
+        self._due: dict[int, DueIndex] = {}
+        self._held: dict[int, DueIndex] = {}
+        self._aside: dict[int, DueIndex] = {}
         self.counts: Final[Counter[int]] = Counter()
         """The number of messages, by target."""
 
@@ -298,21 +298,21 @@ class Pending:
     @property
     def size_bytes(self) -> int:
         """The memory that the arrays use."""
-        agendas = (self.later, *self._due.values(), *self._held.values(), *self._aside.values())
-        return sum(agenda.size_bytes for agenda in agendas)
+        indexes = (self.later, *self._due.values(), *self._held.values(), *self._aside.values())
+        return sum(due_index.size_bytes for due_index in indexes)
 
-    def _agendas_for(self, target: int) -> Iterator[Agenda]:
-        """Yield the agendas that may hold messages for a target."""
-        for agendas in (self._due, self._held, self._aside):
-            if (agenda := agendas.get(target)) is not None:
-                yield agenda
+    def _indexes_for(self, target: int) -> Iterator[DueIndex]:
+        """Yield the indexes that may hold messages for a target."""
+        for indexes in (self._due, self._held, self._aside):
+            if (due_index := indexes.get(target)) is not None:
+                yield due_index
         yield self.later
 
-    def _drop_empty_agendas(self, target: int) -> None:
-        """Drop the target's empty agendas, and its count if that is 0."""
-        for agendas in (self._due, self._held, self._aside):
-            if target in agendas and not agendas[target]:
-                del agendas[target]
+    def _drop_empty_indexes(self, target: int) -> None:
+        """Drop the target's empty indexes, and its count if that is 0."""
+        for indexes in (self._due, self._held, self._aside):
+            if target in indexes and not indexes[target]:
+                del indexes[target]
         if not self.counts[target]:
             del self.counts[target]
 
@@ -324,16 +324,16 @@ class Pending:
     def find(self, when: int, number: int) -> int | None:
         """Return the offset of a message, or None if it is absent."""
         target = target_of(when)
-        for agendas in (self._due, self._held, self._aside):
-            if (agenda := agendas.get(target)) is not None:
-                offset = agenda.find(when, number)
+        for indexes in (self._due, self._held, self._aside):
+            if (due_index := indexes.get(target)) is not None:
+                offset = due_index.find(when, number)
                 if offset is not None:
                     return offset
         return self.later.find(when, number)
 
     def move(self, when: int, number: int, offset: int) -> bool:
         """Record a message's new offset. Return whether the message was found."""
-        return any(agenda.move(when, number, offset) for agenda in self._agendas_for(target_of(when)))
+        return any(due_index.move(when, number, offset) for due_index in self._indexes_for(target_of(when)))
 
     def pop(self, when: int, number: int) -> int | None:
         """Remove a message and return its offset, or None if it is absent."""
@@ -343,16 +343,16 @@ class Pending:
         """Like `pop`, for several messages of one target. Fastest if they are the target's next ones."""
         target = target_of(keys[0][0])
         found: Sequence[int | None] | None = None
-        for agenda in (self._due.get(target), self.later):  # they are in `later` while a new leader loads
-            found = agenda.pop_head(keys) if found is None and agenda is not None else found
+        for due_index in (self._due.get(target), self.later):  # they are in `later` while a new leader loads
+            found = due_index.pop_head(keys) if found is None and due_index is not None else found
         if found is None:
             found = [self._pop(target, when, number) for when, number in keys]
         self.counts[target] -= len(found) - found.count(None)
-        self._drop_empty_agendas(target)
+        self._drop_empty_indexes(target)
         return list(found)
 
     def _pop(self, target: int, when: int, number: int) -> int | None:
-        found = (agenda.pop(when, number) for agenda in self._agendas_for(target))
+        found = (due_index.pop(when, number) for due_index in self._indexes_for(target))
         return next((offset for offset in found if offset is not None), None)
 
     def mark_due(self, now_ms: int, count: int) -> int:
@@ -365,10 +365,10 @@ class Pending:
             return 0
         targets = dict.fromkeys(map(target_of, ripe.whens))
         if len(targets) == 1:
-            self._due.setdefault(next(iter(targets)), Agenda()).put(ripe)
+            self._due.setdefault(next(iter(targets)), DueIndex()).put(ripe)
         else:
             for entry in ripe.entries(len(ripe.whens)):
-                self._due.setdefault(target_of(entry.when), Agenda()).add(*entry)
+                self._due.setdefault(target_of(entry.when), DueIndex()).add(*entry)
         return len(ripe.whens)
 
     def targets(self) -> list[int]:
@@ -377,8 +377,8 @@ class Pending:
 
     def due(self, target: int, count: int) -> list[Entry]:
         """Return up to `count` of the target's due messages, in order."""
-        agenda = self._due.get(target)
-        return [] if agenda is None else agenda.head(count)
+        due_index = self._due.get(target)
+        return [] if due_index is None else due_index.head(count)
 
     @property
     def backlog(self) -> int:
@@ -400,9 +400,12 @@ class Pending:
         """Return up to `count` messages for any of these targets, the due ones first."""
         count = min(count, sum(self.counts[target] for target in targets))
         due = (
-            agenda for target in targets for agenda in self._agendas_for(target) if agenda is not self.later
+            due_index
+            for target in targets
+            for due_index in self._indexes_for(target)
+            if due_index is not self.later
         )
-        found = sorted(entry for agenda in due for entry in agenda.head(count))[:count]
+        found = sorted(entry for due_index in due for entry in due_index.head(count))[:count]
         if len(found) < count:
             found += self.later.matching(targets, count - len(found))
         return found
@@ -413,7 +416,7 @@ class Pending:
         due = [
             its[target] for its in (self._due, self._held, self._aside) for target in its if target in targets
         ]
-        runs = (agenda.entries_from(when, number, targets) for agenda in (*due, self.later))
+        runs = (due_index.entries_from(when, number, targets) for due_index in (*due, self.later))
         return list(islice(heapq.merge(*runs), count))
 
     # --- messages that are not taken ------------------------------------------------------------------
@@ -433,12 +436,12 @@ class Pending:
             while due and (leaf := due.take(LEAF_MAX, 1 << 64)) is not None:
                 held.put(leaf)
 
-    def _move_due(self, entry: Entry, to: dict[int, Agenda]) -> None:
+    def _move_due(self, entry: Entry, to: dict[int, DueIndex]) -> None:
         target = target_of(entry.when)
         offset = self._due[target].pop(entry.when, entry.number)
         assert offset is not None, "it is due"
-        to.setdefault(target, Agenda()).add(entry.when, entry.number, offset)
-        self._drop_empty_agendas(target)
+        to.setdefault(target, DueIndex()).add(entry.when, entry.number, offset)
+        self._drop_empty_indexes(target)
 
     def is_set_aside(self, entry: Entry) -> bool:
         """Whether a message was set aside because its target does not accept it."""
@@ -448,6 +451,6 @@ class Pending:
     def retry_set_aside(self, target: int) -> None:
         """Make the target's messages that were set aside due again."""
         if (aside := self._aside.pop(target, None)) is not None:
-            due = self._due.setdefault(target, Agenda())
+            due = self._due.setdefault(target, DueIndex())
             for entry in aside.head(len(aside)):
                 due.add(*entry)
