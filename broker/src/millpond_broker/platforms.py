@@ -55,10 +55,10 @@ _write_with_gil: Final = ctypes.PyDLL(None).write
 _write_with_gil.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
 
 
-class Bell:
+class WakeupPipe:
     """Makes a descriptor readable from any thread, to wake an event loop.
 
-    Ringing keeps the interpreter's lock. A thread that gave it up here would take it back from the loop that
+    `wake` keeps the interpreter's lock. A thread that gave it up here would take it back from the loop that
     it has just woken, only to fall asleep.
     """
 
@@ -67,12 +67,12 @@ class Bell:
         os.set_blocking(self.descriptor, False)
         os.set_blocking(self._other_end, False)
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Make the descriptor readable. If the pipe is full, it already is."""
         _write_with_gil(self._other_end, b".", 1)
 
     def clear(self) -> None:
-        """Take back the rings so far."""
+        """Discard the wake-ups so far."""
         try:  # noqa: SIM105 - it runs for every sync, and `suppress` costs three calls
             os.read(self.descriptor, 4096)
         except BlockingIOError:

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from millpond.wire.uptime import Uptime
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
-from millpond_broker.platforms import COUNTS_SUSPEND, Bell
+from millpond_broker.platforms import COUNTS_SUSPEND, WakeupPipe
 
 T = TypeVar("T")
 
@@ -150,7 +150,7 @@ class DiskThread:
         """The last one gets the next call, since its memory is still in the processor's cache."""
         self._waiting: deque[_ThreadCall] = deque()
         self._ended: deque[_ThreadCall] = deque()
-        self._bell = Bell()
+        self._wakeup_pipe = WakeupPipe()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
 
@@ -170,7 +170,7 @@ class DiskThread:
         assert not self._is_closed, "whoever needs the disk ends before this"
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._loop = loop
-            Context().run(loop.add_reader, self._bell.descriptor, self._answer_bell)
+            Context().run(loop.add_reader, self._wakeup_pipe.descriptor, self._on_wakeup)
         made = _ThreadCall(call, then, is_blocking=block_seconds > 0)
         if not self._idle and len(self._threads) < self._threads_max:
             self._add_thread()
@@ -190,8 +190,8 @@ class DiskThread:
         self._threads[thread] = inbox
         self._idle.append(inbox)
 
-    def _answer_bell(self) -> None:
-        self._bell.clear()
+    def _on_wakeup(self) -> None:
+        self._wakeup_pipe.clear()
         for _ in range(len(self._ended)):
             made = self._ended.popleft()
             made.then(made)
@@ -206,9 +206,9 @@ class DiskThread:
         for thread in self._threads:
             thread.join()
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.remove_reader(self._bell.descriptor)
-            self._answer_bell()
-        self._bell.close()
+            self._loop.remove_reader(self._wakeup_pipe.descriptor)
+            self._on_wakeup()
+        self._wakeup_pipe.close()
 
     def _work(self, inbox: _Inbox) -> None:
         made = inbox.get()
@@ -219,7 +219,7 @@ class DiskThread:
                     self._idle.append(inbox)
             if not made.unblock():
                 self._ended.append(made)
-                self._bell.ring()
+                self._wakeup_pipe.wake()
             del made  # do not keep its objects alive until the next call
             made = following or inbox.get()
             del following
