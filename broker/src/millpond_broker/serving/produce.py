@@ -21,7 +21,7 @@ from millpond_broker.observe.recent_batches import WrittenBatch
 from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
-from millpond_broker.serving.turn import BATCH_BYTES_MAX, Turn
+from millpond_broker.serving.append_coalescer import BATCH_BYTES_MAX, AppendCoalescer
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
@@ -71,7 +71,7 @@ class Backlog:
 
     def __init__(self, limits: ProduceLimits) -> None:
         self.limits = limits
-        self.turn: Final = Turn()
+        self.coalescer: Final = AppendCoalescer()
         self.unanswered_bytes = 0
         # One future for each stream that waits for room, so no more than there are streams.
         self._waiting: set[asyncio.Future[None]] = set()
@@ -112,7 +112,7 @@ class Backlog:
 
 class _PendingBatch:
     """A batch that was appended and waits for its acknowledgement. Implements `AckReceiver`, and the
-    `Sender` of a turn.
+    `Sender` for the `AppendCoalescer`.
     """
 
     __slots__ = (
@@ -267,15 +267,15 @@ class ProduceSession:
         try:
             if reason is not None:
                 raise reason
-            partition, turn = self._partition_of(batch), self._backlog.turn
-            if turn.has_begun(partition):
+            partition, coalescer = self._partition_of(batch), self._backlog.coalescer
+            if coalescer.has_begun(partition):
                 if waiting is not None and acks is Acks.ALL and self._may_gather(batch):
                     self._check_room(partition, batch.data, None)
                     self._count_unanswered(size_bytes)
                     self._gathered += 1
-                    turn.add(partition, batch.data, waiting)
+                    coalescer.add(partition, batch.data, waiting)
                     return
-                turn.append_now(partition)
+                coalescer.append_now(partition)
             if batch.follows is not None:
                 _check_producer_is_known(partition, batch, batch.follows)
             self._check_room(partition, batch.data, batch.first_epoch)

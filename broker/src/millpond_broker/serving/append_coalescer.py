@@ -29,7 +29,7 @@ class Sender(Protocol):
         """See `AckReceiver`."""
 
 
-class Turn:
+class AppendCoalescer:
     """The gathered batches of all streams of a broker."""
 
     def __init__(self) -> None:
