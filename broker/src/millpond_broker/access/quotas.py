@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import QuotaExceeded
 from millpond_broker.core.access.limits import LIMITS, WARNING
-from millpond_broker.core.access.pace import Pace
 from millpond_broker.core.access.rules import TENANT, Rights, prefix_of
+from millpond_broker.core.access.token_bucket import TokenBucket
 from millpond_broker.core.cluster.outlook import Use
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.observe.logs import event
@@ -81,7 +81,7 @@ class Account:
         self.subject: Final = subject
         self.limits: Mapping[str, int] = {}
         self.connections = 0
-        self.paces: dict[str, Pace] = {}
+        self.token_buckets: dict[str, TokenBucket] = {}
         """The rate limiters, by the name of the limit."""
         self.stored_bytes = 0
         self.stored_at = -STORED_SECONDS
@@ -103,11 +103,11 @@ class Account:
         self.limits, now = limits, self._clock.monotonic()
         for limit in ("write_rate", "read_rate"):
             if limit not in limits:
-                self.paces.pop(limit, None)
-            elif limit in self.paces:
-                self.paces[limit].rate = limits[limit]
+                self.token_buckets.pop(limit, None)
+            elif limit in self.token_buckets:
+                self.token_buckets[limit].rate = limits[limit]
             else:
-                self.paces[limit] = Pace(limits[limit], now)
+                self.token_buckets[limit] = TokenBucket(limits[limit], now)
 
     def check(self, limit: str, used: int, added: int = 1) -> None:
         """Raise QuotaExceeded if `used + added` exceeds the named limit."""
@@ -127,18 +127,22 @@ class Meter:
         """Count bytes against the limit `rate`: "write_rate" or "read_rate"."""
         now = self._quotas.clock.monotonic()
         for account in self._accounts:
-            if (pace := account.paces.get(rate)) is not None:
-                pace.take(size_bytes, now)
+            if (token_bucket := account.token_buckets.get(rate)) is not None:
+                token_bucket.take(size_bytes, now)
 
     def wait_seconds(self, rate: str) -> float:
         """Return how long to wait before more is written or read; usually 0."""
         now = self._quotas.clock.monotonic()
-        waits = [account.paces[rate].wait_seconds(now) for account in self._accounts if rate in account.paces]
+        waits = [
+            account.token_buckets[rate].wait_seconds(now)
+            for account in self._accounts
+            if rate in account.token_buckets
+        ]
         return max(waits, default=0.0)
 
     def why_held_back(self, rate: str) -> str:
         """Return the error text that tells a throttled caller which quota applies."""
-        subjects = [account.subject for account in self._accounts if rate in account.paces]
+        subjects = [account.subject for account in self._accounts if rate in account.token_buckets]
         return f"held back by the quota {rate} of {' and '.join(map(repr, subjects))}"
 
     @contextmanager
@@ -240,7 +244,7 @@ class Quotas:
             for limit, maximum in account.limits.items():
                 match limit:
                     case "write_rate" | "read_rate":
-                        used = round(account.paces[limit].per_second(now))
+                        used = round(account.token_buckets[limit].per_second(now))
                     case "connections":
                         used = account.connections
                     case "stored_bytes":
@@ -251,8 +255,8 @@ class Quotas:
                         used = self.topics(account, image)[1]
                     case _:
                         used = len(self.groups(account))
-                pace = account.paces.get(limit)
-                throttled_ms = 0 if pace is None else round(1000 * pace.delayed_seconds)
+                token_bucket = account.token_buckets.get(limit)
+                throttled_ms = 0 if token_bucket is None else round(1000 * token_bucket.delayed_seconds)
                 yield LimitUsage(subject, limit, used, maximum, throttled_ms)
 
     # --- for administrators -----------------------------------------------------------------------------
@@ -288,5 +292,5 @@ class Quotas:
             labels = {"subject": subject, "limit": limit}
             yield "quota_used", labels, used
             yield "quota_limit", labels, maximum
-            if limit in self._accounts[subject].paces:
+            if limit in self._accounts[subject].token_buckets:
                 yield "quota_throttled_seconds_total", labels, throttled_ms / 1000

@@ -16,7 +16,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.core.cluster.balancer import Balancer
 from millpond_broker.core.cluster.clocks import ClusterTime
-from millpond_broker.core.cluster.disk_pace import DiskReport
+from millpond_broker.core.cluster.disk_latency import DiskReport
 from millpond_broker.core.cluster.internal_topics import grown_topics
 from millpond_broker.core.cluster.planner import PlanOptions, plan
 from millpond_broker.core.cluster.sessions import (

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from millpond_broker.cluster.controller import ControllerHost
-from millpond_broker.core.cluster.disk_pace import SLOW_MS_MIN, DiskPace, DiskReport, Sample
+from millpond_broker.core.cluster.disk_latency import SLOW_MS_MIN, DiskLatency, DiskReport, Sample
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.files import Files
@@ -51,7 +51,7 @@ class SlowDisks:
         self._path = path
         self._disk = disk
         self._hand_over = hand_over
-        self._pace = DiskPace()
+        self._latency = DiskLatency()
         self.is_stopping = False
         # The reports of the other brokers by id, with the time of their arrival.
         self._others: dict[int, tuple[DiskReport, int]] = {}
@@ -71,8 +71,8 @@ class SlowDisks:
         """Return the report for a heartbeat."""
         pending_ms = 0 if self._began_ms is None else self._now_ms() - self._began_ms
         has_cause = self._now_ms() < self._asks_until_ms
-        report = self._pace.report(self._host.broker_id, pending_ms, has_cause=has_cause)
-        if not self._pace.is_slow and any(each.is_slow for each, _ in self._others.values()):
+        report = self._latency.report(self._host.broker_id, pending_ms, has_cause=has_cause)
+        if not self._latency.is_slow and any(each.is_slow for each, _ in self._others.values()):
             kinds = {each.kind for each in self._partitions.troubles.current}
             if self.is_stopping or kinds & CANNOT_WRITE:
                 return DiskReport(self._host.broker_id, 0, asks=False, is_slow=False, needs_relief=True)
@@ -92,16 +92,16 @@ class SlowDisks:
         """Time the disk whenever there is a reason, until cancelled."""
         while True:
             await self._wake.wait()
-            while self._pace.is_slow or self._now_ms() < self._times_until_ms:
+            while self._latency.is_slow or self._now_ms() < self._times_until_ms:
                 sample = await self._sample()
                 others = [each for each, _ in self._recent().values() if not each.needs_relief]
                 if sample is None:
-                    self._pace.forget()
+                    self._latency.forget()
                 else:
-                    self._pace.add(sample, [each.sync_ms for each in others])
+                    self._latency.add(sample, [each.sync_ms for each in others])
                 self._act(others)
                 await asyncio.sleep(PAUSE_SECONDS)
-            self._pace.forget()
+            self._latency.forget()
             self._wake.clear()
 
     def _act(self, others: Sequence[DiskReport]) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from millpond_broker.core.cluster.clocks import ClusterTime
-from millpond_broker.core.cluster.disk_pace import DiskReport
+from millpond_broker.core.cluster.disk_latency import DiskReport
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.metadata.commands import Envelope

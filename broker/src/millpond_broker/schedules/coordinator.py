@@ -52,7 +52,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.delays_ahead import DelaysAhead, with_start_of_delay
 from millpond_broker.schedules.dispatcher import Dispatcher
 from millpond_broker.schedules.log import ScheduledLog, StoredMessage
-from millpond_broker.schedules.pace import Pace
+from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import Clock, chore
 
 _log: Final = logging.getLogger(__name__)
@@ -116,10 +116,10 @@ class ScheduleCoordinator:
         has_lease: Callable[[], bool],
         poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
-        pace: Pace,
+        throttle: BacklogThrottle,
         posted: Counter[bytes] | None = None,
     ) -> None:
-        """`pace`: shared by this broker's coordinators. `posted`: counts posted messages, by topic id."""
+        """`throttle`: shared by this broker's coordinators. `posted`: counts posted messages, by topic id."""
         self._machine = ScheduleMachine()
         self.host: Final = ScheduledLog(
             partition,
@@ -140,7 +140,7 @@ class ScheduleCoordinator:
             image=lambda: metadata.image,
             poster=poster,
             new_producer_id=new_producer_id,
-            pace=pace,
+            throttle=throttle,
         )
 
     async def run(self) -> None:
@@ -509,7 +509,7 @@ class Schedules:
         self._metadata = metadata
         self._clock = clock
         self._posted: Counter[bytes] = Counter()
-        pace = Pace()
+        throttle = BacklogThrottle()
 
         def start(partition: Partition) -> ScheduleCoordinator:
             return ScheduleCoordinator(
@@ -519,7 +519,7 @@ class Schedules:
                 has_lease=partitions.has_lease,
                 poster=poster,
                 new_producer_id=new_producer_id,
-                pace=pace,
+                throttle=throttle,
                 posted=self._posted,
             )
 

@@ -15,8 +15,8 @@ from millpond_broker.core.schedules.due_index import Entry, due_ms_of, target_of
 from millpond_broker.core.schedules.machine import Batch, Target
 from millpond_broker.core.schedules.messages import Message
 from millpond_broker.schedules.log import ScheduledLog
-from millpond_broker.schedules.pace import Pace
 from millpond_broker.schedules.target_writer import TOGETHER_MESSAGES, TargetWriter
+from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import Clock
 
 TICK_MS: Final = 100
@@ -38,16 +38,16 @@ class Dispatcher:
         image: Callable[[], MetadataImage],
         poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
-        pace: Pace,
+        throttle: BacklogThrottle,
     ) -> None:
-        """`pace`: shared by this broker's coordinators."""
+        """`throttle`: shared by this broker's coordinators."""
         self._log = log
         self._clock = clock
         self._image = image
         self._poster = poster
         self._new_producer_id = new_producer_id
-        self._pace = pace
-        pace.join(log.messages.pending)
+        self._throttle = throttle
+        throttle.join(log.messages.pending)
         self._writers: dict[int, TargetWriter] = {}
         self._next_check_ms = 0
         self._is_sooner = asyncio.Event()
@@ -94,12 +94,12 @@ class Dispatcher:
                 await self._wait_for_next_check()
 
     async def _collect_due(self) -> None:
-        """Find all messages that are due. For a few messages the lock `Pace.turn` is not needed."""
+        """Find all messages that are due. For a few messages the throttle's lock is not needed."""
         pending, total = self._log.messages.pending, 0
         while found := pending.mark_due(self._clock.now_ms(), TOGETHER_MESSAGES):
             total += found
             while found and total > TOGETHER_MESSAGES:
-                async with self._pace.turn:
+                async with self._throttle.lock:
                     found = pending.mark_due(self._clock.now_ms(), MARK_DUE_MESSAGES)
                     await asyncio.sleep(0)
 
@@ -112,7 +112,7 @@ class Dispatcher:
             image=self._image,
             poster=self._poster,
             new_producer_id=self._new_producer_id,
-            pace=self._pace,
+            throttle=self._throttle,
             wake=self.wake_if_sooner,
         )
 

@@ -38,7 +38,7 @@ from millpond_broker.core.schedules.messages import NEW, Message, decode_message
 from millpond_broker.core.schedules.runs import run_after
 from millpond_broker.observe.logs import event
 from millpond_broker.schedules.log import ScheduledLog
-from millpond_broker.schedules.pace import Pace
+from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -96,10 +96,10 @@ class TargetWriter:
         image: Callable[[], MetadataImage],
         poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
-        pace: Pace,
+        throttle: BacklogThrottle,
         wake: Callable[[int], None],
     ) -> None:
-        """`number`: the target's number in the coordinator's memory. `pace`: shared within this broker.
+        """`number`: the target's number in the coordinator's memory. `throttle`: shared within this broker.
         `wake` is told when the next run of a message is due.
         """
         self._wake = wake
@@ -112,7 +112,7 @@ class TargetWriter:
         self._image = image
         self._poster = poster
         self._new_producer_id = new_producer_id
-        self._pace = pace
+        self._throttle = throttle
         # None if the next batches need a new producer id.
         self._producer_id: int | None = None
         self._sequences: dict[tuple[bytes, int], int] = {}
@@ -218,7 +218,7 @@ class TargetWriter:
             await self._log.committed(first[0].offset + 1)
             if first[0].offset not in self._read:
                 await self._read_ahead()
-        async with self._pace_work(len(messages.pending.due(self._number, TOGETHER_MESSAGES + 1))):
+        async with self._throttled(len(messages.pending.due(self._number, TOGETHER_MESSAGES + 1))):
             must_wait = self._log.is_release_late
             chosen = None if must_wait else self._open_next_batches(is_idle=is_idle)
         if must_wait:
@@ -242,8 +242,8 @@ class TargetWriter:
                 self._reason = ""
 
     @asynccontextmanager
-    async def _pace_work(self, messages: int) -> AsyncIterator[None]:
-        """Pace a block that works on this many messages.
+    async def _throttled(self, messages: int) -> AsyncIterator[None]:
+        """Throttle a block that works on this many messages.
 
         With many messages, writers run one at a time and pause afterwards: a million messages that are due at
         once must not block everything else. Writers with few messages take no lock. They run at the same
@@ -252,11 +252,13 @@ class TargetWriter:
         if messages <= TOGETHER_MESSAGES:
             yield
             return
-        async with self._pace.turn:
+        async with self._throttle.lock:
             began = self._clock.monotonic()
             yield
             took = self._clock.monotonic() - began
-            rest = max(self._pace.seconds(messages) - took, min(WORK_PAUSE_SECONDS_MAX, PAUSE_FACTOR * took))
+            rest = max(
+                self._throttle.seconds(messages) - took, min(WORK_PAUSE_SECONDS_MAX, PAUSE_FACTOR * took)
+            )
             await asyncio.sleep(rest)
 
     async def _read_ahead(self) -> None:
@@ -434,7 +436,7 @@ class TargetWriter:
                 if batch.opened.posted_ms > latest_ms:
                     posted_ms = min(latest_ms, self._clock.now_ms())
                     batch = await self._commit_reopened(batch.opened._replace(posted_ms=posted_ms))
-                async with self._pace_work(len(batch.offsets)):
+                async with self._throttled(len(batch.offsets)):
                     encoded = self._encode_batch(batch)
                 await self._poster.post(topic_id, partition, encoded)
             except OutOfOrderSequence:

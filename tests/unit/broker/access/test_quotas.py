@@ -11,8 +11,8 @@ import pytest
 from millpond.wire.errors import QuotaExceeded
 from millpond_broker.access.quotas import Hold, LocalResources, Meter, Quotas
 from millpond_broker.core.access.changes import sorted_read_only
-from millpond_broker.core.access.pace import BURST_SECONDS, DEBT_SECONDS_MAX
 from millpond_broker.core.access.rules import NO_RIGHTS, Rights
+from millpond_broker.core.access.token_bucket import BURST_SECONDS, DEBT_SECONDS_MAX
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig

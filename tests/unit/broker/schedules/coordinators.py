@@ -20,7 +20,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.schedules.coordinator import ScheduleCoordinator
-from millpond_broker.schedules.pace import Pace
+from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import SystemClock
 from tests.support.fakes.brokers import TOPIC, brokers
 from tests.support.waiting import until
@@ -87,7 +87,7 @@ class Schedules:
             has_lease=lambda: node.has_lease,
             poster=self.topics,
             new_producer_id=new_producer_id,
-            pace=Pace(),
+            throttle=BacklogThrottle(),
         )
 
     async def leading(self):

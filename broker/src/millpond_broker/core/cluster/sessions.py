@@ -25,7 +25,7 @@ from millpond_broker.core.cluster.clocks import (
     cluster_time,
 )
 from millpond_broker.core.cluster.comparison import LogReport
-from millpond_broker.core.cluster.disk_pace import DiskReport
+from millpond_broker.core.cluster.disk_latency import DiskReport
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from millpond.wire.errors import ErrorCode, InternalError
 from millpond_broker.core.cluster.clocks import ClockReport
 from millpond_broker.core.cluster.comparison import LogReport
-from millpond_broker.core.cluster.disk_pace import DiskReport
+from millpond_broker.core.cluster.disk_latency import DiskReport
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag

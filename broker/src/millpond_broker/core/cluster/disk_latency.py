@@ -44,7 +44,7 @@ class Sample(NamedTuple):
     waited_ms: int
 
 
-class DiskPace:
+class DiskLatency:
     """The latest samples of one disk, and the verdict on it."""
 
     def __init__(self) -> None:

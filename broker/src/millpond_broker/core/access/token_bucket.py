@@ -12,7 +12,7 @@ DEBT_SECONDS_MAX: Final = 10.0
 RECENT_SECONDS: Final = 1.0
 
 
-class Pace:
+class TokenBucket:
     """A token bucket of bytes that can go into debt. Times are seconds of a monotonic clock."""
 
     def __init__(self, rate: int, now: float) -> None:

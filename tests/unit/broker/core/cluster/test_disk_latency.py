@@ -6,15 +6,15 @@ from itertools import groupby
 
 import pytest
 
-from millpond_broker.core.cluster.disk_pace import DiskPace, Sample
+from millpond_broker.core.cluster.disk_latency import DiskLatency, Sample
 
 
 def slow_spells(waits_ms: list[int], others_ms: tuple[int, ...] = (1, 2)) -> list[int]:
     """For how many seconds the disk counts as slow, each time, with one sample a second."""
-    pace, verdicts = DiskPace(), []
+    latency, verdicts = DiskLatency(), []
     for second, waited_ms in enumerate(waits_ms):
-        pace.add(Sample(1000 * second, 1000 * second + waited_ms, waited_ms), others_ms)
-        verdicts.append(pace.is_slow)
+        latency.add(Sample(1000 * second, 1000 * second + waited_ms, waited_ms), others_ms)
+        verdicts.append(latency.is_slow)
     return [len(list(spell)) for is_slow, spell in groupby(verdicts) if is_slow]
 
 

@@ -18,13 +18,13 @@ RATE_MIN: Final = 25_000
 """The lowest rate in messages per second, so that a small backlog takes less time."""
 
 
-class Pace:
-    """The posting rate that a broker's coordinators share. Tasks hold the lock `turn` for work on many
+class BacklogThrottle:
+    """The posting rate that a broker's coordinators share. Tasks hold `lock` for work on many
     messages.
     """
 
     def __init__(self) -> None:
-        self.turn: Final = asyncio.Lock()
+        self.lock: Final = asyncio.Lock()
         self._pending: WeakSet[Pending] = WeakSet()
         self._most = 0
         """The largest backlog since the last time there was none."""
