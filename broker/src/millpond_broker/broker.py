@@ -32,7 +32,7 @@ from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests,
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
-from millpond_broker.core.cluster.outlook import Use, ending_tokens, near_limits, uses_of_access
+from millpond_broker.core.cluster.early_warnings import Use, ending_tokens, near_limits, uses_of_access
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage

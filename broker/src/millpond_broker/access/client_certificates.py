@@ -6,7 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import Final
 
-from millpond_broker.core.cluster.outlook import DAY_MS, announced_ms, ending_line
+from millpond_broker.core.cluster.early_warnings import DAY_MS, announced_ms, ending_line
 from millpond_broker.observe.logs import event
 from millpond_broker.system import Clock
 

@@ -18,7 +18,7 @@ from millpond.wire.errors import QuotaExceeded
 from millpond_broker.core.access.limits import LIMITS, WARNING
 from millpond_broker.core.access.rules import TENANT, Rights, prefix_of
 from millpond_broker.core.access.token_bucket import TokenBucket
-from millpond_broker.core.cluster.outlook import Use
+from millpond_broker.core.cluster.early_warnings import Use
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond_broker.core.cluster.early_warnings import Use
 from millpond_broker.core.cluster.internal_topics import check_not_internal
-from millpond_broker.core.cluster.outlook import Use
 from millpond_broker.core.keys.ages import Arrivals
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.observe.logs import event

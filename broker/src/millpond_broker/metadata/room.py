@@ -14,7 +14,7 @@ from typing import Final
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.names import is_reserved_name
-from millpond_broker.core.cluster.outlook import Use
+from millpond_broker.core.cluster.early_warnings import Use
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     AddPartitions,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond_broker.core.access.credentials import Token
-from millpond_broker.core.cluster.outlook import DAY_MS, Use, ending_tokens, near_limits
+from millpond_broker.core.cluster.early_warnings import DAY_MS, Use, ending_tokens, near_limits
 
 
 @pytest.mark.parametrize(

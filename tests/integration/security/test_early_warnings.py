@@ -11,7 +11,7 @@ import pytest
 
 from millpond._local.certificates import Authority
 from millpond.testing import LocalCluster
-from millpond_broker.core.cluster.outlook import DAY_MS
+from millpond_broker.core.cluster.early_warnings import DAY_MS
 from millpond_broker.core.metadata.commands import SetToken
 from tests.sim.cluster.script import play, troubles, within
 from tests.support.cli import run_command
