@@ -19,6 +19,7 @@ from typing import Final
 from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token, token_id_of
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.text_files import text_of
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL, WITHDRAWALS_LEVEL, SetToken
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.proposer import Metadata
@@ -31,7 +32,8 @@ FILE: Final = "admin-token"
 OWN_PREFIX: Final = "admin-"
 """How the ids of the tokens in data directories begin."""
 FILE_BYTES_MAX: Final = 4096
-RETRY_SECONDS: Final = 1.0
+PROPOSAL_BACKOFF: Final = Backoff.fixed(1.0)
+"""The pause after the proposal of a token failed with a retriable error."""
 READY_SECONDS_MAX: Final = 10.0
 """How long a broker waits for its token before it reports itself ready anyway."""
 
@@ -153,7 +155,7 @@ async def _propose_with_retries(metadata: Metadata, command: SetToken) -> None:
         except MillpondError as error:
             if not error.retriable:
                 raise
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(PROPOSAL_BACKOFF.fixed_s)
         else:
             return
 

@@ -14,6 +14,7 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.cluster.image_digest import Digests
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.balancer import Balancer
 from millpond_broker.core.cluster.clocks import ClusterTime
 from millpond_broker.core.cluster.disk_latency import DiskReport
@@ -39,7 +40,7 @@ from millpond_broker.ticks import event_or_tick, seconds_to_tick
 
 _log: Final = logging.getLogger(__name__)
 
-RETRY_SECONDS: Final = 0.5
+COMMAND_BACKOFF: Final = Backoff.fixed(0.5)
 """The pause after a command that failed: short for clients that wait for a leader, and long enough for the
 log."""
 POLL_SECONDS: Final = 1.0
@@ -171,7 +172,7 @@ class _ControllerTerm:
     async def _claim(self) -> None:
         command = ClaimController(broker_id=self._host.broker_id, term=self._epoch)
         while not await self._try_to_propose(command) and not self._is_claim_applied():  # noqa: ASYNC110 - no event tells
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(COMMAND_BACKOFF.fixed_s)
 
     def _is_claim_applied(self) -> bool:
         """Whether the image contains this claim, which may have been applied although its outcome is
@@ -278,7 +279,7 @@ class _ControllerTerm:
                 results = [await self._try_to_propose(command) for command in commands]
             except Deposed:
                 return  # `Controller.run` ends the other tasks
-            await asyncio.sleep(took * (PLAN_SHARE - 1) if all(results) else RETRY_SECONDS)
+            await asyncio.sleep(took * (PLAN_SHARE - 1) if all(results) else COMMAND_BACKOFF.fixed_s)
             await event_or_tick(self._wake, POLL_SECONDS)
 
     async def _try_to_propose(self, command: Command) -> bool:

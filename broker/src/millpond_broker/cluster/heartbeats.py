@@ -18,6 +18,7 @@ from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.readiness import Readiness
 from millpond_broker.cluster.slow_disks import SlowDisks
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
@@ -41,7 +42,7 @@ LATE_SECONDS_MAX: Final = SESSION_SECONDS / 2
 of metadata. The rest of the session is enough to find one (rule 44)."""
 BEAT_SECONDS: Final = 0.5
 """The interval between two heartbeats. Several may be lost within a session."""
-RETRY_SECONDS: Final = 0.1
+HEARTBEAT_BACKOFF: Final = Backoff.fixed(0.1)
 """The pause after a heartbeat that was not answered, or not by the controller."""
 UNDER_WAY_MAX: Final = 8
 """How many heartbeats may wait for an answer. A slow answer is waited for on the same stream while others
@@ -292,7 +293,7 @@ class Heartbeats:
         else:
             is_settled = False
         if not is_settled:
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(HEARTBEAT_BACKOFF.fixed_s)
             self._wake.set()
 
     def _is_up_to_date(self, version: int) -> bool:

@@ -9,6 +9,7 @@ from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, UnsupportedFormat
 from millpond_broker.cluster.heartbeats import Heartbeats
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Barrier, RegisterBroker, StopBroker
 from millpond_broker.core.metadata.replicas import running
@@ -30,7 +31,8 @@ LED_SECONDS_MAX: Final = 10.0
 not delay the others."""
 REGISTER_SECONDS_MAX: Final = 5.0
 """The time-out of one attempt. Between attempts, the log says why it takes longer."""
-RETRY_SECONDS: Final = 0.1
+REGISTER_BACKOFF: Final = Backoff.fixed(0.1)
+"""The pause after a failed attempt to register. It is short, since the broker cannot serve until then."""
 STOP_PROPOSAL_SECONDS_MAX: Final = 5.0
 """How long to wait for the announcement that this broker stops. Without a controller, it stops anyway."""
 CATCH_UP_SECONDS_MAX: Final = 10.0
@@ -116,7 +118,7 @@ class Membership:
                 if str(error) != told:
                     told = str(error)
                     event(_log, logging.INFO, "not_registered_yet", broker=self.broker_id, reason=told)
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
             except UnsupportedFormat:
                 # The decision was based on an old image: a single voter replays its log from the beginning.
                 if not is_plain or self.metadata.image.feature_level < REPLICATION_LEVEL:

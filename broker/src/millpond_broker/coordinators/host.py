@@ -25,6 +25,7 @@ from millpond.wire.errors import (
     NotLeader,
     Outcome,
 )
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import (
     SNAPSHOTS,
     Call,
@@ -47,7 +48,7 @@ READ_BYTES: Final = 256 << 10
 """How much is read at a time while loading: about a millisecond's work."""
 TURN_SECONDS: Final = 0.02
 """The time after which loading yields to the event loop."""
-RETRY_SECONDS: Final = 1.0
+LOAD_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a load that failed with a retriable error."""
 SNAPSHOT_SECONDS: Final = 1.0
 """How often it is checked whether a snapshot is due, while events are appended."""
@@ -250,10 +251,10 @@ class MachineHost:
                     was_accepted = self._is_loss_accepted
                     while self.is_leading and self._is_loss_accepted == was_accepted:
                         with suppress(TimeoutError):
-                            async with asyncio.timeout(RETRY_SECONDS):
+                            async with asyncio.timeout(LOAD_BACKOFF.fixed_s):
                                 await self._wait_for_partition_change()
                     return False  # if the leadership lasts, a new host begins
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(LOAD_BACKOFF.fixed_s)
             else:
                 self._coordinator = Coordinator(self.machine, self._append, self._feature_level)
                 seconds = round(self._clock.monotonic() - began, 3)

@@ -11,6 +11,7 @@ from typing import Final, Generic, Protocol, TypeVar
 from millpond.wire.errors import CoordinatorLoading, InternalError, MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import InternalTopic, new_internal_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
@@ -24,11 +25,11 @@ POLL_SECONDS_MAX: Final = 1.0
 """The longest time between two checks of which partitions this broker leads. A check also runs whenever all
 local replicas have applied newer metadata.
 """
-CREATION_RETRY_SECONDS: Final = 1.0
+CREATION_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a failure to create the topic."""
 
 
-RESTART_SECONDS: Final = 5.0
+RESTART_BACKOFF: Final = Backoff.fixed(5.0)
 """How long to wait after a fault in a coordinator, which then loads its state again."""
 
 
@@ -99,7 +100,7 @@ class Coordinators(Generic[H]):
             name = f"{self._topic.name}-{number}"
             event(_log, logging.ERROR, "coordinator_failed", log=name, error=repr(error), trace=error)
             hosted.host.fail(InternalError(reason=f"the coordinator of {name} failed; the log says more"))
-            await asyncio.sleep(RESTART_SECONDS)
+            await asyncio.sleep(RESTART_BACKOFF.fixed_s)
         if self._hosted.get(number) is hosted:
             del self._hosted[number]
 
@@ -116,7 +117,7 @@ class Coordinators(Generic[H]):
             except MillpondError as error:  # callers ask again
                 level = logging.DEBUG if self.exists else logging.WARNING  # another broker may have made it
                 event(_log, level, "topic_not_created", topic=self._topic.name, error=str(error))
-                await asyncio.sleep(CREATION_RETRY_SECONDS)
+                await asyncio.sleep(CREATION_BACKOFF.fixed_s)
 
     @property
     def exists(self) -> bool:

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import Clock
 
 POLL_SECONDS = 0.5
 """The time between two calls of `find_aborted`."""
-ASK_SECONDS_MIN: Final = 1.0
-"""A transaction that has been open for a shorter time is not asked about. Most have ended by then."""
-ASK_SECONDS_MAX: Final = 5.0
-"""The longest pause between two inquiries about one transaction."""
+INQUIRY_BACKOFF: Final = Backoff.between(1.0, 5.0)
+"""The pause before each inquiry about a transaction is its age, within these bounds. Most transactions have
+ended before the first inquiry."""
 
 Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
 """Asks the coordinators. None means that there was no answer."""
@@ -56,4 +56,4 @@ class TransactionInquiry:
     def _is_due(self, inquiry: Inquiry, now: float) -> bool:
         age = now - self._since[inquiry]
         asked_at = self._asked_at.get(inquiry, self._since[inquiry])
-        return now - asked_at >= min(max(age, ASK_SECONDS_MIN), ASK_SECONDS_MAX)
+        return now - asked_at >= INQUIRY_BACKOFF.clamp_s(age)

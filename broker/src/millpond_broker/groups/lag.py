@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond.wire.uptime import DAY_MS
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.troubles import TroubleKind, first_names
 from millpond_broker.core.groups.assignors import Partition
 from millpond_broker.core.groups.lag import Lag, ReadPosition
@@ -57,7 +58,7 @@ WARNING_MS_MAX: Final = 10 * DAY_MS
 QUERY_POSITIONS_MAX: Final = 1000
 """The maximum number of positions in one request."""
 ASK_SECONDS_MAX: Final = 3.0
-SILENCE_SECONDS: Final = 30.0
+SILENT_BROKER_BACKOFF: Final = Backoff.fixed(30.0)
 """How long a broker that did not respond is not asked again."""
 
 
@@ -245,7 +246,7 @@ class LagMonitor:
             reply = None
         if isinstance(reply, LagReply):
             return reply.lags
-        self._silent_until[leader] = now + SILENCE_SECONDS
+        self._silent_until[leader] = now + SILENT_BROKER_BACKOFF.fixed_s
         return ()
 
     def _target(self, broker_id: int) -> Target | None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from millpond.wire.errors import NotADataDirectory, UnsupportedFormat
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
 from millpond_broker.metadata.command_codec import decode, decode_snapshot
 from millpond_broker.metadata.observer_feed import PROGRESS_SECONDS, voter_addresses
@@ -47,7 +48,7 @@ TRANSFER_SECONDS_MAX: Final = 10.0
 """How long a voter may be silent while it sends announced metadata, since an image may be large."""
 LEADERLESS_SECONDS_MAX: Final = 1.5
 """How long a voter may know no leader. An election takes less, so the voter is probably cut off."""
-RETRY_SECONDS: Final = 0.25
+NEXT_VOTER_BACKOFF: Final = Backoff.fixed(0.25)
 """The pause before the next voter is tried, if the previous one has sent nothing."""
 REFUSED_SECONDS_MAX: Final = 3.0
 """How long a broker without metadata goes on asking voters after one has refused its identity."""
@@ -123,7 +124,7 @@ class Observer:
             candidates = self._candidate_voters()
             if not candidates:
                 self._log_unavailable_voters({"": "no voter is known"})
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(NEXT_VOTER_BACKOFF.fixed_s)
                 continue
             target = candidates[turn % len(candidates)]
             turn += 1
@@ -132,13 +133,13 @@ class Observer:
             if why is None:
                 waits = {}
                 # After a voter that has sent metadata for a while, the next one is tried at once.
-                if asyncio.get_running_loop().time() - began < RETRY_SECONDS:
-                    await asyncio.sleep(RETRY_SECONDS)
+                if asyncio.get_running_loop().time() - began < NEXT_VOTER_BACKOFF.fixed_s:
+                    await asyncio.sleep(NEXT_VOTER_BACKOFF.fixed_s)
                 continue
             waits[str(target.broker_id)] = why
             if len(waits) >= len(candidates):
                 self._log_unavailable_voters(waits)
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(NEXT_VOTER_BACKOFF.fixed_s)
 
     def _candidate_voters(self) -> list[Target]:
         """Return the known voters, and the configured ones, some of which may have become voters."""

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, OperationTimeout
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage, may_have_forgotten
 from millpond_broker.core.metadata.commands import Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
@@ -33,7 +34,7 @@ _log: Final = logging.getLogger(__name__)
 
 PROPOSE_SECONDS_MAX: Final = 10.0
 """How long a change of metadata may take before its outcome is unknown."""
-RETRY_SECONDS: Final = 0.1
+PROPOSAL_BACKOFF: Final = Backoff.fixed(0.1)
 """The pause after a failed attempt. A new controller is tried at once."""
 ATTEMPT_SECONDS_MAX: Final = 3.0
 """The time-out of one request, since the controller may have failed silently."""
@@ -236,7 +237,7 @@ class Metadata:
             if is_final and isinstance(outcome, NotApplied):
                 raise attempts.error()
             with suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_SECONDS):
+                async with asyncio.timeout(PROPOSAL_BACKOFF.fixed_s):
                     await changed.wait()
 
     async def _send_to_leader(self, envelope: Envelope, attempts: _Attempts) -> tuple[ProposeOutcome, bool]:

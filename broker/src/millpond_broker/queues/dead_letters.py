@@ -18,6 +18,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequen
 from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.poster import POST_SECONDS_MAX, Poster
 from millpond_broker.core.access.rules import is_tenant
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
@@ -35,9 +36,8 @@ TOGETHER_BYTES: Final = 256 << 10
 """The maximum number of bytes in one batch, unless it has only one dead letter."""
 READ_BYTES: Final = 1 << 20
 """How much of the source log is read and decoded for one batch: a few milliseconds' work."""
-RETRY_SECONDS: Final = 0.1
-"""The first pause after a failure to post. It doubles each time."""
-RETRY_SECONDS_MAX: Final = 5.0
+WRITE_BACKOFF: Final = Backoff.doubling(0.1, 5.0)
+"""The pauses after failures to write dead letters. The first are short: their topic may be about to open."""
 
 
 class DeadLetters:
@@ -176,7 +176,7 @@ class DeadLetterWriter:
 
     async def run(self, table: LeaseTable) -> None:
         """Post until cancelled. Failures are retried, since the dead-letter topic may be about to open."""
-        retry_s = RETRY_SECONDS
+        retries = 0
         while True:
             await self._has_some.wait()
             self._has_some.clear()
@@ -187,14 +187,15 @@ class DeadLetterWriter:
                 await self._post(table, found)
             except (MillpondError, TimeoutError) as error:
                 log_name = str(self._partition.name)
-                level = logging.WARNING if retry_s >= 1 else logging.DEBUG
+                pause_s = WRITE_BACKOFF.pause_s(retries)
+                level = logging.WARNING if pause_s >= 1 else logging.DEBUG
                 event(_log, level, "dead_letter_waits", log=log_name, error=str(error))
                 if isinstance(error, MillpondError) and not error.retriable:
                     table.letters.refused(found)
-                await asyncio.sleep(retry_s)
-                retry_s = min(2 * retry_s, RETRY_SECONDS_MAX)
+                await asyncio.sleep(pause_s)
+                retries += 1
             else:
-                retry_s = RETRY_SECONDS
+                retries = 0
             self._wake()
 
     async def _post(self, table: LeaseTable, found: Sequence[Letter]) -> None:

@@ -18,6 +18,7 @@ from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader, Outcome
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import (
     DEFERRED_LEVEL,
     HOLDERS_LEVEL,
@@ -68,8 +69,13 @@ from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
 
-RETRY_SECONDS: Final = 0.1
-"""The pause after the coordinator did not answer."""
+LOAD_BACKOFF: Final = Backoff.between(0.01, 0.1)
+"""The pause after the coordinator did not return the queue's state. It grows by a tenth of the time waited,
+because a coordinator that is loading is soon ready."""
+STORE_BACKOFF: Final = Backoff.fixed(0.1)
+"""The pause after the coordinator did not store a change."""
+COMMIT_POLL_SECONDS: Final = 0.1
+"""The longest time between two checks of whether the records of earlier leaders are committed."""
 LEASE_POLL_SECONDS: Final = 0.05
 """The time between two checks of whether this broker has its leader lease again."""
 LATE_SECONDS: Final = 0.2
@@ -336,7 +342,7 @@ class Dispatcher:
             # This leader does not know yet that the earlier records are committed, so it could not read
             # messages that were leased before.
             self.partition.watch(self)
-            await self._sleep(RETRY_SECONDS)
+            await self._sleep(COMMIT_POLL_SECONDS)
         while self._is_leading and not self._is_deleted():
             request = LoadProgress(self.key, *self.partition.history(), wants_cuts=True)
             try:
@@ -346,8 +352,8 @@ class Dispatcher:
                     raise
                 log_name = str(self.partition.name)
                 event(_log, logging.DEBUG, "delivery_not_loaded", log=log_name, error=str(error))
-                waited_s = self._clock.monotonic() - self._began  # a coordinator that loads is soon ready
-                await asyncio.sleep(min(RETRY_SECONDS, (RETRY_SECONDS + waited_s) / 10))
+                waited_s = self._clock.monotonic() - self._began
+                await asyncio.sleep(LOAD_BACKOFF.clamp_s((LOAD_BACKOFF.longest_s + waited_s) / 10))
                 continue
             assert isinstance(loaded, Loaded), "it was a request to load"
             for _ in loaded.progress.deferred.build_index():
@@ -621,7 +627,7 @@ class Dispatcher:
             else:
                 self._granted = reply if isinstance(reply, Granted) else Granted(())
                 return True
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(STORE_BACKOFF.fixed_s)
         return False
 
     def _give_way(self) -> None:

@@ -17,7 +17,7 @@ from millpond.wire.record import Headers
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.placement.record_keys import has_records
 from millpond_broker.observe.logs import event
-from millpond_broker.queues.key_reader import BATCH_WORK, READ_BYTES, RETRY_SECONDS
+from millpond_broker.queues.key_reader import BATCH_WORK, READ_BACKOFF, READ_BYTES
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.preloader import Wake
@@ -91,7 +91,7 @@ class FilterReader:
             if now >= self.retry_at:
                 self._feed(table)
         except MillpondError:
-            self.retry_at = now + RETRY_SECONDS
+            self.retry_at = now + READ_BACKOFF.fixed_s
             raise
         finally:
             table.sift(now)

@@ -11,6 +11,7 @@ from typing import Final
 from millpond.wire.compacted import is_lost
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.ranges import Range
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.placement.record_keys import (
     NO_RECORD,
@@ -27,7 +28,8 @@ from millpond_broker.storage.scan import StoredBatch
 
 _log: Final = logging.getLogger(__name__)
 
-RETRY_SECONDS: Final = 1.0
+READ_BACKOFF: Final = Backoff.fixed(1.0)
+"""The pause after a read of the log failed, so that not every turn of the dispatcher repeats the failure."""
 READ_BYTES: Final = 128 << 10
 WORK_MAX: Final = 8000
 """How many records one call decodes or sorts before the event loop gets its turn."""
@@ -55,7 +57,7 @@ class KeyReader:
             if now >= self.retry_at:
                 self._feed(table, now, now_ms)
         except MillpondError:
-            self.retry_at = now + RETRY_SECONDS
+            self.retry_at = now + READ_BACKOFF.fixed_s
             raise
 
     def _feed(self, table: LeaseTable, now: float, now_ms: int) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from millpond.wire.errors import MillpondError
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.order import CHOICES_MAX, preferred
@@ -16,7 +17,7 @@ YIELD_SECONDS: Final = 5.0
 """How long the owner has to finish its messages, so that the partition can move to another worker. The
 partition's keys make no progress meanwhile.
 """
-STAY_SECONDS: Final = 60.0
+MOVE_BACKOFF: Final = Backoff.fixed(60.0)
 """The pause before another attempt to move the partition, if the owner took longer."""
 
 
@@ -108,5 +109,5 @@ class Turns:
             self._yields_since = now
         if now - self._yields_since < YIELD_SECONDS and not table.has_waiting(now + YIELD_SECONDS):
             return table.is_held_up(taker.worker)  # the owner finishes what it holds
-        self._yields_since, self._stays_until = None, now + STAY_SECONDS
+        self._yields_since, self._stays_until = None, now + MOVE_BACKOFF.fixed_s
         return True

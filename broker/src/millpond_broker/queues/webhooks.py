@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings, queue_topic
 from millpond_broker.core.queues.webhook import Dead, Network, body, signature
@@ -30,8 +31,8 @@ LISTED_MAX: Final = 100
 """The maximum number of messages that one request lists. Further ones are only counted."""
 REQUEST_SECONDS: Final = 10.0
 """The timeout of one attempt, from the name lookup to the status of the response."""
-RETRIES_SECONDS: Final = (1.0, 5.0, 30.0, 120.0, 600.0, 1800.0)
-"""The pauses before each retry."""
+REQUEST_BACKOFF: Final = Backoff((1.0, 5.0, 30.0, 120.0, 600.0, 1800.0))
+"""The pause before each retry of a request. If the last retry fails too, the request is given up."""
 POLL_SECONDS: Final = 1.0
 """The time between two checks of whether the queue's webhook has changed."""
 REQUESTS_MAX: Final = 8
@@ -112,7 +113,7 @@ class Webhooks:
     async def _deliver(self, place: Place, notice: _Notice) -> None:
         """Send one request, with retries. The retries start over if the address or the secret changes."""
         number, told = f"msg_{self._new_id().hex()}", b""
-        retries = iter(RETRIES_SECONDS)
+        retries = iter(REQUEST_BACKOFF.pauses_s)
         while (found := self._webhook_settings(place)) is not None:
             topic, settings = found
             told = told or body(topic, place[1], notice.dead, notice.count, self._clock.now_ms())
@@ -125,7 +126,7 @@ class Webhooks:
                 return
             event(_log, logging.INFO, "webhook_failed", **facts, retry_s=retry_s)
             if await self._wait_for_change(place, settings, retry_s):
-                retries = iter(RETRIES_SECONDS)
+                retries = iter(REQUEST_BACKOFF.pauses_s)
 
     async def _wait_for_change(self, place: Place, settings: QueueSettings, seconds: float) -> bool:
         """Wait for `seconds`, or until the address or secret changes. Return whether it has changed."""

@@ -22,6 +22,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.partition import Partition, State
@@ -43,9 +44,9 @@ SOON_SECONDS: Final = 0.5
 MAKE_ROOM_SECONDS: Final = 2.0
 MAKE_ROOM_PAUSE_FACTOR: Final = 3
 """On a short disk, the pause between two rounds is that time, or this many times the length of a round."""
-RETRY_SECONDS: Final = 60.0
-"""The pause after a pass that failed, for instance because the disk is full; less for a log that has to be
-cleaned sooner."""
+PASS_BACKOFF: Final = Backoff.between(SOON_SECONDS, 60.0)
+"""The pause after a pass that failed, for instance because the disk is full. It is a quarter of the
+log's maximum compaction lag, within these bounds."""
 
 
 class Cleaning(Protocol):
@@ -153,8 +154,8 @@ class Cleaner:
             result = await self.clean(partition, is_forced=is_forced, needs_sure_time=True)
         except MillpondError as error:
             event(_log, logging.WARNING, "not_cleaned", log=str(partition.name), error=str(error))
-            pause = min(RETRY_SECONDS, max(SOON_SECONDS, _lag_seconds_max(partition) / 4))
-            self._retry_at[partition] = self._clock.monotonic() + pause
+            pause_s = PASS_BACKOFF.clamp_s(_lag_seconds_max(partition) / 4)
+            self._retry_at[partition] = self._clock.monotonic() + pause_s
         else:
             if result is not None:
                 event(_log, logging.INFO, "log_cleaned", log=str(partition.name), **result._asdict())

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, Push, Serving, Statement
 from millpond_broker.observe.logs import event
@@ -31,11 +32,9 @@ FromLeader = TypeVar("FromLeader", Serving, Push)
 ToLeader = TypeVar("ToLeader", Statement, Acknowledgement)
 _log: Final = logging.getLogger(__name__)
 
-AGAIN_SECONDS_MIN: Final = 0.02
-AGAIN_SECONDS_MAX: Final = 0.5
+POSITION_BACKOFF: Final = Backoff.doubling(0.02, 0.5)
 """The pause before a position is sent again that the leader did not accept, usually because it has not
-learned of this leader epoch yet. It doubles each time. The same pause applies before writing to a full disk
-again."""
+learned of this leader epoch yet. The same pause applies before writing to a full disk again."""
 
 
 class FollowerHost(Protocol):
@@ -90,7 +89,7 @@ class Following:
         # Sends a message to the leader; None while there is no stream.
         self._send: Callable[[Any], None] | None = None
         self._again: asyncio.TimerHandle | None = None
-        self._again_seconds = AGAIN_SECONDS_MIN
+        self._retries = 0
         self._is_withdrawn = False
         self._was_eligible = False
         self._write_error = ""
@@ -167,7 +166,7 @@ class Following:
         if push.log_start > log.log_start:
             push = self._limit_deletion(push, log)
         if not data:
-            self._again_seconds = AGAIN_SECONDS_MIN
+            self._retries = 0
             self._apply_effects(self._machine.pushed(push, None))
             return True
         if (push.leader_epoch, push.session) != (self._machine.leader_epoch, self._machine.session):
@@ -202,7 +201,8 @@ class Following:
                 self._send_to_leader(self._machine.synced(log.position()))
             self._handle_log_failure(log, error)
             return True
-        self._again_seconds, self._write_error = AGAIN_SECONDS_MIN, ""
+        self._retries = 0
+        self._write_error = ""
         self._host.request_sync(self._partition)
         self._apply_effects(self._machine.appended(log.position()))
         return True
@@ -302,8 +302,9 @@ class Following:
 
     def _send_position_later(self) -> None:
         if self._again is None and not self._is_withdrawn:
-            self._again = asyncio.get_running_loop().call_later(self._again_seconds, self._send_position)
-            self._again_seconds = min(2 * self._again_seconds, AGAIN_SECONDS_MAX)
+            pause_s = POSITION_BACKOFF.pause_s(self._retries)
+            self._again = asyncio.get_running_loop().call_later(pause_s, self._send_position)
+            self._retries += 1
 
     def _cancel_retry(self) -> None:
         if self._again is not None:

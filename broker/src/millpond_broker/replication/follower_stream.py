@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.isr import Member
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import (
@@ -37,17 +38,15 @@ _log: Final = logging.getLogger(__name__)
 
 OPEN_SECONDS_MAX: Final = 2.0
 """The time-out of one attempt to connect; afterwards the host is tried again."""
-PAUSE_SECONDS_MIN: Final = 0.05
-PAUSE_SECONDS_MAX: Final = 0.5
-"""The pause between attempts. It doubles each time, so a leader that is back is followed within half a
-second."""
+CONNECT_BACKOFF: Final = Backoff.doubling(0.05, 0.5)
+"""The pauses between attempts to connect. A leader that is back is followed within half a second."""
 UNREACHED_SECONDS: Final = 3.0
 """After attempts to connect have failed for so long, the controller is told (rule 51). A broker that has died
 is fenced by then, and the leader of one that lives has not dropped its followers yet."""
 UNANSWERED_SECONDS: Final = 5.0
 """Likewise if streams open, but nothing comes after a statement. A leader whose loop hangs is fenced by then.
 """
-UNFOLLOWED_PAUSE_SECONDS: Final = 1.0
+FORMER_LEADER_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause between attempts that only find out whether a former leader can be reached again."""
 TAKEN_BYTES_MAX: Final = 256 << 10
 """The received bytes after which credit is returned: a small part of a partition's share of the window."""
@@ -147,18 +146,19 @@ class StreamToLeader:
 
     async def run(self) -> None:
         """Keep a stream to the leader open until cancelled."""
-        pause = PAUSE_SECONDS_MIN
+        retries = 0
         while True:
             while not self._followings and self._failing_since is None and self._stated_at is None:
                 self._retry_now.clear()
                 await self._retry_now.wait()
             if await self._run_one_stream():
-                pause = PAUSE_SECONDS_MIN
+                retries = 0
             self._retry_now.clear()
+            backoff = CONNECT_BACKOFF if self._followings else FORMER_LEADER_BACKOFF
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause if self._followings else UNFOLLOWED_PAUSE_SECONDS):
+                async with asyncio.timeout(backoff.pause_s(retries)):
                     await self._retry_now.wait()
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            retries += 1
 
     async def _run_one_stream(self) -> bool:
         """Open a stream and use it until it breaks. Return whether any message was received."""

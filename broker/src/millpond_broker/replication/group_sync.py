@@ -26,6 +26,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final, Literal
 
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.partition import Partition
@@ -52,7 +53,7 @@ QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
 """How long the event loop waits for a sync before it goes on."""
-AGAIN_SECONDS: Final = 0.05
+SYNC_BACKOFF: Final = Backoff.fixed(0.05)
 """The pause before a sync is repeated that lacked a descriptor, or that the journal did not take."""
 FEW_RECORDS: Final = 4
 """With more unsynced records, the next ones are probably arriving, and are better read during the sync."""
@@ -279,7 +280,7 @@ class Syncer:
                 continue
             partition.advance()
             if result.error is not None:
-                self._make_due_in(AGAIN_SECONDS, partition)
+                self._make_due_in(SYNC_BACKOFF.fixed_s, partition)
             elif log.is_dirty:
                 self.request(partition)
 

@@ -22,6 +22,7 @@ from millpond.wire.errors import (
     InvalidUpdateVersion,
     MillpondError,
 )
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage, PartitionImage, RefusedItem, TopicImage
 from millpond_broker.core.metadata.commands import (
     AlterPartitions,
@@ -43,7 +44,7 @@ ALTER_SECONDS_MAX: Final = 2.0
 """The time-out of one request to change ISRs. A leader without an answer asks again."""
 GIVE_UP_SECONDS_MAX: Final = 5.0
 """The time-out of one request to give something up. It is repeated until the metadata show the result."""
-AGAIN_SECONDS: Final = 0.3
+REQUEST_BACKOFF: Final = Backoff.fixed(0.3)
 """The pause before a failed request is repeated."""
 CHANGES_MAX: Final = 2000
 """The number of partitions in one request, which must fit into one entry of the metadata log."""
@@ -126,8 +127,9 @@ class Requests:
     async def run(self) -> None:
         """Send requests until cancelled."""
         while True:
+            has_requests = bool(self._given_up or self._returning)
             with suppress(TimeoutError):
-                async with asyncio.timeout(AGAIN_SECONDS if self._given_up or self._returning else None):
+                async with asyncio.timeout(REQUEST_BACKOFF.fixed_s if has_requests else None):
                     await self._wake.wait()
             self._wake.clear()
             me = self._me()

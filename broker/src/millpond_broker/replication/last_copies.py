@@ -23,6 +23,7 @@ from typing import Final
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import BatchHeader, parse_header
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.doubt import SharedEndSearch, predates_doubt
 from millpond_broker.core.storage.mending import Loan
 from millpond_broker.observe.logs import event
@@ -39,7 +40,8 @@ _log: Final = logging.getLogger(__name__)
 
 ATTEMPTS_MAX: Final = 3
 """How often the replicas in sync are asked for one batch. Other operations on logs wait meanwhile."""
-AGAIN_SECONDS: Final = 0.5
+FETCH_BACKOFF: Final = Backoff.fixed(0.5)
+"""The pause after such a request failed, before the next replica is asked."""
 
 
 def known_in(partition: Partition, log: Log | None) -> int:
@@ -170,7 +172,7 @@ class LastCopies:
                     await self._others.ask(lenders[attempt % len(lenders)], Borrow(*key, offset))
                 )
             except MillpondError:
-                await asyncio.sleep(AGAIN_SECONDS)
+                await asyncio.sleep(FETCH_BACKOFF.fixed_s)
         return None
 
     # --- copying, in another thread -------------------------------------------------------------------

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.replication.flow_control import Credit
 from millpond_broker.core.replication.isr import Member
@@ -49,7 +50,7 @@ TURN_BYTES: Final = 64 << 10
 PUSH_COST_BYTES: Final = TURN_BYTES // 50
 """What each push adds to the bytes of a turn, so that many small ones end it too."""
 
-AGAIN_SECONDS: Final = 0.2
+PUSH_BACKOFF: Final = Backoff.fixed(0.2)
 """The pause before a push is repeated whose data could not be read."""
 TELL_SECONDS: Final = 2.0
 """How long a new high watermark waits for batches that can carry it. Separate messages were a third of all
@@ -294,7 +295,7 @@ class StreamToFollower:
             due = partition.next_push(self._member.broker_id, min(bytes_max, PUSH_BYTES_MAX))
         except MillpondError as error:
             event(_log, logging.ERROR, "not_pushed", log=str(partition.name), error=str(error))
-            self._throttle_for(key, AGAIN_SECONDS)
+            self._throttle_for(key, PUSH_BACKOFF.fixed_s)
             return None
         if due is None:
             return None

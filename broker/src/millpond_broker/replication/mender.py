@@ -17,6 +17,7 @@ from typing import Final
 
 from millpond.wire.errors import InvalidRequest, MillpondError, StorageFailed, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.storage.mending import NO_LOAN, Loan
 from millpond_broker.observe.logs import event
@@ -35,9 +36,8 @@ _log: Final = logging.getLogger(__name__)
 
 ATTEMPTS_BEFORE_COPY: Final = 2
 """After so many failed attempts, a replica that has a leader copies the whole log."""
-AGAIN_SECONDS_MIN: Final = 0.5
-AGAIN_SECONDS_MAX: Final = 15.0
-"""The pause after a failed attempt, which may have copied a segment. It doubles each time."""
+REPAIR_BACKOFF: Final = Backoff.doubling(0.5, 15.0)
+"""The pause after a failed attempt, which may have copied a segment."""
 
 
 @dataclass(slots=True)
@@ -101,7 +101,8 @@ class Mender:
             is_in_vain = partition.mended_at == log.corruption.offset and log.recovery.corruption is not None
             case = _MendingAttempts(log, self._clock.monotonic())
             if is_in_vain:
-                case.attempts, case.due_at = ATTEMPTS_BEFORE_COPY, case.due_at + AGAIN_SECONDS_MAX
+                case.attempts = ATTEMPTS_BEFORE_COPY
+                case.due_at += REPAIR_BACKOFF.longest_s
             self._cases[partition] = case
             self._wake.set()
         return not can_copy or (case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._lenders(partition.key)))
@@ -130,7 +131,7 @@ class Mender:
         try:
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(AGAIN_SECONDS_MIN if self._cases else None):
+                    async with asyncio.timeout(REPAIR_BACKOFF.first_s if self._cases else None):
                         await self._wake.wait()
                 self._wake.clear()
                 for partition, case in list(self._cases.items()):
@@ -151,8 +152,7 @@ class Mender:
             except (Unmendable, UnsupportedFormat, OSError) as error:
                 event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
                 _answer(consent, InvalidRequest(reason=f"nothing was given up: {error}"))
-            pause = AGAIN_SECONDS_MIN * 2 ** min(case.attempts, 10)
-            case.due_at = self._clock.monotonic() + min(pause, AGAIN_SECONDS_MAX)
+            case.due_at = self._clock.monotonic() + REPAIR_BACKOFF.pause_s(case.attempts)
             case.attempts += 1
             self._place_again(partition.key)
 

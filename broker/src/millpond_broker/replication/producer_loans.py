@@ -15,6 +15,7 @@ from enum import Enum, auto
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.replication.follower import FollowerState
 from millpond_broker.core.replication.messages import Serving
@@ -31,9 +32,8 @@ _log: Final = logging.getLogger(__name__)
 
 AT_ONCE: Final = 2
 """How many loans a broker asks of each other one at a time. Each has up to 1.2 MB."""
-AGAIN_SECONDS_MIN: Final = 0.05
-AGAIN_SECONDS_MAX: Final = 2.0
-"""The pause while a replica waits for a lender or for its disk. It doubles each time."""
+FETCH_BACKOFF: Final = Backoff.doubling(0.05, 2.0)
+"""The pause while a replica waits for a lender or for its disk."""
 
 
 class _Outcome(Enum):
@@ -99,7 +99,7 @@ class ProducerLoans:
 
     async def _complete(self, partition: Partition, log: Log, producers: Producers) -> None:
         """Borrow and store, until that is done or the replica stops using this table."""
-        pause = AGAIN_SECONDS_MIN
+        retries = 0
         lacking_when_saved = None
         is_awaited = producers.lacks_below > 0  # the leader waits for the batches without a time limit
         while _is_in_use(partition, producers):
@@ -109,7 +109,7 @@ class ProducerLoans:
                 _tell_leader(partition)
             got_keys = producers.keys.lacks_below > 0 and await self._borrow_keys(partition, log, producers)
             if got_batches or got_keys:
-                pause = AGAIN_SECONDS_MIN
+                retries = 0
                 continue
             if not _is_in_use(partition, producers):
                 break
@@ -122,12 +122,13 @@ class ProducerLoans:
             if is_stored and not producers.lacks_any_below:
                 _tell_leader(partition)
                 break
+            pause_s = FETCH_BACKOFF.pause_s(retries)
             # A snapshot waits for a commit, and with too few replicas in sync that waits for this one.
-            if is_awaited and not producers.lacks_below and pause == AGAIN_SECONDS_MAX:
+            if is_awaited and not producers.lacks_below and pause_s == FETCH_BACKOFF.longest_s:
                 is_awaited = False
                 _tell_leader(partition)
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, AGAIN_SECONDS_MAX)
+            await asyncio.sleep(pause_s)
+            retries += 1
         self._tables.remove(producers)
 
     async def _borrow_batches(self, partition: Partition, producers: Producers) -> bool:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from millpond._streams.frame_socket import FrameSocket
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.listening import bind
 from millpond_broker.rpc.mixed_port import listener
 
@@ -18,7 +19,7 @@ backlog.
 """
 GREETING_SECONDS_MAX: Final = 2.0
 """How long a connection may take to present its ticket."""
-ACCEPT_AGAIN_SECONDS: Final = 1.0
+ACCEPT_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a connection could not be accepted, usually for lack of descriptors."""
 
 
@@ -79,7 +80,7 @@ class TicketPort:
                 connection, _ = await loop.sock_accept(listening)
             except OSError:
                 self._greetings.release()
-                await asyncio.sleep(ACCEPT_AGAIN_SECONDS)
+                await asyncio.sleep(ACCEPT_BACKOFF.fixed_s)
                 continue
             self._start_task(self._check_ticket(connection), "direct greeting")
 

@@ -21,9 +21,9 @@ from millpond.wire.errors import (
 )
 from millpond.wire.jobs import is_follow_up
 from millpond.wire.schedules import MadeId, made_id, partition_of
-from millpond_broker.coordinators.host import RETRY_SECONDS
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.coordinators.topic import Coordinators
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.commands import (
@@ -57,6 +57,8 @@ from millpond_broker.system import Clock, chore
 
 _log: Final = logging.getLogger(__name__)
 
+APPLY_BACKOFF: Final = Backoff.fixed(1.0)
+"""The pause after the staged batches of a committed transaction could not be applied."""
 REQUEST_MESSAGES_MAX: Final = 200
 """The most messages in one request, which becomes one batch of the log. Reading a message back reads its
 whole batch.
@@ -160,7 +162,7 @@ class ScheduleCoordinator:
             try:
                 await self._apply_committed_batches()
             except MillpondError:  # such as too few in-sync replicas; the batch stays staged
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(APPLY_BACKOFF.fixed_s)
             else:
                 await self.host.wait_for_change()
 

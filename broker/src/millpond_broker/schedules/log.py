@@ -20,7 +20,7 @@ from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
 from millpond.wire.header import Attributes, BatchHeader
-from millpond_broker.coordinators.host import READ_BYTES, RETRY_SECONDS, MachineHost, Reply, TimeSlice
+from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
@@ -50,6 +50,8 @@ TRIM_BYTES: Final = 1 << 20
 RELEASE_BYTES: Final = 3072
 """How much a staged batch may grow when it is released. A committed batch must have room for that."""
 BACKLOG_MESSAGES: Final = 1000
+TRIM_POLL_SECONDS: Final = 1.0
+"""The time between two checks of whether the log can be trimmed."""
 PATIENCE_SECONDS: Final = 60.0
 """While more than BACKLOG_MESSAGES are due, trimming the log is put off for up to this long: most of the
 messages that it would rewrite are about to be posted.
@@ -347,7 +349,7 @@ class ScheduledLog(MachineHost):
                 patient_since = self._clock.monotonic()
             elif self._clock.monotonic() - patient_since < PATIENCE_SECONDS:
                 has_waited = True
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(TRIM_POLL_SECONDS)
                 continue
             if has_waited:
                 has_waited = False
@@ -358,7 +360,7 @@ class ScheduledLog(MachineHost):
                     await self._trim()
             except MillpondError as error:  # the next attempt starts from scratch
                 event(_log, logging.INFO, "not_trimmed", log=str(self.partition.name), error=str(error))
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(TRIM_POLL_SECONDS)
 
     @property
     def _is_trim_due(self) -> bool:

@@ -29,6 +29,7 @@ from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Headers
 from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.poster import Poster
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of
@@ -58,13 +59,15 @@ PAUSE_FACTOR: Final = 3.0
 WORK_PAUSE_SECONDS_MAX: Final = 0.01
 SPREAD_MS: Final = 1000
 """The time for which messages without a key go to the same partition, unless there are many of them."""
-PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
-"""The pauses after successive failures. The last one repeats."""
+WRITE_BACKOFF: Final = Backoff((0.05, 0.1, 0.2, 0.5, 1.0))
+"""The pauses after failures to write messages to their topic, or to store that in the scheduler's log."""
+RELEASE_POLL_SECONDS: Final = 0.05
+"""The time between two checks of `is_release_late`, which keeps a writer from opening further batches."""
 BEHIND_SECONDS: Final = 0.5
 """How long the next batches wait for one that has not arrived."""
 POLL_SECONDS: Final = 0.1
 """How often a writer that only waits for such batches looks for other messages."""
-NO_ROOM_MS: Final = 5000
+NO_ROOM_BACKOFF: Final = Backoff.fixed(5.0)
 """How long after the last refusal the messages for which a key index had no room are tried again."""
 
 
@@ -194,7 +197,7 @@ class TargetWriter:
     async def _back_off(self, error: Exception, failures: int) -> None:
         self._reason = str(error) or "the replicas did not answer in time"
         event(_log, logging.DEBUG, "not_posted", log=str(self._log.partition.name), error=self._reason)
-        await asyncio.sleep(PAUSE_SECONDS[min(failures, len(PAUSE_SECONDS) - 1)])
+        await asyncio.sleep(WRITE_BACKOFF.pause_s(failures))
 
     async def _post_one_round(self, tasks: asyncio.TaskGroup, *, is_idle: bool) -> bool:
         """Send the open batches, and choose the next ones. Return whether there was anything to do."""
@@ -222,7 +225,7 @@ class TargetWriter:
             must_wait = self._log.is_release_late
             chosen = None if must_wait else self._open_next_batches(is_idle=is_idle)
         if must_wait:
-            await asyncio.sleep(PAUSE_SECONDS[0])
+            await asyncio.sleep(RELEASE_POLL_SECONDS)
             return True
         if chosen is not None:
             await chosen.wait()
@@ -466,7 +469,7 @@ class TargetWriter:
             return
         (record,) = self._log.records(batch.offsets.values()).values()
         self._without_room.add(decode_message(record).key)
-        self._room_check_at = self._clock.monotonic() + NO_ROOM_MS / 1000
+        self._room_check_at = self._clock.monotonic() + NO_ROOM_BACKOFF.fixed_s
 
     async def _return_to_pending(self, batch: Batch) -> None:
         """Make the messages of a batch pending again, because the topic has refused it: it now requires keys,

@@ -15,6 +15,7 @@ from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, OperationTimeout
 from millpond_broker.cluster.peer_requests import VoterRole
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import AddVoter, RemoveVoter, Voter
 from millpond_broker.metadata.proposer import Metadata
@@ -25,7 +26,7 @@ from millpond_broker.peers.requests import Target, Unanswered, ask_once
 
 _log: Final = logging.getLogger(__name__)
 
-REGAIN_SECONDS: Final = 1.0
+REGAIN_VOTE_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a failed attempt to become a voter again."""
 READY_SECONDS_MAX: Final = 10.0
 """How long a broker may take to create a voter's log and to connect to the other voters."""
@@ -113,7 +114,7 @@ class Voters:
                 if str(error) != told:
                     told = str(error)
                     event(_log, logging.WARNING, "vote_not_regained", broker=me, reason=told)
-                await asyncio.sleep(REGAIN_SECONDS)
+                await asyncio.sleep(REGAIN_VOTE_BACKOFF.fixed_s)
 
     @property
     def _leader(self) -> int | None:

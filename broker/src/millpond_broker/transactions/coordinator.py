@@ -18,6 +18,7 @@ from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.leadership import Leadership, latest_leadership, leadership_of
@@ -51,8 +52,12 @@ POLL_SECONDS_MAX: Final = 1.0
 """How long a producer that takes over an id waits until the previous holder's transaction no longer blocks
 consumers.
 """
-RETRY_SECONDS: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
-"""The pauses before markers are sent again. The last one repeats."""
+MARKER_BACKOFF: Final = Backoff((0.02, 0.05, 0.1, 0.2, 0.5, 1.0))
+"""The pauses before markers are sent again. While a caller waits for the markers, the pause does not grow."""
+LIST_BACKOFF: Final = Backoff.fixed(0.02)
+"""The pause after a failure to list the outcomes that have not been announced."""
+ANNOUNCED_POLL_SECONDS: Final = 0.02
+"""The time between two checks of whether a commit that a caller waits for has been announced."""
 STORE_SECONDS: Final = 1.0
 """How often the coordinator stores which outcomes all participants have received, if no ending transaction
 has carried that along.
@@ -155,7 +160,7 @@ class TransactionCoordinator:
             try:
                 found: tuple[Decision, ...] = await self._ask(r.ListUnannounced())
             except MillpondError:  # such as no lease; if another broker leads, the host cancels this
-                await asyncio.sleep(RETRY_SECONDS[0])
+                await asyncio.sleep(LIST_BACKOFF.fixed_s)
             else:
                 return found
 
@@ -223,7 +228,7 @@ class TransactionCoordinator:
         try:
             async with asyncio.timeout(TELL_SECONDS_MAX):
                 while not all(self._is_announced(each, {SCHEDULED.topic_id}) for each in earlier):  # noqa: ASYNC110 - commits pay for no event
-                    await asyncio.sleep(RETRY_SECONDS[0])
+                    await asyncio.sleep(ANNOUNCED_POLL_SECONDS)
         except TimeoutError:
             raise BrokerNotReady(reason="an earlier commit has not reached its scheduled messages") from None
 
@@ -266,7 +271,7 @@ class TransactionCoordinator:
             async with asyncio.timeout(TELL_SECONDS_MAX):
                 for decision in await self._ask(r.ListUnannounced()):
                     while decision.is_committed and not self._is_announced(decision.transaction, topic_ids):  # noqa: ASYNC110 - commits pay for no event
-                        await asyncio.sleep(RETRY_SECONDS[0])
+                        await asyncio.sleep(ANNOUNCED_POLL_SECONDS)
                 await partition.confirm_leadership()  # a successor would know of no hold
         except TimeoutError:
             raise BrokerNotReady(reason="a commit has not reached all its partitions and groups") from None
@@ -315,7 +320,7 @@ class TransactionCoordinator:
                     left = await self._markers.write(left, metadata_version)
                     if not left:
                         break
-                    await asyncio.sleep(RETRY_SECONDS[0])
+                    await asyncio.sleep(MARKER_BACKOFF.first_s)
         return outcomes
 
     def _excuse_if_delayed(self, inquiry: r.Inquiry) -> r.Inquiry:
@@ -381,7 +386,7 @@ class TransactionCoordinator:
                 break
             if not groups:
                 self._lacking[decision.transaction] = {marker.topic_id for marker in left}
-            await asyncio.sleep(RETRY_SECONDS[min(failures, len(RETRY_SECONDS) - 1)])
+            await asyncio.sleep(MARKER_BACKOFF.pause_s(failures))
             failures += 1
         self._told[decision.transaction] = None
         self._lacking.pop(decision.transaction, None)

@@ -21,6 +21,7 @@ from millpond_broker.coordinators import host as hosting
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core import coordination
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import GROUPS, InternalTopic
 from millpond_broker.core.metadata.commands import CreateTopic, FenceBroker, SetTopicConfig
 from millpond_broker.core.storage.retention import nothing_needed
@@ -178,7 +179,7 @@ async def outcome(hosted, request):
 async def test_a_snapshot_replaces_the_log_before_it(monkeypatch):
     """Rule H7."""
     monkeypatch.setattr(coordination, "SNAPSHOT_AFTER_BYTES", 1000)
-    monkeypatch.setattr(hosting, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(hosting, "LOAD_BACKOFF", Backoff.fixed(0.01))
     async with counters() as made:
         for number in range(100):
             await made.ask(Add(f"key-{number % 10}"))
@@ -226,7 +227,7 @@ async def test_a_coordinator_serves_no_state_whose_middle_is_missing(monkeypatch
 
 async def test_a_coordinator_whose_log_is_lost_begins_anew_once_that_is_accepted(monkeypatch):
     """Rule H6: an only replica, which has no other source. After that it is a log like any other."""
-    monkeypatch.setattr(hosting, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(hosting, "LOAD_BACKOFF", Backoff.fixed(0.01))
     async with brokers() as cluster:
         cluster.propose(CreateTopic(TOPIC, "t", 1, 1, (), ((1,),)))
         await cluster.led()

@@ -18,6 +18,7 @@ import pytest
 from millpond.admin.queues import new_webhook_secret
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.queues.webhook import is_allowed
@@ -99,7 +100,7 @@ async def telling(url, networks=LOOPBACK, secret=None):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(module, "GATHER_SECONDS", 0.001)
-    monkeypatch.setattr(module, "RETRIES_SECONDS", (0.001, 0.002))
+    monkeypatch.setattr(module, "REQUEST_BACKOFF", Backoff((0.001, 0.002)))
 
 
 def dead(*offsets, reason="no"):
@@ -136,7 +137,7 @@ async def test_a_webhook_can_check_what_it_is_told_as_the_manual_says():
     ids=["hangs", "500", "redirects", "is no web server", "has no end", "hangs up"],
 )
 async def test_a_request_that_was_not_taken_is_sent_again(answer, monkeypatch):
-    monkeypatch.setattr(module, "RETRIES_SECONDS", MANY_RETRIES)
+    monkeypatch.setattr(module, "REQUEST_BACKOFF", Backoff(MANY_RETRIES))
     monkeypatch.setattr(module, "REQUEST_SECONDS", 0.2 if answer is None else WAIT_SECONDS)
     async with listening(answer, OK) as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
@@ -150,7 +151,7 @@ async def test_a_request_that_was_not_taken_is_sent_again(answer, monkeypatch):
 
 async def test_what_dies_while_an_address_hangs_is_told_with_the_next_request(monkeypatch):
     monkeypatch.setattr(module, "LISTED_MAX", 5)
-    monkeypatch.setattr(module, "RETRIES_SECONDS", MANY_RETRIES)
+    monkeypatch.setattr(module, "REQUEST_BACKOFF", Backoff(MANY_RETRIES))
     monkeypatch.setattr(module, "REQUEST_SECONDS", 0.2)
     async with listening(None, OK) as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(0))
@@ -173,7 +174,7 @@ async def test_an_address_that_never_answers_well_is_given_up(caplog):
 
 
 async def test_a_corrected_address_is_tried_at_once(monkeypatch):
-    monkeypatch.setattr(module, "RETRIES_SECONDS", (3600.0,))
+    monkeypatch.setattr(module, "REQUEST_BACKOFF", Backoff((3600.0,)))
     monkeypatch.setattr(module, "POLL_SECONDS", 0.001)
     bad = b"HTTP/1.1 500 Oh\r\n\r\n"
     async with listening(bad) as wrong, listening(OK) as right, telling(wrong.url) as webhooks:

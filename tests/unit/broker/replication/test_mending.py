@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.errors import CorruptBatch
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.commands import LENDING_LEVEL
 from millpond_broker.core.storage.retention import nothing_needed
@@ -24,8 +25,7 @@ VALUES = [b"%04d" % number * 250 for number in range(20)]
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mender, "AGAIN_SECONDS_MIN", 0.01)
-    monkeypatch.setattr(mender, "AGAIN_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(mender, "REPAIR_BACKOFF", Backoff.doubling(0.01, 0.05))
 
 
 @asynccontextmanager

@@ -19,6 +19,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators import topic as topics
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import (
     FEATURE_LEVEL,
     TOPIC_SETTINGS_LEVEL,
@@ -107,7 +108,7 @@ async def test_a_batch_that_its_topic_does_not_take_is_late_until_it_does():
 
 async def test_a_coordinator_that_failed_is_followed_by_one_that_knows_all_it_did(monkeypatch):
     """Also within one leadership."""
-    monkeypatch.setattr(topics, "RESTART_SECONDS", 0.01)
+    monkeypatch.setattr(topics, "RESTART_BACKOFF", Backoff.fixed(0.01))
     async with schedules() as made:
 
         def fail(_producer):
@@ -357,7 +358,7 @@ async def test_messages_that_no_batch_can_have_are_refused_alone():
 async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch):
     """Rule S2: messages for next year lie among many for this minute."""
     monkeypatch.setattr(scheduled_log, "DEAD_BYTES", 1 << 14)
-    monkeypatch.setattr(scheduled_log, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(scheduled_log, "TRIM_POLL_SECONDS", 0.01)
     async with schedules() as made:
         made.cluster.propose(SetTopicConfig(TOPIC, (("segment_bytes", str(1 << 15)),), ()))
         size, kept, random = 1 << 10, [], Random(1)  # what cannot be compressed

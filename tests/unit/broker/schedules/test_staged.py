@@ -128,7 +128,7 @@ async def test_a_run_that_was_posted_while_its_schedule_was_staged_is_not_posted
 @pytest.mark.virtual_time(enabled=False)  # with so few DEAD_BYTES, the log is trimmed without a pause
 async def test_the_log_is_trimmed_up_to_what_is_staged_and_then_beyond(monkeypatch):
     monkeypatch.setattr(scheduled_log, "DEAD_BYTES", 1 << 14)
-    monkeypatch.setattr(scheduled_log, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(scheduled_log, "TRIM_POLL_SECONDS", 0.01)
     async with upgraded(monkeypatch) as made:
         random, log = Random(1), made.cluster.leader().log()
         await made.schedule(b"old", id="x", delay_ms=YEAR_MS)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.errors import StorageFull
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.metadata.command_codec import encode_snapshot
 from millpond_broker.metadata.raft.library import Library
@@ -20,7 +21,7 @@ from millpond_broker.observe.logs import event
 
 _log: Final = logging.getLogger(__name__)
 
-RETRY_SECONDS: Final = 10.0
+SNAPSHOT_BACKOFF: Final = Backoff.fixed(10.0)
 """The pause after a snapshot that could not be written."""
 POSTPONED_BYTES_FACTOR: Final = 4
 """How many times its normal size the journal may reach for the sake of a lagging voter."""
@@ -76,7 +77,7 @@ class Compaction:
             store.compact(Snapshot(image.version, term, encode_snapshot(image)))
         except (OSError, StorageFull) as error:
             event(_log, logging.WARNING, "metadata_not_compacted", error=str(error))
-            self._not_before = now + RETRY_SECONDS
+            self._not_before = now + SNAPSHOT_BACKOFF.fixed_s
             return
         self._log.forget_voter_changes(store.journal.first_index - 1)
         # The journal keeps the entries since the previous snapshot, so this is its smallest size.

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import CommandResult, MetadataImage
 from millpond_broker.core.metadata.outcomes import ProposeOutcome
 from millpond_broker.metadata.log import CommittedEntry
@@ -34,7 +35,7 @@ INBOX_MESSAGES_MAX: Final = 10_000
 """The limit for the number of waiting messages from one peer, in case they are small."""
 STOP_SECONDS_MAX: Final = 30.0
 """How long to wait for the current iteration when the thread is stopped."""
-HAND_OVER_RETRY_SECONDS: Final = 0.02
+HAND_OVER_BACKOFF: Final = Backoff.fixed(0.02)
 """The pause between attempts to hand over leadership, while the next leader is catching up."""
 MESSAGES_PER_TURN: Final = 256
 """The number of messages that are processed before the timers are checked again."""
@@ -133,7 +134,7 @@ class VoterThread:
         others = self._voter.voters.keys() - {self._voter.identity().broker_id}
         while others and self._voter.is_leader and self._thread.is_alive() and time.monotonic() < give_up_at:
             self.call(self._voter.transfer_leadership)
-            time.sleep(HAND_OVER_RETRY_SECONDS)
+            time.sleep(HAND_OVER_BACKOFF.fixed_s)
         with self._inbox.ready:
             self._inbox.stopping = True
             self._inbox.ready.notify()

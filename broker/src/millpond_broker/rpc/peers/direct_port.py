@@ -24,6 +24,7 @@ from typing import Final, NamedTuple, Protocol
 
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond.wire.frame_buffer import LENGTH_BYTES
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer
 from millpond_broker.platforms import limit_silence
@@ -42,7 +43,7 @@ CONNECT_SECONDS_MAX: Final = 0.5
 """How long an opener tries to connect before it falls back to gRPC."""
 URGENT_SECONDS_MAX: Final = 0.1
 """The same for streams to the controller: leases run out while brokers look for a new one."""
-PAUSE_SECONDS: Final = 300.0
+UNREACHABLE_PORT_BACKOFF: Final = Backoff.fixed(300.0)
 """How long a broker whose port was unreachable is not tried again."""
 SILENT_MS_MAX: Final = 10_000
 """How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
@@ -183,7 +184,7 @@ class DirectPort:
             stream = DirectStream(peer, kind, keys, connection, self._opened.pop)
             self._opened[stream] = None
         except (OSError, TimeoutError) as error:
-            paused[address] = loop.time() + PAUSE_SECONDS
+            paused[address] = loop.time() + UNREACHABLE_PORT_BACKOFF.fixed_s
             reason = str(error) or "no answer in time"
             event(_log, logging.INFO, "no_direct_connection", peer=peer.broker_id, at=address, error=reason)
         finally:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from millpond_broker.core.backoff import Backoff
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
 from millpond_broker.rpc.encryption import Encryption
@@ -22,10 +23,9 @@ from millpond_broker.rpc.peers.voter_connection import Connection
 
 _log: Final = logging.getLogger(__name__)
 
-PAUSE_SECONDS_MIN: Final = 0.1
-"""The pause before an attempt after a link that worked."""
-PAUSE_SECONDS_MAX: Final = 0.8
-"""The pause before an attempt after many failures: a peer that is running again is found within a second."""
+CONNECT_BACKOFF: Final = Backoff.doubling(0.1, 0.8)
+"""The pauses between attempts to connect. The first is for the end of a link that worked. With the longest,
+a peer that is running again is found within a second."""
 WORKED_SECONDS: Final = 1.0
 """How long a link must last to count as working."""
 PREDECESSOR_SECONDS_MAX: Final = 3.0
@@ -121,7 +121,7 @@ class OutgoingLink:
         if self._after is not None:
             self._after.join(PREDECESSOR_SECONDS_MAX)
             self._after = None
-        pause = PAUSE_SECONDS_MIN
+        failures = 0
         while (connection := self._next_connection()) is not None:
             self._told_at = None
             try:
@@ -132,7 +132,8 @@ class OutgoingLink:
             with self._changed:
                 self._connection = None
             worked = self._told_at is not None and time.monotonic() - self._told_at >= WORKED_SECONDS
-            pause = PAUSE_SECONDS_MIN if worked else min(2 * pause, PAUSE_SECONDS_MAX)
+            failures = 0 if worked else failures + 1
+            pause = CONNECT_BACKOFF.pause_s(failures)
             self._schedule_retry_and_log(end, pause, connected=self._told_at is not None)
 
     def _next_connection(self) -> Connection | None:
@@ -159,7 +160,7 @@ class OutgoingLink:
                 return
             moved = end.reason is Reason.MOVED
             self._not_before = now if moved else now + pause
-            self._earliest = now if moved else now + PAUSE_SECONDS_MIN
+            self._earliest = now if moved else now + CONNECT_BACKOFF.first_s
             address = self._address
         name = "peer_lost" if connected else "peer_not_reached"
         level = logging.INFO if end.reason in _USUAL else logging.WARNING
