@@ -21,8 +21,8 @@ from bench.mqtt import memory_kb
 from bench.steps import seconds_of
 from millpond._core.tasks.asking import ask_all
 from millpond._core.tasks.call import Call, Pause
-from millpond._core.tasks.endings import Outcome
 from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.owner.commands import Delivery, Suspend
 from millpond._core.tasks.port import Port
 from millpond._core.tasks.status import State, Status, put_of
@@ -52,7 +52,7 @@ def store_sleepers(port: Port, calls: list[Call]) -> Awaitable[object]:
         Entry("nap", "waiting", now_ms, "sleep", now_ms, wake_ms),
     )
     pause = Pause("sleep", "nap", wake_ms, wake_ms, 0, "")
-    outcome = Outcome("snooze", now_ms, entries=entries)
+    outcome = ReportedOutcome("snooze", now_ms, entries=entries)
     return ask_all(port, [Suspend(call.id, Delivery("bench", call, 1), pause, outcome) for call in calls])
 
 

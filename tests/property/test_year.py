@@ -7,7 +7,7 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tasks.ticks import enqueue_run
 from millpond_broker.groups import lag
 from tests.sim.cluster.days import DAY, LOOK_SECONDS, Shop, hurry_chores, make_queue, run_for, switch_off
@@ -214,9 +214,12 @@ def test_a_failed_job_outlasts_an_outage_and_goes_after_its_uptime():
     async def story(world, client):
         shop = Shop(client)
         done, failed = replace(shop.call("plain"), keep_ms=60 * DAY * 1000), shop.call("plain")
-        for call, ending in (done, Ending("done")), (failed, Ending("fail", error=("Fail", "no", ""))):
+        for call, outcome in (
+            (done, AttemptOutcome("done")),
+            (failed, AttemptOutcome("fail", error=("Fail", "no", ""))),
+        ):
             await shop.jobs.enqueue(call, is_named=False)
-            await shop.work(ending)
+            await shop.work(outcome)
         await switch_off(world, 100)
         await run_for(world, 28)
         assert await shop.jobs.read(done.id) is None

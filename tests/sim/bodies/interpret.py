@@ -231,8 +231,8 @@ class Interpreter:
             if node.how == "shield":
                 await asyncio.wait_for(asyncio.shield(block), node.seconds)
             else:
-                for ending in asyncio.as_completed([block], timeout=node.seconds):
-                    await ending
+                for completed in asyncio.as_completed([block], timeout=node.seconds):
+                    await completed
         except Exception as error:  # that of the block is raised later
             return block.done() and not block.cancelled() and error is block.exception()
         return True

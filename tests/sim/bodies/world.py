@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from contextvars import ContextVar
 
-from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks import attempts
 from millpond.errors import InvalidRequest
 from millpond.tasks import App, current
 from millpond.tasks.app import apps
@@ -23,6 +23,8 @@ EPOCH_MS = 1_800_000_000_000
 CRASHES_MAX = 200
 SECONDS_MAX = 20_000
 """By then, a job has ended or is stuck."""
+
+AttemptOutcome = getattr(attempts, "AttemptOutcome", None) or attempts.Ending  # its name in the last release
 
 _pass = ContextVar("the pass", default=None)
 
@@ -156,7 +158,7 @@ class World:
                 self._plan_fault(own, job)
             token = _pass.set(own)
             try:
-                ending = await run(task, job, given)
+                outcome = await run(task, job, given)
             except (Dead, asyncio.CancelledError):
                 assert own.is_dead
             finally:
@@ -166,7 +168,7 @@ class World:
             while self._tasks_of_pass():
                 await asyncio.sleep(0)
             self._own = None
-            return Ending("snooze") if has_crashed else ending
+            return AttemptOutcome("snooze") if has_crashed else outcome
 
         return {"call": crashing_call, "acall": crashing_acall, "_run": crashing_run}
 

@@ -5,7 +5,7 @@ around, so a day takes a few virtual seconds.
 import asyncio
 from functools import partial
 
-from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts
 from millpond._core.tasks.call import Options, call_of, decode_call
 from millpond._core.tasks.jobs import Jobs
 from millpond.tasks.backends.cluster import ClusterPort
@@ -65,10 +65,10 @@ class Shop:
             the_app().find_task(task).info, b'{"key":1}', options or Options(), port.new_id(), port.now_ms()
         )
 
-    async def work(self, ending=Ending("done", b"1")):  # noqa: B008 - it is a tuple
+    async def work(self, outcome=AttemptOutcome("done", b"1")):  # noqa: B008 - it is a tuple
         async def run(*_):
             self.ran += 1
-            return ending
+            return outcome
 
         attempts, queue = Attempts(self.jobs, "worker"), "tasks.shop.queue-default"
         handle = partial(attempt, the_app(), attempts, run=run, report=print, now_ms=self.jobs.port.now_ms)

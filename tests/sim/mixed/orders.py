@@ -21,7 +21,7 @@ from typing import Any, Final
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts
 from millpond._core.tasks.call import Call, Options, call_of, decode_call
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry
@@ -64,8 +64,8 @@ class Book:
         """The app's real name. The model of records leaves its topics alone."""
         return UNWATCHED + self.app
 
-    def topic(self, ending: str = "queue-default") -> str:
-        return f"tasks.{self.name}.{ending}"
+    def topic(self, suffix: str = "queue-default") -> str:
+        return f"tasks.{self.name}.{suffix}"
 
     def outstanding(self) -> Iterator[Anomaly]:
         return (Anomaly("job-unfinished", f"job {job} of {self.app}") for job in self.unfinished)
@@ -185,21 +185,21 @@ class Clerk(_User):
             if message.outcome is None:
                 message.release(0.5)
 
-    async def _run(self, jobs: Jobs, _task: object, job: Current, admission: Admission) -> Ending:
+    async def _run(self, jobs: Jobs, _task: object, job: Current, admission: Admission) -> AttemptOutcome:
         if (call := job.message).task == "child":
             if self.book.children.setdefault(json.decode(call.arguments)["key"], call.id) != call.id:
                 raise Anomaly("child-doubled", f"job {call.id} of {self.book.app} is a second child")
-            return Ending("done", b"1")
+            return AttemptOutcome("done", b"1")
         steps = Pass(admission, job.attempt, has_rival=job.delivery > 0)
         try:
             has_ended = await self._pass(jobs, steps, call.id)
         except Overtaken:
-            return Ending("snooze", seconds=0.5)
+            return AttemptOutcome("snooze", seconds=0.5)
         if has_ended:
-            ending = Ending("done", bytes(steps.journal.steps["charge"].value))
+            outcome = AttemptOutcome("done", bytes(steps.journal.steps["charge"].value))
         else:
-            ending = Ending("snooze", pause=steps.pause(jobs.port.now_ms()))
-        return ending._replace(has_steps=True, entries=tuple(steps.unstored))
+            outcome = AttemptOutcome("snooze", pause=steps.pause(jobs.port.now_ms()))
+        return outcome._replace(has_steps=True, entries=tuple(steps.unstored))
 
     async def _pass(self, jobs: Jobs, steps: Pass, job: str) -> bool:
         """Returns whether the body has got to its end."""

@@ -85,19 +85,19 @@ class Worker(Program):
         while ended is not None and lease.outcome is None:
             with suppress(*self.errors), storing_outcome(lease):
                 await attempts.finish([ended])
-                assert lease.outcome is not None, "an ending has left its message unsettled"
+                assert lease.outcome is not None, "a finished attempt has left its message unsettled"
             await Sleep(0 if lease.outcome else 1000)
 
     async def _body(self, lease, status, _task, job, _admission):
         call = job.message
         if lease.is_cancelled:
-            return self.rules.attempts.Ending("cancelled")
+            return self.rules.AttemptOutcome("cancelled")
         started_ms = self.now_ms()
         with self.judge.running(call, lease, status):
             await self.pause(may_raise=False)
             await Sleep(self.random.choice([10, 10, 2000, 15_000]))
         kind = self.random.choice(["done"] * 12 + ["error", "error", "snooze", "fail"])
-        return self.rules.attempts.Ending(
+        return self.rules.AttemptOutcome(
             kind, error=("Error" * (kind != "done"), "", ""), started_ms=started_ms
         )
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from millpond._core.tasks import children, schedules, schemas, ticks
-from millpond._core.tasks.owner import batches, ending, overwriting, records, running, starting, unique
+from millpond._core.tasks.owner import batches, finalizing, overwriting, records, running, starting, unique
 from millpond._core.tasks.owner.channels import Channels
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.passes import Pass
@@ -43,7 +43,7 @@ MUTANTS = {
     "a dead caller is never given up": Mutant(
         judge.ENDS, batches.member_missing, "_expire(change, status, UNSENT)", "pass"
     ),
-    "an ending overwrites a final state": Mutant(
+    "an outcome overwrites a final state": Mutant(
         judge.ONE_END, running.finish, "if status.is_final:\n        return described(status)", "pass"
     ),
     "a stored call makes a second job": Mutant(
@@ -105,11 +105,11 @@ TROUBLE_MUTANTS = {
     ),
     "a job without a message is only marked as cancelled": Mutant(
         troubles.CANCELS,
-        ending._cancelling,
+        finalizing._cancelling,
         "else end(change, ended)",
         "else save(change, replace(status, cancel_ms=1))",
     ),
-    "children outlive a cancelled job": Mutant(troubles.ORPHANS, ending.end, '== "cancelled"', "is None"),
+    "children outlive a cancelled job": Mutant(troubles.ORPHANS, finalizing.end, '== "cancelled"', "is None"),
 }
 WORKFLOW_MUTANTS = {
     "a message that is sent again counts twice": Mutant(
@@ -122,7 +122,7 @@ WORKFLOW_MUTANTS = {
         workflows.KEPT, running.continue_as, "steps.begin_new_run(command.signals)", "steps.begin_new_run(())"
     ),
     "a graceful cancellation ends a job at once": Mutant(
-        workflows.UNDONE, ending._undoes_steps, "return owned_of(status).is_graceful", "return False"
+        workflows.UNDONE, finalizing._undoes_steps, "return owned_of(status).is_graceful", "return False"
     ),
     "a retry starts no child again": Mutant(
         workflows.ENDS, starting.watch, "is_new_round and status.is_final and", "False and"

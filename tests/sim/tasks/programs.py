@@ -57,18 +57,21 @@ def rules_of(earlier):
     if not earlier:
         modules = {name: import_module(f"millpond._core.tasks.{name}") for name in names}
         members = import_module("millpond._core.tasks.released.members")
-        return SimpleNamespace(handling=import_module("millpond.tasks.handling"), members=members, **modules)
+        modules |= {"members": members, "handling": import_module("millpond.tasks.handling")}
+        return SimpleNamespace(AttemptOutcome=modules["attempts"].AttemptOutcome, **modules)
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
         extract_source(earlier, root)
         source, package = root / "client/src/millpond", root / f"rules_{earlier}"
         package.mkdir()
         for path in (*source.glob("_core/tasks/*.py"), source / "tasks/handling.py"):
-            (package / path.name).write_text(path.read_text().replace("millpond._core.tasks", package.name))
+            text = path.read_text().replace("millpond._core.tasks", package.name)
+            # The released `handling` imports this function from today's `millpond.tasks.body`.
+            text = text.replace("body import ending_of", "body import outcome_of_error as ending_of")
+            (package / path.name).write_text(text)
         sys.path.append(directory)
         try:
-            return SimpleNamespace(
-                **{it: import_module(f"{package.name}.{it}") for it in (*names, "members", "handling")}
-            )
+            modules = {it: import_module(f"{package.name}.{it}") for it in (*names, "members", "handling")}
+            return SimpleNamespace(AttemptOutcome=modules["attempts"].Ending, **modules)
         finally:
             sys.path.remove(directory)

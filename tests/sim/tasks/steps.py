@@ -11,7 +11,7 @@ from functools import cache, partial
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tasks.journal import Entry, Journal, run_of
 from millpond._core.tasks.owner import steps as owner_steps
 from millpond._core.tasks.owner.records import load
@@ -177,7 +177,7 @@ class Run:
             await Sleep(0 if lease.outcome else 1000)
 
     def child(self, _job):
-        return Ending("done", b"1")
+        return AttemptOutcome("done", b"1")
 
     async def body(self, jobs, lease, job, admission):
         """One pass of the story, with the real `Pass` of the worker's millpond."""
@@ -195,15 +195,15 @@ class Run:
 
         try:
             await patiently(rules.load)
-            ending = await self.story(rules, patiently, lease, job)
+            outcome = await self.story(rules, patiently, lease, job)
             if port.is_released:
-                await patiently(partial(rules.finish, suspends=ending.pause is not None))
-                return ending._replace(has_steps=True)
+                await patiently(partial(rules.finish, suspends=outcome.pause is not None))
+                return outcome._replace(has_steps=True)
         except (Overtaken, port.rules.passes.Overtaken, Forbidden):
             self.world.counts["overtaken"] += 1
-            return Ending("snooze")
+            return AttemptOutcome("snooze")
         rules.end_failures()
-        return ending._replace(has_steps=True, entries=tuple(rules.unstored))
+        return outcome._replace(has_steps=True, entries=tuple(rules.unstored))
 
     def pause_of(self, rules, port):
         return rules.pause() if port.is_released else rules.pause(port.now_ms())
@@ -217,11 +217,11 @@ class Run:
             for name in port.release:
                 await self.step(rules, patiently, name, lease)
         except Stopped:
-            return Ending("snooze", pause=self.pause_of(rules, port))
+            return AttemptOutcome("snooze", pause=self.pause_of(rules, port))
         finally:
             leases.remove(lease)
         signal = rules.journal.signals.get("approved")
-        return Ending("done", b"null" if signal is None else bytes(signal.value))
+        return AttemptOutcome("done", b"null" if signal is None else bytes(signal.value))
 
     def check_unstored(self, rules, lease, name, *, is_stored):
         """A pass that has lost its lease may still begin a step within a second of its last word with the

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 
 from msgspec import Raw
 
-from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tasks.ids import id_of_named_batch
 from millpond._core.tasks.journal import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
@@ -34,8 +34,12 @@ class Run(steps.Run):
 
     def child(self, job):
         if job.id[-1] in "0123" and not self.is_mended:  # it is slow, and so outlives a parent
-            return Ending("snooze", seconds=30)
-        return Ending("fail", error=("Error", "", "")) if self.random.random() < 0.2 else Ending("done", b"1")
+            return AttemptOutcome("snooze", seconds=30)
+        return (
+            AttemptOutcome("fail", error=("Error", "", ""))
+            if self.random.random() < 0.2
+            else AttemptOutcome("done", b"1")
+        )
 
     async def story(self, rules, patiently, lease, _job):
         port = lease.process
@@ -48,11 +52,11 @@ class Run(steps.Run):
                     await self.step(rules, patiently, name, lease)
             if name == "nap" and not await self.compute(rules, patiently, lease, "ship"):
                 kind = "fail" if "ship" not in rules.failures else self.random.choice(["error", "fail"])
-                return Ending(kind, error=("Error", "", ""), started_ms=port.now_ms())
+                return AttemptOutcome(kind, error=("Error", "", ""), started_ms=port.now_ms())
         if rules.waits or lease.is_cancelled:
-            return Ending("snooze", pause=None if lease.is_cancelled else rules.pause(port.now_ms()))
+            return AttemptOutcome("snooze", pause=None if lease.is_cancelled else rules.pause(port.now_ms()))
         signal = rules.journal.signals.get("approved")
-        return Ending("done", b"null" if signal is None else bytes(signal.value))
+        return AttemptOutcome("done", b"null" if signal is None else bytes(signal.value))
 
     async def compute(self, rules, patiently, lease, name, *, may_fail=True):
         """Returns whether the step has a result."""

@@ -13,7 +13,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import read_journal
-from millpond._core.tasks.attempts import Ending, NextRun
+from millpond._core.tasks.attempts import AttemptOutcome, NextRun
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.journal import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout
@@ -53,7 +53,7 @@ class Run(steps.Run):
 
     def child(self, _job):
         fails = self.world.fault_rate and self.random.random() < 0.2
-        return Ending("fail", error=("Error", "", "")) if fails else Ending("done", b"1")
+        return AttemptOutcome("fail", error=("Error", "", "")) if fails else AttemptOutcome("done", b"1")
 
     async def story(self, rules, patiently, lease, job):
         port, heard = lease.process, json.decode(job.message.arguments).get("heard", [])
@@ -85,21 +85,21 @@ class Run(steps.Run):
                     heard.append(json.decode(entry.value))
             children = [self.call(port, "child") for _ in range(2)]
             if (await call("children", "jobs", rules.call, children)).error is not None:
-                return Ending("fail", error=("JobFailed", "", ""), started_ms=port.now_ms())
+                return AttemptOutcome("fail", error=("JobFailed", "", ""), started_ms=port.now_ms())
             if len(heard) == COUNT:
                 await call("last", "signal", rules.wait, None)
-                return Ending("done", encode(heard))
+                return AttemptOutcome("done", encode(heard))
             if rules.is_undoing:
                 raise Cancelled
         except Stopped:
-            return Ending("snooze", pause=rules.pause(port.now_ms()))
+            return AttemptOutcome("snooze", pause=rules.pause(port.now_ms()))
         except Cancelled:
             await call("refund", "step", compute)
-            return Ending("cancelled")
+            return AttemptOutcome("cancelled")
         self.world.counts["new runs"] += 1
         successor = replace(self.call(port, "graceful"), arguments=Raw(encode({"heard": heard})))
         next_run = NextRun(successor, rules.unused_signals, rules.seen_signals, is_graceful=True)
-        return Ending("snooze", next_run=next_run)
+        return AttemptOutcome("snooze", next_run=next_run)
 
     # --- people -----------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Runs one attempt: its arguments, hooks, function and result. Whatever is raised becomes an `Ending`."""
+"""Runs one attempt: its arguments, hooks, function and result. Any exception becomes an `AttemptOutcome`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tasks.call import VALUE_BYTES_MAX
 from millpond._core.tasks.owner.commands import Delivery
 from millpond._core.tasks.passes import Admission
@@ -39,13 +39,13 @@ from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRecord, RecordTooLarge
 
-_CANCELLED: Final = Ending("cancelled")
+_CANCELLED: Final = AttemptOutcome("cancelled")
 
 _pool: tuple[App, LoopUser] | None = None
 """In a process of the pool: the app, and the loop of its coroutines and hooks."""
 
 
-def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser) -> Ending:
+def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser) -> AttemptOutcome:
     """Run an attempt in this thread, in a context of its own. Asynchronous hooks run on `loop`."""
     job.is_running, started_ms, forks = True, None, process.forks  # before `cancelled` is read
     try:
@@ -63,20 +63,20 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
 
         started_ms = task.app.session.now_ms()
         if not (trackers or task.app.arounds):
-            ending = _done(task, call(job))
+            outcome = _done(task, call(job))
         else:
             hooks = [partial(_synchronous_hook, loop, hook) for hook in _arounds(task.app)]
-            ending = _done(task, call_with_hooks(call, hooks, job))  # type: ignore[arg-type] # only passed on
+            outcome = _done(task, call_with_hooks(call, hooks, job))  # type: ignore[arg-type] # only passed on
     except BaseException as error:  # the job's failure
         if process.forks != forks:
             end_forked_child(error)
-        ending = _failed(task, error, has_begun=started_ms is not None)
+        outcome = _failed(task, error, has_begun=started_ms is not None)
     finally:
         job.is_running = False
     if process.forks != forks:
         end_forked_child(None)
-    ending = ending._replace(started_ms=started_ms, progress=job.last_progress)
-    return _conclude(job, ending, is_awaited=not job.is_stopped)
+    outcome = outcome._replace(started_ms=started_ms, progress=job.last_progress)
+    return _conclude(job, outcome, is_awaited=not job.is_stopped)
 
 
 def _arounds(app: App) -> list[Callable[..., Any]]:
@@ -87,7 +87,7 @@ def _synchronous_hook(loop: LoopUser, hook: Callable[..., Any], job: object) -> 
     return loop.synchronous(manager_of(hook, job))
 
 
-async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Ending:
+async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> AttemptOutcome:
     """Run an attempt of an `async` task, in an asyncio task of its own."""
     job.is_running, started_ms, forks = True, None, process.forks  # before `cancelled` is read
     try:
@@ -104,19 +104,19 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Endin
             async with _Passing(job):
                 return await task.function(*args, **kwargs)
 
-        ending = _done(task, await (surrounded(call, hooks) if hooks else call)(job))  # type: ignore[arg-type] # only passed on
+        outcome = _done(task, await (surrounded(call, hooks) if hooks else call)(job))  # type: ignore[arg-type] # only passed on
     except GeneratorExit:
         raise
     except BaseException as error:  # the job's failure; whoever has cancelled it no longer waits
         if process.forks != forks:
             end_forked_child(error)
-        ending = _failed(task, error, has_begun=started_ms is not None)
+        outcome = _failed(task, error, has_begun=started_ms is not None)
     finally:
         job.is_running = False
     if process.forks != forks:
         end_forked_child(None)
-    ending = ending._replace(started_ms=started_ms, progress=job.last_progress)
-    return _conclude(job, ending, is_awaited=not _is_being_cancelled())
+    outcome = outcome._replace(started_ms=started_ms, progress=job.last_progress)
+    return _conclude(job, outcome, is_awaited=not _is_being_cancelled())
 
 
 def _is_being_cancelled() -> bool:
@@ -143,7 +143,7 @@ class _Passing:
         if steps.end_pass(error):
             with suppress(Suspended):
                 steps.ask(steps.rules.flush)
-        return steps.hides_ending()
+        return steps.hides_exception()
 
     async def __aenter__(self) -> None:
         # A timeout of the body must not expire while the stored outcomes are still being read.
@@ -168,7 +168,7 @@ class _Passing:
         if steps.end_pass(error):
             with suppress(Suspended):
                 await steps.aask(steps.rules.flush)
-        is_hidden = not is_cancelled and steps.hides_ending()
+        is_hidden = not is_cancelled and steps.hides_exception()
         if failure is not None and not is_hidden:
             raise failure
         return is_hidden
@@ -178,76 +178,78 @@ def _is_interrupt(error: BaseException | None) -> bool:
     return error is not None and not isinstance(error, Suspended) and is_from_signal(error)
 
 
-def _conclude(job: Current, of_body: Ending, *, is_awaited: bool) -> Ending:
+def _conclude(job: Current, of_body: AttemptOutcome, *, is_awaited: bool) -> AttemptOutcome:
     """Return how the attempt has ended, and free the variables of all exceptions that nobody will report."""
-    ending = _after_steps(job, of_body)
+    outcome = _after_steps(job, of_body)
     errors = [] if job.stepper is None else job.stepper.failures.errors()
     if of_body.exception is not None:
         errors.append(of_body.exception)
     if errors:
-        free_variables(*errors, sparing=ending.exception if is_awaited else None)
-    return ending
+        free_variables(*errors, sparing=outcome.exception if is_awaited else None)
+    return outcome
 
 
-def _after_steps(job: Current, ending: Ending) -> Ending:
+def _after_steps(job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
     """A pass that its steps have stopped ends as they say, whatever its body did then."""
     if (steps := job.stepper) is None:
-        return ending
+        return outcome
     if (stop := steps.stop) is None:
-        is_decided = ending.raised is not None and steps.failures.is_final(ending.raised[0])
-        return ending._replace(
-            kind="fail" if is_decided else ending.kind, has_steps=True, entries=steps.rest()
+        is_decided = outcome.raised is not None and steps.failures.is_final(outcome.raised[0])
+        return outcome._replace(
+            kind="fail" if is_decided else outcome.kind, has_steps=True, entries=steps.rest()
         )
     if stop.error is None:
-        return Ending(
+        return AttemptOutcome(
             stop.kind,
             seconds=stop.seconds,
-            started_ms=ending.started_ms if stop.kind == "cancelled" else None,
-            progress=ending.progress,
+            started_ms=outcome.started_ms if stop.kind == "cancelled" else None,
+            progress=outcome.progress,
             has_steps=True,
             pause=stop.pause,
             entries=steps.rest(),
             is_retrying=stop.is_retrying,
             next_run=stop.next_run,
         )
-    started_ms = None if stop.kind == "unfit" else ending.started_ms
-    return ending_of(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)
+    started_ms = None if stop.kind == "unfit" else outcome.started_ms
+    return outcome_of_error(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)
 
 
-def _done(task: Task[Any, Any], result: object) -> Ending:
+def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:
     """A result that cannot be stored fails the job at once: another attempt would repeat its effects."""
     try:
         data = task.signature.result.encode(result)
     except InvalidRecord as error:
-        return ending_of("fail", InvalidRecord(reason=f"the result cannot be encoded: {error}"))
+        return outcome_of_error("fail", InvalidRecord(reason=f"the result cannot be encoded: {error}"))
     if len(data) > VALUE_BYTES_MAX:
         reason = (
             f"the result is too large: {RecordTooLarge(size_bytes=len(data), limit_bytes=VALUE_BYTES_MAX)}"
         )
-        return Ending("fail", error=(RecordTooLarge.__name__, reason, ""))
-    return Ending("done", data)
+        return AttemptOutcome("fail", error=(RecordTooLarge.__name__, reason, ""))
+    return AttemptOutcome("done", data)
 
 
-def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> Ending:
+def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> AttemptOutcome:
     if is_from_signal(error):
         raise error
     if isinstance(error, InvalidArguments) and not has_begun:
-        return ending_of("unfit", error)
+        return outcome_of_error("unfit", error)
     if isinstance(error, Snooze):
-        return Ending("snooze", seconds=error.seconds)
-    return ending_of("fail" if isinstance(error, (Fail, *task.settings.fail_on)) else "error", error)
+        return AttemptOutcome("snooze", seconds=error.seconds)
+    return outcome_of_error("fail" if isinstance(error, (Fail, *task.settings.fail_on)) else "error", error)
 
 
-def ending_of(kind: Any, error: BaseException) -> Ending:
+def outcome_of_error(kind: Any, error: BaseException) -> AttemptOutcome:
     """Describe an exception within the limits of a status."""
-    return Ending(kind, error=described(error), module=type(error).__module__, raised=(error, copy_context()))
+    return AttemptOutcome(
+        kind, error=described(error), module=type(error).__module__, raised=(error, copy_context())
+    )
 
 
-def time_limit_ending(task: Task[Any, Any], remark: str = "") -> Ending:
-    """The ending of an attempt that took too long. It is retried, unless the task retries no error."""
+def time_limit_outcome(task: Task[Any, Any], remark: str = "") -> AttemptOutcome:
+    """The outcome of an attempt that took too long. It is retried, unless the task retries no error."""
     seconds, kind = task.settings.time_limit, "fail" if BaseException in task.settings.fail_on else "error"
     error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s{remark}")
-    return ending_of(kind, error)._replace(cause="time_limit")
+    return outcome_of_error(kind, error)._replace(cause="time_limit")
 
 
 # --- in the processes of the pool -------------------------------------------------------------------------
@@ -309,7 +311,7 @@ class InProcess(NamedTuple):
     """The path of a file that exists once the worker is stopping."""
 
 
-def run_in_process(given: InProcess) -> Ending:
+def run_in_process(given: InProcess) -> AttemptOutcome:
     """Run an attempt."""
     from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
 
@@ -330,9 +332,9 @@ def run_in_process(given: InProcess) -> Ending:
     )
     job._place(Path(given.stop_flag).exists, None)  # noqa: SLF001 - not for users
     if task.is_async:
-        ending = loop.run(run_async(task, job, call.arguments))
+        outcome = loop.run(run_async(task, job, call.arguments))
     else:
-        ending = run_plain(task, job, call.arguments, loop)
-    if ending.exception is not None:
-        free_variables(ending.exception)
-    return ending._replace(raised=None)
+        outcome = run_plain(task, job, call.arguments, loop)
+    if outcome.exception is not None:
+        free_variables(outcome.exception)
+    return outcome._replace(raised=None)

@@ -1,4 +1,4 @@
-"""The handler of a worker: runs each body where its task wants it, and stores endings in batches.
+"""The handler of a worker: runs each body where its task wants it, and stores outcomes in batches.
 
 A handler returns as soon as its body has, and its message is settled when its status is stored. So a slot
 never waits for a write, and the results of many jobs share one.
@@ -18,7 +18,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from millpond._core.tasks.attempts import Attempts, Ended, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
 from millpond._core.tasks.call import Call, decode_call, encode
 from millpond._core.tasks.describing import progress_key, start_key
 from millpond._core.tasks.jobs import Jobs
@@ -58,13 +58,13 @@ WRITERS: Final = 4
 """How many batches of statuses are written at once."""
 BATCH_MAX: Final = 1000
 UNSTORED_MAX: Final = 4000
-"""With this many endings that are not stored yet, no further job begins."""
+"""With this many outcomes that are not stored yet, no further job begins."""
 UNSTORED_BYTES_MAX: Final = 4 << 20
 """The same in bytes. They have to fit the reserve of a small disk, which gets no space back before all of
 them are stored (rule 73).
 """
 STORE_SECONDS: Final = 10.0
-"""How long a worker that stops tries to store the last endings. Otherwise their jobs run again."""
+"""How long a worker that stops tries to store the last outcomes. Otherwise their jobs run again."""
 AGAIN_SECONDS: Final = 1.0
 """The pause after an error of the backend."""
 OVERRUN_SECONDS: Final = 60.0
@@ -125,8 +125,8 @@ class Dispatch:
         self._unfit = Failures()
         self._unreported = Unreported()
         self._listeners = Listeners(app, self._user, self._unreported)
-        self._threads: Runner[Any, Ending]
-        self._pool: Runner[Any, Ending] | None = None
+        self._threads: Runner[Any, AttemptOutcome]
+        self._pool: Runner[Any, AttemptOutcome] | None = None
         self._ended: deque[Ended] = deque()
         self._unstored = self._unstored_bytes = 0
         self._has_ended, self._has_stored = asyncio.Event(), asyncio.Event()
@@ -142,7 +142,7 @@ class Dispatch:
 
     @asynccontextmanager
     async def running(self, pool: PoolOptions) -> AsyncIterator[None]:
-        """Run threads, processes and writers. Leaving the block stores the last endings."""
+        """Run threads, processes and writers. Leaving the block stores the last outcomes."""
         writers = Tasks("worker")
         async with AsyncExitStack() as stack:
             stack.callback(self._unfit.log_counts)
@@ -152,7 +152,7 @@ class Dispatch:
             stack.push_async_callback(writers.stop)
             stack.push_async_callback(self._store_the_rest)
             for _ in range(WRITERS):
-                writers.start(self._write_endings(), "statuses")
+                writers.start(self._write_outcomes(), "statuses")
             writers.start(self._write_progress(), "progress")
             writers.start(self._write_starts(), "starts")
             threads = Runner(self._run_in_thread, concurrency=THREADS_MAX, run_in="thread")
@@ -218,19 +218,19 @@ class Dispatch:
         if ended is None:
             return
         self._metrics.count_attempt(ended)
-        if ended.wait_s and ended.ending.kind == "error":
+        if ended.wait_s and ended.outcome.kind == "error":
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
-        if self._logs_jobs or ended.ending.kind == "unfit":
-            self._log_ending(ended)
-        self._unreported.add(ended.ending.exception)
+        if self._logs_jobs or ended.outcome.kind == "unfit":
+            self._log_outcome(ended)
+        self._unreported.add(ended.outcome.exception)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
             try:
                 with suppress(MillpondError):  # in which case the job's owner ends it
                     await self._finish([ended])
             finally:
-                self._unreported.release(ended.ending.exception)
+                self._unreported.release(ended.outcome.exception)
             return
-        if ended.ending.stored_ms is not None:
+        if ended.outcome.stored_ms is not None:
             message.ack()
             return
         if message.is_deferred:  # its body still runs
@@ -250,14 +250,14 @@ class Dispatch:
         has_too_many = self._unstored >= UNSTORED_MAX or self._unstored_bytes >= UNSTORED_BYTES_MAX
         return has_too_many or self._lacks_space
 
-    def _log_ending(self, ended: Ended) -> None:
-        call, lease, _, ending, _, now_ms = ended
+    def _log_outcome(self, ended: Ended) -> None:
+        call, lease, _, outcome, _, now_ms = ended
         if self._logs_jobs:
-            seconds = (now_ms - (ending.started_ms or now_ms)) / 1000
+            seconds = (now_ms - (outcome.started_ms or now_ms)) / 1000
             what = "job %s of %s: %s after %.3f s, at attempt %d"
-            JOBS_LOG.info(what, call.id, call.task, ending.kind, seconds, lease.attempt)
-        kind, message, trace = ending.error
-        if ending.kind == "unfit":  # it is no failure yet, and comes again and again
+            JOBS_LOG.info(what, call.id, call.task, outcome.kind, seconds, lease.attempt)
+        kind, message, trace = outcome.error
+        if outcome.kind == "unfit":  # it is no failure yet, and comes again and again
             error = DescribedError((kind, call.task, 0), trace or f"{kind}: {message}")
             self._unfit.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
 
@@ -265,12 +265,12 @@ class Dispatch:
 
     def _run_in_span(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
-    ) -> Awaitable[Ending]:
+    ) -> Awaitable[AttemptOutcome]:
         return in_span(message, job, self._run(message, task, job, admission))
 
     async def _run(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
-    ) -> Ending:
+    ) -> AttemptOutcome:
         call = admission.delivery.call
         limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
         job.limit_at = self._loop.time() + (limit_s or math.inf)
@@ -280,7 +280,7 @@ class Dispatch:
         waited_s = first_wait(call, started_ms, job.attempt, is_repeat=admission.is_repeat)
         if waited_s is not None:
             figures.waits.add(waited_s)
-        ending: Ending | None
+        outcome: AttemptOutcome | None
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
         is_alone = self._fast_results.begin() and not self._unstored
@@ -288,7 +288,7 @@ class Dispatch:
             if task.settings.is_in_process:
                 if self._pool is None:
                     reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
-                    return body.ending_of("unfit", InvalidConfig(key="run_in", reason=reason))
+                    return body.outcome_of_error("unfit", InvalidConfig(key="run_in", reason=reason))
                 given = body.InProcess(
                     encode(admission.delivery),
                     job.attempt,
@@ -303,43 +303,43 @@ class Dispatch:
             async with asyncio.timeout(limit_s):
                 running = body.run_async(task, job, call.arguments)
                 begun = asyncio.run_coroutine_threadsafe(running, self._user.loop)
-                ending = await asyncio.wrap_future(begun)
+                outcome = await asyncio.wrap_future(begun)
             # As after its own `wait_for(to_thread(…))`: the retry must not run beside that thread.
-            if not (ending.error[0] and (message.granted is not None or call.key) and is_at_work(job)):
-                return ending
+            if not (outcome.error[0] and (message.granted is not None or call.key) and is_at_work(job)):
+                return outcome
         except TimeoutError:
-            ending = body.time_limit_ending(task)
+            outcome = body.time_limit_outcome(task)
         except ChildProcessError as error:
-            ending = body.ending_of("error", error)._replace(cause="crash")
+            outcome = body.outcome_of_error("error", error)._replace(cause="crash")
         except asyncio.CancelledError:  # somebody has cancelled the job, or else the time of grace is over
-            ending = Ending("cancelled") if message.is_cancelled else None
+            outcome = AttemptOutcome("cancelled") if message.is_cancelled else None
         finally:
             self._begun.pop(job, None)
             self._fast_results.end()
             figures.running -= 1
         job.is_stopped = True
         figures.running += 1
-        await self.overruns.wait(job, message, is_last=ending is None)
+        await self.overruns.wait(job, message, is_last=outcome is None)
         figures.running -= 1
-        if is_at_work(job) and ending is not None and not message.is_cancelled:
+        if is_at_work(job) and outcome is not None and not message.is_cancelled:
             self.overruns.keep(job, message)
-            ending = body.time_limit_ending(task, REMARK)
+            outcome = body.time_limit_outcome(task, REMARK)
         elif is_at_work(job) and (message.granted is not None or call.key):
             self.overruns.keep(job, message)
             raise _StillRunning
-        if ending is None:  # the job goes back
+        if outcome is None:  # the job goes back
             raise asyncio.CancelledError
-        has_steps = ending.has_steps or job.stepper is not None
-        return ending._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
+        has_steps = outcome.has_steps or job.stepper is not None
+        return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
 
-    def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call, FastJob | None]) -> Ending:
+    def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call, FastJob | None]) -> AttemptOutcome:
         task, job, call, fast = given
-        ending = body.run_plain(task, job, call.arguments, self._user)
-        return ending if fast is None else self._fast_results.store(fast, job, ending)
+        outcome = body.run_plain(task, job, call.arguments, self._user)
+        return outcome if fast is None else self._fast_results.store(fast, job, outcome)
 
     # --- statuses ---------------------------------------------------------------------------------------
 
-    async def _write_endings(self) -> None:
+    async def _write_outcomes(self) -> None:
         while True:
             while not self._ended:
                 self._has_ended.clear()
@@ -361,7 +361,7 @@ class Dispatch:
             else:
                 left, self._trouble = [], ""
         for each in batch:
-            self._unreported.release(each.ending.exception)
+            self._unreported.release(each.outcome.exception)
         self._unstored -= len(batch)
         self._unstored_bytes -= sum(map(_size_of, batch))
         if not self._unstored:
@@ -374,7 +374,7 @@ class Dispatch:
         finally:  # some may be settled, whatever has become of the others
             for each in batch:
                 lease = each.lease
-                if (each.ending.error[0] or lease.attempt > 1) and lease.outcome not in (None, "reject"):
+                if (each.outcome.error[0] or lease.attempt > 1) and lease.outcome not in (None, "reject"):
                     for event in failures_of(self._app.name, each, lease.attempt):
                         self._tell(*event)
 
@@ -455,4 +455,4 @@ def _start_ttl_ms(limit_s: float | None) -> int:
 
 
 def _size_of(ended: Ended) -> int:
-    return len(ended.call.arguments) + len(ended.ending.result) + sum(map(len, ended.ending.error))
+    return len(ended.call.arguments) + len(ended.outcome.result) + sum(map(len, ended.outcome.error))

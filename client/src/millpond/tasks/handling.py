@@ -8,7 +8,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
+from millpond._core.tasks.attempts import (
+    AttemptOutcome,
+    Attempts,
+    Ended,
+    lost_outcome,
+    needs_status,
+    wait_after,
+)
 from millpond._core.tasks.call import Call, Pause
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.passes import Admission
@@ -16,14 +23,14 @@ from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, Status
 from millpond.tasks._working.abandoned import waits_for_retry
 from millpond.tasks.app import App
-from millpond.tasks.body import ending_of
+from millpond.tasks.body import outcome_of_error
 from millpond.tasks.context import Current
 from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
 from millpond.wire.trace_context import TraceContext
 
-RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[Ending]]
+RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[AttemptOutcome]]
 
 SHORT_SNOOZE_SECONDS: Final = 1.0
 ALL_WAKES: Final = 1 << 62
@@ -36,13 +43,13 @@ def _take(lease: Lease, slot: KeyLimit) -> bool:
     return slot.slots is None or lease.take_slot(slot.slots, slot.key)
 
 
-def _with_snooze_as_pause(ending: Ending, now_ms: int) -> Ending:
+def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
     """A graceful cancellation can wake a job that its owner has put to sleep, but not one in its queue."""
-    if ending.kind != "snooze" or ending.pause is not None or ending.seconds <= SHORT_SNOOZE_SECONDS:
-        return ending
-    until_ms = now_ms + round(1000 * ending.seconds)
+    if outcome.kind != "snooze" or outcome.pause is not None or outcome.seconds <= SHORT_SNOOZE_SECONDS:
+        return outcome
+    until_ms = now_ms + round(1000 * outcome.seconds)
     timers = ((now_ms, until_ms - now_ms),)
-    return ending._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, "", timers=timers))
+    return outcome._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, "", timers=timers))
 
 
 class _Tries:
@@ -84,18 +91,18 @@ async def attempt(
         await attempts.handle_other(call, lease, call.due_ms or 0)
         return None
     may_have_run = lease.may_have_run
-    task, slot, ending = app.find_task(call.task), None, None
+    task, slot, outcome = app.find_task(call.task), None, None
     try:
         if task is None:
             raise UnknownTask(task=call.task)
         slot = task.slot_of(call)
     except (UnknownTask, InvalidArguments) as error:
-        ending = ending_of("unfit", error)
+        outcome = outcome_of_error("unfit", error)
     if slot is not None and not _take(lease, slot):
         return None
     if enter is not None and task is not None and not await enter(task.settings.is_in_process):
         return None
-    can_run = task is not None and ending is None
+    can_run = task is not None and outcome is None
     waits = () if task is None else task.settings.waits_of(call)
     lacks_retries = can_run and not waits
     is_graceful = task is not None and task.settings.is_graceful
@@ -110,7 +117,7 @@ async def attempt(
         admission = admission._replace(is_repeat=True)
 
     wait_s = None
-    if task is not None and ending is None:
+    if task is not None and outcome is None:
         status = admission.status
         if status is not None and waits_for_retry(status, lease, waits, now_ms()):
             return None
@@ -121,21 +128,21 @@ async def attempt(
         job = Current(
             app, call, tries.attempt, is_last, deliveries, lease=lease, report=report, admission=admission
         )
-        ending = lost_ending(waits, count) or await run(task, job, admission)
-        if count > 1 and ending.kind == "error" and (ending.has_steps or ending.cause != "error"):
+        outcome = lost_outcome(waits, count) or await run(task, job, admission)
+        if count > 1 and outcome.kind == "error" and (outcome.has_steps or outcome.cause != "error"):
             with suppress(MillpondError):  # the failure is stored all the same
                 count = await tries.count()
         wait_s = wait_after(waits, count)
-        if ending.pause is not None and ending.is_retrying:
-            ending = ending._replace(pause=replace(ending.pause, failures=count - 1))
-    assert ending is not None, "the job has run, or could not"
-    ending = _with_snooze_as_pause(ending, now_ms()) if is_graceful else ending
+        if outcome.pause is not None and outcome.is_retrying:
+            outcome = outcome._replace(pause=replace(outcome.pause, failures=count - 1))
+    assert outcome is not None, "the job has run, or could not"
+    outcome = _with_snooze_as_pause(outcome, now_ms()) if is_graceful else outcome
     if lease.is_cancelled:
-        ending = ending._replace(kind="cancelled")
-    elif ending.pause is not None or ending.next_run is not None:
-        await attempts.suspend(admission, lease, ending)
+        outcome = outcome._replace(kind="cancelled")
+    elif outcome.pause is not None or outcome.next_run is not None:
+        await attempts.suspend(admission, lease, outcome)
         return None
-    elif ending.kind == "snooze":
-        lease.release(ending.seconds)
+    elif outcome.kind == "snooze":
+        lease.release(outcome.seconds)
         return None
-    return Ended(call, lease, admission, ending, wait_s, ending.stored_ms or now_ms())
+    return Ended(call, lease, admission, outcome, wait_s, outcome.stored_ms or now_ms())

@@ -54,7 +54,7 @@ CONCURRENCY: Final = 16
 CONNECT_SECONDS: Final = 2.0
 """How long the start of an `async with` block waits for a connection to the cluster."""
 DRAIN_SECONDS: Final = 60.0
-"""More than a worker needs after `grace` to end its pool, store its endings and call its hooks."""
+"""More than a worker needs after `grace` to end its pool, store its outcomes and call its hooks."""
 AGAIN_SECONDS: Final = 1.0
 """The pause before a worker that could not start tries again."""
 SERVICE_SECONDS: Final = 5.0

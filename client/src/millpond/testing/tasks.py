@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 from millpond._core.durations import Duration, delay_ms, in_seconds
 from millpond._core.tasks.asking import call_in
-from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts
 from millpond._core.tasks.call import Call, decode_call, encode
 from millpond._core.tasks.describing import progress_key
 from millpond._core.tasks.jobs import Jobs
@@ -369,18 +369,18 @@ class _MemorySession(Session):
             else:
                 call_plain(hook, failure, self._loop())
 
-    async def _run(self, task: Task[Any, Any], job: Current, admission: Admission) -> Ending:
+    async def _run(self, task: Task[Any, Any], job: Current, admission: Admission) -> AttemptOutcome:
         call = admission.delivery.call
         if not task.is_async:
             return copy_context().run(body.run_plain, task, job, call.arguments, self._loop())
 
-        async def run() -> Ending:
+        async def run() -> AttemptOutcome:
             running = asyncio.Task(body.run_async(task, job, call.arguments))
             if (await asyncio.wait([running], timeout=task.settings.time_limit))[0]:
                 return running.result()
             job.is_stopped = True
             running.cancel()
-            return body.time_limit_ending(task)._replace(started_ms=(await running).started_ms)
+            return body.time_limit_outcome(task)._replace(started_ms=(await running).started_ms)
 
         return await run() if _is_awaited.get() else self._loop().run(run())
 

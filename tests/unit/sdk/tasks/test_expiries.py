@@ -53,8 +53,8 @@ async def by_shield(branch, seconds):
 
 async def by_as_completed(branch, seconds):
     try:
-        for ending in asyncio.as_completed([branch], timeout=seconds):
-            await ending
+        for completed in asyncio.as_completed([branch], timeout=seconds):
+            await completed
     except TimeoutError:
         return False
     return True
@@ -225,7 +225,7 @@ async def after(seconds, word):
 
 async def race_with_sleeps(branch):
     rivals = [branch, after(0.3, "slow"), after(1.5, "late"), after(2.5, "lost")]
-    return [await ending for ending in asyncio.as_completed(rivals)]
+    return [await completed for completed in asyncio.as_completed(rivals)]
 
 
 async def poll(branch):

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from millpond._core.tasks.asking import ask, ask_each
 from millpond._core.tasks.batches import keep_batch
 from millpond._core.tasks.call import NULL, Call, Pause, TaskInfo
-from millpond._core.tasks.endings import Kind, Outcome, after_attempt
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.outcomes import Kind, ReportedOutcome, after_attempt
 from millpond._core.tasks.owner.commands import (
     Admitted,
     Answer,
@@ -68,7 +68,7 @@ class NextRun(NamedTuple):
     is_graceful: bool = False
 
 
-class Ending(NamedTuple):
+class AttemptOutcome(NamedTuple):
     """How an attempt has ended."""
 
     kind: Kind
@@ -103,12 +103,12 @@ class Ending(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """An attempt whose ending is to be stored."""
+    """An attempt whose outcome is to be stored."""
 
     call: Call
     lease: Lease
     admission: Admission
-    ending: Ending
+    outcome: AttemptOutcome
     wait_s: float | None
     """The wait before the next attempt after an error. None if there is none."""
     now_ms: int
@@ -125,14 +125,16 @@ def wait_after(waits: Sequence[float], attempt: int) -> float | None:
     return waits[attempt - 1] if attempt <= len(waits) else None
 
 
-def lost_ending(waits: Sequence[float], attempt: int) -> Ending | None:
-    """Return the ending of a job whose attempts have all gone to workers that died.
+def lost_outcome(waits: Sequence[float], attempt: int) -> AttemptOutcome | None:
+    """Return the outcome of a job whose attempts have all gone to workers that died.
 
     A job with retries gets one more, since another job may have killed the worker (rule Q6).
     """
     if attempt <= len(waits) + 1 + bool(waits):
         return None
-    return Ending("lost", error=("WorkerLost", "the worker died or was cut off during the last attempt", ""))
+    return AttemptOutcome(
+        "lost", error=("WorkerLost", "the worker died or was cut off during the last attempt", "")
+    )
 
 
 def needs_status(call: Call, lease: Lease) -> bool:
@@ -208,20 +210,22 @@ class Attempts:
         advanced_at = page.advanced_at if isinstance(page, Page) else 0
         return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
 
-    async def suspend(self, admission: Admission, lease: Lease, ending: Ending) -> None:
+    async def suspend(self, admission: Admission, lease: Lease, outcome: AttemptOutcome) -> None:
         """Let a job wait in a step, or begin its next run, and settle its message."""
         call, delivery = admission.delivery.call, _named(admission)
         if call.batch_size:
             await keep_batch(self._port, call)
-        outcome = Outcome("snooze", self._port.now_ms(), progress=ending.progress, entries=ending.entries)
+        reported = ReportedOutcome(
+            "snooze", self._port.now_ms(), progress=outcome.progress, entries=outcome.entries
+        )
         command: Suspend | Continue
-        if (next_run := ending.next_run) is not None:
+        if (next_run := outcome.next_run) is not None:
             # The successor's arguments replace those of the job, and both together may not fit a command.
             delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}")))
-            command = Continue(call.id, delivery, outcome=outcome, **next_run._asdict())
+            command = Continue(call.id, delivery, outcome=reported, **next_run._asdict())
         else:
-            assert ending.pause is not None, "the pass has ended in a wait"
-            command = Suspend(call.id, delivery, ending.pause, outcome)
+            assert outcome.pause is not None, "the pass has ended in a wait"
+            command = Suspend(call.id, delivery, outcome.pause, reported)
         if isinstance(await ask(self._port, command), Overtaken):
             lease.release(0.0)
         else:
@@ -253,13 +257,15 @@ class Attempts:
         elif admission is None:
             lease.ack()
         else:
-            await self.finish([Ended(call, lease, admission, Ending("done"), None, self._port.now_ms())])
+            await self.finish(
+                [Ended(call, lease, admission, AttemptOutcome("done"), None, self._port.now_ms())]
+            )
 
     # --- after ------------------------------------------------------------------------------------------
 
     async def finish(self, attempts: Sequence[Ended]) -> None:
-        """Store the endings of attempts together, and settle their messages. After an error, call it again
-        with those whose leases have no outcome.
+        """Store the outcomes of attempts together, and settle their messages. After an error, call it again
+        with those whose leases are not settled.
         """
         plain, others = list[Ended](), list[Ended]()
         for ended in attempts:
@@ -284,11 +290,13 @@ class Attempts:
 
     def plain_write_of(self, ended: Ended, now_ms: int) -> Put:
         """Return the write that stores a plain result unless its job has a record. Any thread may call it."""
-        status = after_attempt(Status(ended.call), self._outcome_of(ended), ended.lease.attempt)
+        status = after_attempt(Status(ended.call), self._reported_outcome_of(ended), ended.lease.attempt)
         return put_of(status, 0, now_ms)
 
     async def _finish_by_owners(self, attempts: Sequence[Ended]) -> None:
-        commands = [Finish(it.call.id, _named(it.admission), self._outcome_of(it)) for it in attempts]
+        commands = [
+            Finish(it.call.id, _named(it.admission), self._reported_outcome_of(it)) for it in attempts
+        ]
         rest = []
         for ended, answer in zip(attempts, await ask_each(self._port, commands), strict=True):
             if isinstance(answer, Described) and answer.status.phase == "done" and ended.call.member is None:
@@ -298,21 +306,21 @@ class Attempts:
         if rest:
             await self._port.together(rest)
 
-    def _outcome_of(self, ended: Ended) -> Outcome:
-        ending = ended.ending
-        return Outcome(
-            ending.kind,
+    def _reported_outcome_of(self, ended: Ended) -> ReportedOutcome:
+        outcome = ended.outcome
+        return ReportedOutcome(
+            outcome.kind,
             ended.now_ms,
             self._worker,
-            Raw(ending.result) if ending.kind == "done" else NULL,
-            ending.started_ms,
-            ending.progress,
-            ending.error,
-            ending.module,
+            Raw(outcome.result) if outcome.kind == "done" else NULL,
+            outcome.started_ms,
+            outcome.progress,
+            outcome.error,
+            outcome.module,
             ended.wait_s is not None,
             ended.lease.may_have_run,
-            ended.admission.status is not None or ending.has_steps,
-            ending.entries,
+            ended.admission.status is not None or outcome.has_steps,
+            outcome.entries,
             ended.admission.is_repeat,
         )
 
@@ -355,9 +363,9 @@ class Attempts:
 
 def is_plain_result(ended: Ended) -> bool:
     """Whether an attempt is done, and its job is not known to have a record or to need one."""
-    call, ending = ended.call, ended.ending
-    has_record = ended.admission.status is not None or ending.has_steps
-    return ending.kind == "done" and not (has_record or call.token or call.member)
+    call, outcome = ended.call, ended.outcome
+    has_record = ended.admission.status is not None or outcome.has_steps
+    return outcome.kind == "done" and not (has_record or call.token or call.member)
 
 
 def _named(admission: Admission) -> Delivery:

@@ -330,7 +330,7 @@ class Stepper:
         """Return the entries that travel with the end of the pass."""
         return tuple(self.rules.unstored) if self._is_writing and not self.rules.is_rest_large else ()
 
-    def hides_ending(self) -> bool:
+    def hides_exception(self) -> bool:
         """Whether the pass is only suspended. If its steps have failed the job, raise that for the hooks."""
         if self.stop is not None and self.stop.error is not None and self.stop.kind != "unfit":
             raise self.stop.error from None

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import json
 
-from millpond._core.tasks.attempts import Ended, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Ended
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.port import Port, Put
 from millpond._core.tasks.status import FAILED_MS, Status
@@ -22,7 +22,9 @@ from millpond.tasks.hooks import LoopUser
 
 LOG: Final = logging.getLogger("millpond.failures")
 
-_LOST: Final = Ending("lost", error=("WorkerLost", "the worker died or was cut off during the attempt", ""))
+_LOST: Final = AttemptOutcome(
+    "lost", error=("WorkerLost", "the worker died or was cut off during the attempt", "")
+)
 _CAUSES: Final[dict[str, Cause]] = {
     "WorkerLost: ": "lost",
     "TimeoutError: the job took longer": "time_limit",
@@ -35,28 +37,28 @@ Hook = Callable[[FailedAttempt], Any]
 
 
 def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAttempt, Context]]:
-    """Yield the failures that a stored and settled ending has made known, each with its job's context.
+    """Yield the failures that a stored and settled attempt has made known, each with its job's context.
 
     `attempt`: that of the lease before it was settled.
     A worker that dies tells nobody. Its attempt is one that the queue had counted, and the status had not.
     """
-    status, kind, is_final = ended.admission.status, ended.ending.kind, ended.lease.outcome == "reject"
+    status, kind, is_final = ended.admission.status, ended.outcome.kind, ended.lease.outcome == "reject"
     earlier, stored = (0, 0) if status is None else (status.earlier_attempts, status.attempts)
     number = earlier + attempt - (kind == "lost")
     for lost in range(stored + 1, number):
         yield _event(app, ended.call, _LOST, lost, is_final=False)
     if kind in ("error", "fail", "lost") or (kind == "unfit" and is_final):
-        yield _event(app, ended.call, ended.ending, number, is_final=is_final)
+        yield _event(app, ended.call, ended.outcome, number, is_final=is_final)
 
 
 def final_failures(app: str, status: Status, ended: Ended | None) -> Iterator[tuple[FailedAttempt, Context]]:
     """The same for a job that has failed for good, perhaps in a worker that died before it could tell."""
     last = status.errors[-1]
-    if ended is not None and ended.ending.error[:2] == (last.type, last.message):
+    if ended is not None and ended.outcome.error[:2] == (last.type, last.message):
         yield from failures_of(app, ended, ended.lease.attempt)
         return
-    ending = Ending("fail", error=(last.type, last.message, last.traceback), module=last.module)
-    failure, context = _event(app, status.call, ending, last.attempt, is_final=True)
+    outcome = AttemptOutcome("fail", error=(last.type, last.message, last.traceback), module=last.module)
+    failure, context = _event(app, status.call, outcome, last.attempt, is_final=True)
     causes = (cause for start, cause in _CAUSES.items() if f"{last.type}: {last.message}".startswith(start))
     yield replace(failure, cause="unfit" if status.unfit_since_ms else next(causes, "error")), context
 
@@ -71,16 +73,16 @@ async def claim_telling(port: Port, status: Status) -> bool:
 
 def failure_of_batch(app: str, then: Status) -> tuple[FailedAttempt, Context]:
     """Return the event of a continuation that has expired, because its batch cannot be completed."""
-    ending = Ending("fail", error=(then.errors[-1].type, then.errors[-1].message, ""))
-    return _event(app, then.call, ending, 0, is_final=True)
+    outcome = AttemptOutcome("fail", error=(then.errors[-1].type, then.errors[-1].message, ""))
+    return _event(app, then.call, outcome, 0, is_final=True)
 
 
 def _event(
-    app: str, call: Call, ending: Ending, attempt: int, *, is_final: bool
+    app: str, call: Call, outcome: AttemptOutcome, attempt: int, *, is_final: bool
 ) -> tuple[FailedAttempt, Context]:
-    name, message, trace = ending.error
-    exception, context = ending.raised or (RemoteFailure(f"{name}: {message}"), Context())
-    if ending.raised is None and trace:
+    name, message, trace = outcome.error
+    exception, context = outcome.raised or (RemoteFailure(f"{name}: {message}"), Context())
+    if outcome.raised is None and trace:
         exception.add_note(trace)
     try:
         arguments = json.decode(call.arguments)
@@ -93,10 +95,10 @@ def _event(
         id=call.id,
         attempt=attempt,
         is_final=is_final,
-        cause=ending.kind if ending.kind in ("lost", "unfit") else ending.cause,
+        cause=outcome.kind if outcome.kind in ("lost", "unfit") else outcome.cause,
         exception=exception,
         type=name,
-        module=ending.module,
+        module=outcome.module,
         message=message,
         traceback=trace,
         arguments=arguments,

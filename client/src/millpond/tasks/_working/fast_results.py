@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond import _system
-from millpond._core.tasks.attempts import Attempts, Ended, Ending, is_plain_result
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended, is_plain_result
 from millpond._core.tasks.passes import Admission
 from millpond._core.worker.messages import Message
 from millpond.tasks.context import Current
@@ -52,18 +52,18 @@ class FastResults:
         if not self._running:
             self._ended_at = _system.monotonic()
 
-    def store(self, fast: FastJob, job: Current, ending: Ending) -> Ending:
-        """Try to store a plain result, if its job is still alone. Returns the ending, with `stored_ms` if
+    def store(self, fast: FastJob, job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
+        """Try to store a plain result, if its job is still alone. Returns the outcome, with `stored_ms` if
         that has worked. Otherwise the worker stores it as usual, also if this write arrives after all.
         """
         message, admission = fast
         has_time = _system.monotonic() + SPARE_SECONDS < job.limit_at
         is_undisturbed = has_time and not (job.is_stopped or message.is_cancelled)
         if self._fast_path is None or self._running > 1 or not is_undisturbed:
-            return ending
-        ended = Ended(admission.delivery.call, message, admission, ending, None, now_ms())
+            return outcome
+        ended = Ended(admission.delivery.call, message, admission, outcome, None, now_ms())
         if not is_plain_result(ended):
-            return ending
+            return outcome
         if not self._fast_path.create(self._attempts.plain_write_of(ended, ended.now_ms)):
-            return ending
-        return ending._replace(stored_ms=ended.now_ms)
+            return outcome
+        return outcome._replace(stored_ms=ended.now_ms)

@@ -68,11 +68,11 @@ class Metrics:
         self.tasks = defaultdict(Figures, {name: Figures() for name in (*app.tasks, UNKNOWN)})
 
     def count_attempt(self, ended: Ended) -> None:
-        call, ending = ended.call, ended.ending
-        if ending.started_ms is not None:
+        call, outcome = ended.call, ended.outcome
+        if outcome.started_ms is not None:
             figures = self.tasks.get(call.task) or self._figures_of(call.task)
-            figures.done += ending.kind == "done"
-            figures.runs.add((ended.now_ms - ending.started_ms) / 1000)
+            figures.done += outcome.kind == "done"
+            figures.runs.add((ended.now_ms - outcome.started_ms) / 1000)
 
     def count_failure(self, failure: FailedAttempt) -> None:
         self._figures_of(failure.task).failures[failure.cause, failure.is_final] += 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
-from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tracing import Attribute
 from millpond._core.worker.messages import Message
 from millpond._core.worker.traced import TracedMessage
@@ -19,7 +19,9 @@ def trace_of(message: Message[Any, Any]) -> TraceContext | None:
     return context_in(message[6])
 
 
-def in_span(message: Message[Any, Any], job: Current, attempt: Awaitable[Ending]) -> Awaitable[Ending]:
+def in_span(
+    message: Message[Any, Any], job: Current, attempt: Awaitable[AttemptOutcome]
+) -> Awaitable[AttemptOutcome]:
     """Return the attempt within its span. Without tracing, that is the attempt itself."""
     if isinstance(message, TracedMessage):
         message.span.attributes |= {"task": job.task, "job_id": job.id}
@@ -29,8 +31,8 @@ def in_span(message: Message[Any, Any], job: Current, attempt: Awaitable[Ending]
 
 
 async def _in_programs_span(
-    tracer: Any, message: Message[Any, Any], job: Current, attempt: Awaitable[Ending]
-) -> Ending:
+    tracer: Any, message: Message[Any, Any], job: Current, attempt: Awaitable[AttemptOutcome]
+) -> AttemptOutcome:
     own: dict[str, Attribute] = {
         "topic": message.topic,
         "partition": message.partition,
@@ -40,7 +42,7 @@ async def _in_programs_span(
         "attempt": job.attempt,
     }
     with programs_span(tracer, context_in(message[6]), own) as fail:
-        ending = await attempt
-        if ending.error[0]:
-            fail(*ending.error[:2])
-        return ending
+        outcome = await attempt
+        if outcome.error[0]:
+            fail(*outcome.error[:2])
+        return outcome

@@ -6,7 +6,7 @@ import inspect
 
 import pytest
 
-from millpond._core.tasks.attempts import Attempts, Ended, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
 from millpond._core.tasks.call import Options, TaskInfo, call_of
 from millpond._core.tasks.jobs import Jobs
 from millpond.tasks.backends.memory import Clock, MemoryPort
@@ -53,7 +53,7 @@ def test_who_looks_after_a_redrive_never_sees_the_old_failure(steps):
     async def attempt(kind):
         message = port.take()
         known = await attempts.admit(attempts.delivery_of(call, message), message)
-        await attempts.finish([Ended(call, message, known, Ending(kind), None, port.now_ms())])
+        await attempts.finish([Ended(call, message, known, AttemptOutcome(kind), None, port.now_ms())])
 
     async def look():
         seen.append((await jobs.look(call.id)).state)

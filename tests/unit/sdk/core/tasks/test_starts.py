@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from msgspec import json
 
-from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts
 from millpond._core.tasks.call import Options, call_of, decode_call
 from millpond._core.tasks.deploys import UNHEARD_MS, Deploys
 from millpond._core.tasks.jobs import Jobs
@@ -43,7 +43,7 @@ class Shop:
     async def begin(self):
         async def run(_task, job, _call):
             self.runs.append(job.attempt)
-            return Ending("done", started_ms=self.port.now_ms())
+            return AttemptOutcome("done", started_ms=self.port.now_ms())
 
         lease, now_ms = self.port.take(), self.port.now_ms
         call = decode_call(lease.sent.value)
@@ -112,10 +112,10 @@ async def test_a_job_that_a_worker_of_an_earlier_millpond_may_have_had_does_not_
 
 async def test_a_retried_job_does_not_run_again_if_its_worker_dies_after_storing_its_failure(shop):
     await shop.enqueue()
-    failure = Ending("error", error=("Error", "", ""), started_ms=shop.port.now_ms())
-    await shop.attempts.finish([(await shop.begin())._replace(ending=failure)])
+    failure = AttemptOutcome("error", error=("Error", "", ""), started_ms=shop.port.now_ms())
+    await shop.attempts.finish([(await shop.begin())._replace(outcome=failure)])
     await shop.jobs.retry("job")
-    retried = (await shop.begin())._replace(ending=failure)
+    retried = (await shop.begin())._replace(outcome=failure)
     with patch.object(Attempts, "_settle", side_effect=ConnectionError), pytest.raises(ConnectionError):
         await shop.attempts.finish([retried])
     retried.lease.nack(0.0, "the worker was lost")

@@ -28,7 +28,7 @@ from millpond._core.tasks.owner.commands import (
     Watch,
 )
 from millpond._core.tasks.owner.effects import Effect, Send
-from millpond._core.tasks.owner.ending import end
+from millpond._core.tasks.owner.finalizing import end
 from millpond._core.tasks.owner.records import (
     load,
     owned_of,

@@ -12,9 +12,9 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import Raw, Struct, json
 
 from millpond._core.tasks.call import Call, Pause
-from millpond._core.tasks.endings import Outcome
 from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.ownership import MessageName, Request, Watcher
 from millpond._core.tasks.port import Place
 from millpond._core.tasks.selection import Position, Selection
@@ -232,7 +232,7 @@ class Suspend(_Command, frozen=True):
 
     delivery: Delivery
     pause: Pause
-    outcome: Outcome
+    outcome: ReportedOutcome
 
 
 class Continue(_Command, frozen=True):
@@ -240,7 +240,7 @@ class Continue(_Command, frozen=True):
 
     delivery: Delivery
     successor: Call
-    outcome: Outcome
+    outcome: ReportedOutcome
     signals: tuple[Entry, ...] = ()
     """The signals that no step has taken. The new run keeps them."""
     seen_signals: int = 0
@@ -253,7 +253,7 @@ class Finish(_Command, frozen=True):
     """Store how an attempt has ended."""
 
     delivery: Delivery
-    outcome: Outcome
+    outcome: ReportedOutcome
 
 
 # --- about what released SDKs have stored ---------------------------------------------------------------

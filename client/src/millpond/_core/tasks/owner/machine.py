@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import check_call, is_id
 from millpond._core.tasks.delays import is_delayed_by_clock_ahead
-from millpond._core.tasks.owner import batches, catalog, ending, overwriting, running, starting, unique
+from millpond._core.tasks.owner import batches, catalog, finalizing, overwriting, running, starting, unique
 from millpond._core.tasks.owner import commands as c
 from millpond._core.tasks.owner.change import Change, Cold, Rights, allow_all
 from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Sighting
@@ -206,7 +206,7 @@ def _tick(change: Change, tick: Tick) -> None:
             _end_wait_begun_ahead(change, status)
         return
     if status.has_message:
-        ending.end_unbegun(change, status.ended("expired", change.now_ms))
+        finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
     else:
         save(change, woken(change, status) if status.is_suspended else posting(change, status))
 
@@ -273,9 +273,9 @@ def _after_post(change: Change, status: Status, outcome: Outcome) -> None:
         starting.refuse(change, status, outcome)
     elif isinstance(outcome, Refused):  # the topic of its queue is missing
         if status.is_final:
-            ending.end(change, status)
+            finalizing.end(change, status)
         elif not is_restored(change, status):
-            ending.end(change, status.ended("expired", change.now_ms))
+            finalizing.end(change, status.ended("expired", change.now_ms))
     else:  # the message may have arrived, so the next one must not have the same key
         save(change, posting(change, status))
 
@@ -285,7 +285,7 @@ def _after_search(change: Change, status: Status, effect: Find, sighting: Sighti
         status = save(change, with_owned(status, is_doubted=False))
     is_current = status.stamp == effect.stamp and not status.is_final
     if is_current and (sighting is not None or not may_be_scheduled(status)):
-        ending.reconciled(change, status, sighting)
+        finalizing.reconciled(change, status, sighting)
 
 
 def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome: Searched) -> None:
@@ -295,9 +295,9 @@ def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome:
     if withdrawal.is_cancelled or sighting is None or sighting.place == "settled":
         is_unposted = not withdrawal.is_cancelled and sighting is None and may_be_scheduled(status)
         may_have_run = withdrawal.may_have_run and not is_unposted
-        ending.withdrawn(change, c.Withdrawn(status.call.id, effect.message.key, may_have_run))
+        finalizing.withdrawn(change, c.Withdrawn(status.call.id, effect.message.key, may_have_run))
     elif sighting.place == "dead" and status.stamp == effect.stamp:
-        ending.reconciled(change, status, sighting)
+        finalizing.reconciled(change, status, sighting)
     elif not status.is_cancel_told:
         save(change, replace(status, is_cancel_told=True))
 
@@ -340,7 +340,7 @@ def _watch(change: Change, command: c.Watch) -> Answer:
     """Add a watcher. The answer is Accepted if another job stands for this one, and Unknown if none does."""
     if (status := load(change, command.job)) is None:
         return starting.recall(change, c.Recall(command.job, command.enqueued_ms))
-    if ending.is_undecided(status):
+    if finalizing.is_undecided(status):
         return c.Watched("unfinished")
     has_ended = counts_for(status, command.watcher)
     if not has_ended and status.is_forgotten(change.now_ms):
@@ -362,15 +362,15 @@ def _keep(change: Change, command: c.Keep) -> None:
 
 
 def _report(change: Change, command: c.Report) -> Answer:
-    """As `ending.report`, and open a failed job again whose dead letter was redriven."""
+    """As `finalizing.report`, and open a failed job again whose dead letter was redriven."""
     status, sighting = load(change, command.job), command.sighting
     is_failed = status is not None and status.phase == "failed" and status.stamp == command.stamp
     if status is None or not is_failed or sighting is None or sighting.place in ("dead", "settled"):
-        return ending.report(change, command)
+        return finalizing.report(change, command)
     request = Request(f"{command.job}:{command.stamp}")
     if note := starting.take_note(change, starting.request_note_key(request.id)):
         return note
-    if not ending.is_undecided(status):
+    if not finalizing.is_undecided(status):
         starting.apply_again(change, status, "redrive", request)
     return Later() if status.call.is_unique else c.Done()
 
@@ -393,8 +393,8 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Message: running.message,
     c.Peek: running.peek,
     c.Finish: running.finish,
-    c.Cancel: ending.cancel,
-    c.Withdrawn: ending.withdrawn,
+    c.Cancel: finalizing.cancel,
+    c.Withdrawn: finalizing.withdrawn,
     c.Report: _report,
     c.Keep: _keep,
     c.Hold: batches.hold,

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from millpond._core.tasks.owner.batches import continued
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Answer, Done, Later, Overtaken, Overwrite
-from millpond._core.tasks.owner.ending import BULK_MS, end
+from millpond._core.tasks.owner.finalizing import BULK_MS, end
 from millpond._core.tasks.owner.records import load, owned_of, save, with_owned, woken
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.status import Status, decode_status, has_expired

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, Pause, check_call, is_id
-from millpond._core.tasks.endings import after_attempt
 from millpond._core.tasks.journal import (
     JOURNAL_BYTES_MAX,
     STEPS_MAX,
@@ -16,6 +15,7 @@ from millpond._core.tasks.journal import (
     journal_too_large,
     late_signal,
 )
+from millpond._core.tasks.outcomes import after_attempt
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.channels import Channels
 from millpond._core.tasks.owner.commands import (
@@ -42,7 +42,7 @@ from millpond._core.tasks.owner.commands import (
     Unconverted,
     Unknown,
 )
-from millpond._core.tasks.owner.ending import (
+from millpond._core.tasks.owner.finalizing import (
     end,
     is_undecided,
     lacks_import,

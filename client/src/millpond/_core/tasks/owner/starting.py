@@ -32,7 +32,7 @@ from millpond._core.tasks.owner.commands import (
     decode_answer,
 )
 from millpond._core.tasks.owner.effects import Edit, edit_key, edit_of, message_name, owed_effects
-from millpond._core.tasks.owner.ending import end, is_undecided, is_void
+from millpond._core.tasks.owner.finalizing import end, is_undecided, is_void
 from millpond._core.tasks.owner.records import (
     described,
     load,

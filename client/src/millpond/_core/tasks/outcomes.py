@@ -17,8 +17,8 @@ task or refuses the arguments. `lost`: it did not run, because too many workers 
 """
 
 
-class Outcome(Struct, frozen=True, omit_defaults=True):
-    """What a worker says about the end of an attempt."""
+class ReportedOutcome(Struct, frozen=True, omit_defaults=True):
+    """The outcome of an attempt, as a worker reports it to the job's owner."""
 
     kind: Kind
     at_ms: int
@@ -40,7 +40,7 @@ class Outcome(Struct, frozen=True, omit_defaults=True):
     """Whether a handler may have begun the message before this attempt did."""
 
 
-def after_attempt(status: Status, outcome: Outcome, attempt: int) -> Status:
+def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Status:
     """Return the status of an unfinished job after an attempt, which its queue counts as `attempt`."""
     kind, now_ms, unfit_since_ms = outcome.kind, outcome.at_ms, status.unfit_since_ms
     has_run = outcome.started_ms is not None or kind in ("error", "fail")
