@@ -9,7 +9,7 @@ from millpond.wire.header import MAGIC_COLUMNS
 from millpond_broker.core import coordination
 from millpond_broker.core.metadata import commands, snapshot
 from millpond_broker.core.schedules import messages
-from millpond_broker.metadata import command_codec, journal
+from millpond_broker.metadata import command_codec, raft_log
 from millpond_broker.rpc.peers import handshake
 from millpond_broker.storage import directory
 
@@ -18,7 +18,7 @@ PAGE = Path(__file__).parents[2] / "docs/reference/formats.md"
 WRITTEN = {
     "data directory": directory.LAYOUT,
     "record batch": MAGIC_COLUMNS,
-    "metadata journal": journal.FORMAT,
+    "Raft log of the metadata": raft_log.FORMAT,
     "metadata command": command_codec.FORMAT,
     "metadata snapshot": snapshot.FORMAT,
     "feature level": commands.FEATURE_LEVEL,

@@ -23,7 +23,7 @@ from hypothesis.stateful import (
 )
 
 from millpond.wire.errors import StorageFull
-from millpond_broker.metadata.journal import Entry, EntryKind, Journal, JournalFailed
+from millpond_broker.metadata.raft_log import Entry, EntryKind, Journal, RaftLogFailed
 from tests.sim.disk import SimulatedCrash
 from tests.unit.broker.metadata.builders import FILE, HOME, disk, made
 
@@ -57,7 +57,7 @@ class JournalMachine(RuleBasedStateMachine):
         except SimulatedCrash:
             self.stop()
             self.restart()
-        except JournalFailed:
+        except RaftLogFailed:
             self.disk.kill()
             self.restart()
         except StorageFull:

@@ -61,7 +61,9 @@ class FaultyFile(OsFile):
 
 
 class FaultyFileSystem:
-    """A whole file system whose sync may fail. It stands for the logs: the voter syncs its journal itself."""
+    """A whole file system whose sync may fail. It stands for the logs: the voter syncs its Raft log
+    itself.
+    """
 
     def __init__(self, inner: OsFileSystem, path: Path, faults: Faults) -> None:
         self._inner = inner

@@ -39,8 +39,8 @@ from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.cluster.takeover import Gap, gaps
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import Voter
-from millpond_broker.metadata.journal import JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.raft_log import RaftLogFailed
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.metadata.single_voter import replayed
 from millpond_broker.metadata.store import Store, is_formatted
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -108,7 +108,7 @@ async def served_copy(
             await _copy_directory(path, copy, disk, say)
         try:
             original, me, logs, directory = await disk.run(partial(_take_over, path, copy))
-        except (JournalDamaged, JournalFailed) as error:
+        except (RaftLogDamaged, RaftLogFailed) as error:
             raise StorageFailed(path=str(path), reason=str(error)) from None
         if len(original.brokers) > 1:
             say(f"what other brokers accepted after broker {me} had stopped or was cut off is not in {path}")
@@ -185,7 +185,7 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDi
     files = OsFiles()
     with (
         closing(DataDirectory.open(files, copy, role=ROLE, new_id=uuid.uuid4().hex)) as directory,
-        closing((store := Store.open(files, copy)).journal),
+        closing((store := Store.open(files, copy)).raft_log),
     ):
         old = replayed(store)
         me = next(

@@ -100,7 +100,7 @@ async def test_two_concurrent_requests_for_the_same_number_of_partitions_succeed
 async def test_a_topic_that_is_deleted_while_it_is_altered_is_unknown_by_its_name(
     served: Served, raw: RawClient, first: str
 ) -> None:
-    """Both changes may be in one entry of the journal: the answer to the first finds the topic gone."""
+    """Both changes may be in one entry of the Raft log: the answer to the first finds the topic gone."""
     await raw.create_topic("going")
     request = admin_pb2.AlterTopicRequest(name="going", set={"retention_ms": "1000"})
     told: list[str] = []

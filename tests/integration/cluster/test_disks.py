@@ -231,7 +231,7 @@ async def test_a_disk_that_fails_to_sync_is_led_elsewhere_and_followed_again(
 
 
 @pytest.mark.parametrize("controls", [False, True], ids=["voter", "controller"])
-async def test_a_voter_whose_journal_fails_to_sync_ends_and_starts_again(
+async def test_a_voter_whose_raft_log_fails_to_sync_ends_and_starts_again(
     three: FaultyCluster, client: Client, segmented: str, *, controls: bool
 ) -> None:
     """Rule 40: a process that goes on would count what may be lost."""
@@ -243,7 +243,7 @@ async def test_a_voter_whose_journal_fails_to_sync_ends_and_starts_again(
         with three.failing(victim, "sync", "/metadata/"):
             await client.admin.alter_topic(
                 segmented, config={"retention_ms": 10**9}
-            )  # an entry for the journal
+            )  # an entry for the Raft log
             await until(lambda: three._broker(victim - 1).pid is None, seconds=AGAIN_SECONDS)
             with pytest.raises(InternalError, match="status 1"):
                 await three.aio.stop(victim - 1)

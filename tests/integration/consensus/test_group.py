@@ -207,10 +207,10 @@ async def test_a_blank_disk_does_not_become_an_old_voter(tmp_path: Path) -> None
 
 async def test_metadata_belong_to_a_disk(tmp_path: Path) -> None:
     group = Group(tmp_path, 1)
-    journal = group.directory(1) / "metadata" / "journal"
-    data = bytearray(journal.read_bytes())
+    raft_log = group.directory(1) / "metadata" / "journal"
+    data = bytearray(raft_log.read_bytes())
     data[40] ^= 1
-    journal.write_bytes(bytes(data))
+    raft_log.write_bytes(bytes(data))
     with pytest.raises(StorageFailed):
         await group.start()
     group.disk.close()
@@ -272,12 +272,12 @@ async def test_a_stopped_voter_group_leaves_no_threads(tmp_path: Path) -> None:
     await until(lambda: threading.active_count() == threads)
 
 
-async def test_voters_with_journals_from_before_the_boot_wait_for_the_absent_one(tmp_path, monkeypatch):
+async def test_voters_with_raft_logs_from_before_the_boot_wait_for_the_absent_one(tmp_path, monkeypatch):
     allowed, allow = [], LogEnds.allow
     monkeypatch.setattr(LogEnds, "allow", lambda *given: allowed.append(allow(*given)) or allowed[-1])
     group = Group(tmp_path, 3)
-    for journal in tmp_path.glob("*/metadata/journal"):
-        os.utime(journal, (1, 1))
+    for raft_log in tmp_path.glob("*/metadata/journal"):
+        os.utime(raft_log, (1, 1))
     try:
         await group.start(1, 2)
         await until(lambda: len(allowed) > 10)

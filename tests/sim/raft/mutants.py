@@ -12,7 +12,6 @@ from typing import Final
 
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.metadata.command_codec import decode_snapshot
-from millpond_broker.metadata.journal import Journal
 from millpond_broker.metadata.raft.compaction import CompactionOptions
 from millpond_broker.metadata.raft.guards import Guards
 from millpond_broker.metadata.raft.messages import (
@@ -24,6 +23,7 @@ from millpond_broker.metadata.raft.messages import (
     Vote,
 )
 from millpond_broker.metadata.raft.voter import VoterOptions
+from millpond_broker.metadata.raft_log import RaftLog
 from tests.sim.raft import scenarios
 from tests.sim.raft.nemesis import Mix
 from tests.sim.raft.report import HEAL_SECONDS, Report
@@ -31,12 +31,12 @@ from tests.sim.raft.run import Group, Plan, run
 
 
 class NoSyncBeforeSending(Guards):
-    def sync_before_sending(self, journal: Journal) -> None:
+    def sync_before_sending(self, raft_log: RaftLog) -> None:
         """Nothing: the library never syncs."""
 
 
 class NoSyncBeforeCommit(Guards):
-    def sync_before_commit(self, journal: Journal, index: int) -> None:
+    def sync_before_commit(self, raft_log: RaftLog, index: int) -> None:
         """Nothing: likewise."""
 
 

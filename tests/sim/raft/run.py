@@ -146,7 +146,7 @@ class Group:
             if self.judge.acknowledged.last_index <= self._acknowledged_before:
                 return False  # it must get on, too
             self.workload.is_over = True
-        ends = {process.voter._store.journal.last_index for process in members}
+        ends = {process.voter._store.raft_log.last_index for process in members}
         applied = {process.voter._library.applied_index for process in members}
         return len(ends) == 1 and applied == ends
 

@@ -293,10 +293,10 @@ def forgotten_acknowledgement(group: Group) -> None:
     follower, third = [host_id for host_id in group.founders if host_id != leader]
     _run(group, 0.5)
     _cut(group, [third], [leader, follower])
-    journal = _process(group, follower).voter._store.journal
-    last = journal.last_index + 10
+    raft_log = _process(group, follower).voter._store.raft_log
+    last = raft_log.last_index + 10
     _ask(group, leader, 10)
-    _until(group, lambda: journal.last_index >= last)
+    _until(group, lambda: raft_log.last_index >= last)
     group.world.cut(leader, follower, silent=True)
     _run(group, 0.1)
     group.world.end(leader, "kill")

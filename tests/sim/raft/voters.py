@@ -12,12 +12,12 @@ from millpond_broker.core.metadata.commands import Envelope, InitCluster
 from millpond_broker.core.metadata.commands import Voter as VoterRecord
 from millpond_broker.core.metadata.outcomes import ProposeOutcome
 from millpond_broker.metadata.command_codec import decode, encode
-from millpond_broker.metadata.journal import JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
 from millpond_broker.metadata.log import CommittedEntry
 from millpond_broker.metadata.raft.compaction import CompactionOptions
 from millpond_broker.metadata.raft.guards import Guards
 from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
+from millpond_broker.metadata.raft_log import RaftLogFailed
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.metadata.store import (
     FIRST_COMMAND_INDEX,
     METADATA,
@@ -166,7 +166,7 @@ class VoterHost(Host):
             raise Ended("failed") from None
         self._voter = voter
         if store.snapshot is None and voter.image.version:
-            (first,) = store.journal.entries(FIRST_COMMAND_INDEX, 1)
+            (first,) = store.raft_log.entries(FIRST_COMMAND_INDEX, 1)
             self.judge.formatted(CommittedEntry(first.index, first.term, decode(first.data)))
         self.judge.begins(self.host_id, voter.image, is_start=True)
         return VoterProcess(self, voter)
@@ -194,7 +194,7 @@ class VoterHost(Host):
             if isinstance(cause, NotADataDirectory) and self._was_wiped:
                 self.is_gone = True
                 return
-            if isinstance(cause, JournalFailed | OSError | StorageFull) and self._disk_may_fail:
+            if isinstance(cause, RaftLogFailed | OSError | StorageFull) and self._disk_may_fail:
                 self.world.count("voter failed")
                 return
             cause = cause.__cause__ or cause.__context__
@@ -205,7 +205,7 @@ class VoterHost(Host):
             store = Store.open(self.disk, DATA)
         except SimulatedCrash:
             raise Ended(self.dies_by) from None
-        except JournalDamaged as damaged:
+        except RaftLogDamaged as damaged:
             if self._sound is None:
                 raise Anomaly("refused-to-start", f"voter {self.host_id}: {damaged}") from None
             self._sound = None
@@ -224,7 +224,7 @@ class VoterHost(Host):
             return
         self._sound.heal()  # a clone has the faults, too
         sound, self._sound = Store.open(self._sound, DATA), None
-        found, expected = store.journal, sound.journal
+        found, expected = store.raft_log, sound.raft_log
         first = max(found.first_index, expected.first_index)
         if (found.term, found.vote, found.entries(first)) != (
             expected.term,

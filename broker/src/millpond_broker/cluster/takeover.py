@@ -17,10 +17,10 @@ from millpond_broker.core.cluster.takeover import Gap, gaps, taken_over
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.command_codec import encode_snapshot
-from millpond_broker.metadata.journal import JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
 from millpond_broker.metadata.member_log import on_disk
 from millpond_broker.metadata.observer_feed import voter_addresses
+from millpond_broker.metadata.raft_log import RaftLogFailed
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.metadata.single_voter import replayed
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, is_formatted
@@ -93,7 +93,7 @@ class Takeover:
             await self._check_others_are_lost(image)  # one may have started meanwhile
             self._report_gaps_and_check_consent(alone, found)
             await on_disk(self.disk, self.directory, lambda: self._rewrite_metadata(random_id))
-        except (JournalDamaged, JournalFailed) as error:
+        except (RaftLogDamaged, RaftLogFailed) as error:
             raise StorageFailed(path=str(path), reason=str(error)) from None
         event(_log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(found))
 
@@ -102,7 +102,7 @@ class Takeover:
         if not is_formatted(self.files, self.directory.path):
             reason = "it has no metadata: only a broker that was a voter can go on alone"
             raise NotADataDirectory(path=str(self.directory.path), reason=reason)
-        with closing((store := Store.open(self.files, self.directory.path)).journal):
+        with closing((store := Store.open(self.files, self.directory.path)).raft_log):
             image = replayed(store)
         broker = image.brokers.get(self.me.broker_id)
         if broker is None or broker.directory_id != self.me.directory_id:
@@ -158,7 +158,7 @@ class Takeover:
 
     def _rewrite_metadata(self, random_id: bytes) -> None:
         """Rewrite the metadata for the new cluster. After a crash, the same command repeats this."""
-        with closing((store := Store.open(self.files, self.directory.path)).journal):
+        with closing((store := Store.open(self.files, self.directory.path)).raft_log):
             image = take_over(store, replayed(store), self.me, random_id)
         assert image.cluster_id is not None, "it has a new one"
         record = ClusterRecord(image.cluster_id, DirectoryRole.VOTER, started_alone=True)
@@ -198,10 +198,10 @@ async def losses_of(
 
 
 def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> MetadataImage:
-    """Durably replace the journal by a snapshot of `old` with `me` as the only broker. Return that."""
-    term = max(store.journal.term, old.controller_epoch) + 1
-    image = taken_over(old, me, random_id, store.journal.last_index + 1)
-    store.journal.set_term(term, None)
+    """Durably replace the Raft log by a snapshot of `old` with `me` as the only broker. Return that."""
+    term = max(store.raft_log.term, old.controller_epoch) + 1
+    image = taken_over(old, me, random_id, store.raft_log.last_index + 1)
+    store.raft_log.set_term(term, None)
     store.install(Snapshot(image.version, term, encode_snapshot(image)))
     return image
 

@@ -1,6 +1,6 @@
-"""The metadata log of a cluster with one voter: everything in its journal is committed.
+"""The metadata log of a cluster with one voter: everything in its Raft log is committed.
 
-The journal has the same format as for several voters, so this broker can become the first of several.
+The Raft log has the same format as for several voters, so this broker can become the first of several.
 Proposals wait in a queue. One task takes all of them, appends them, syncs once, applies them in order,
 replaces the image, and reports the results. Nothing is reported or visible before the sync.
 """
@@ -25,8 +25,8 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, Unknown
 from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode, encode_snapshot
-from millpond_broker.metadata.journal import Entry, EntryKind
 from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry, MetadataLogFailed
+from millpond_broker.metadata.raft_log import Entry, EntryKind
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, format_directory, is_formatted
 from millpond_broker.metadata.voter_base import (
@@ -44,23 +44,23 @@ _log: Final = logging.getLogger(__name__)
 PARTITIONS: Final = "partitions"
 """The directory of the partition logs. If there are any, there must have been metadata."""
 COMPACT_RETRIES: Final = 16
-"""How often a failed snapshot is tried again before the journal reaches twice its normal length."""
+"""How often a failed snapshot is tried again before the Raft log reaches twice its normal length."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SoloOptions:
-    """Limits on the proposals in flight and on the journal's growth, for a single voter."""
+    """Limits on the proposals in flight and on the Raft log's growth, for a single voter."""
 
     in_flight_max: int = PROPOSALS_IN_FLIGHT_MAX
     compact_entries: int = 4096
     """The number of entries after which the next snapshot is taken. A start replays up to this many, and up
     to twice as many are kept in memory."""
     compact_bytes: int = 16 << 20
-    """The growth of the journal's file after which the next snapshot is taken, in case entries are large."""
+    """The growth of the Raft log's file after which the next snapshot is taken, in case entries are large."""
 
 
 class SoloMetadataLog(VoterLogBase):
-    """The `MetadataLog` of a single voter: a command is committed once it is synced to the local journal.
+    """The `MetadataLog` of a single voter: a command is committed once it is synced to the local Raft log.
     Created by `open`.
     """
 
@@ -84,7 +84,7 @@ class SoloMetadataLog(VoterLogBase):
         self._queue: dict[PendingOutcome, bytes] = {}  # in order; at most in_flight_max
         self._writing: list[PendingOutcome] = []
         self._wake = asyncio.Event()
-        # The last index and the size of the journal at which the next snapshot is due.
+        # The last index and the size of the Raft log at which the next snapshot is due.
         self._compact_index_at = (
             store.snapshot.last_index if store.snapshot else 0
         ) + options.compact_entries
@@ -116,7 +116,7 @@ class SoloMetadataLog(VoterLogBase):
             image = await run_blocking(lambda: _open_in_new_term(files, directory, voter, cluster_id, opened))
         except BaseException:  # closes the descriptor in every case; re-raised
             for store in opened:
-                store.journal.abandon()
+                store.raft_log.abandon()
             raise
         return cls(
             opened[0],
@@ -131,7 +131,7 @@ class SoloMetadataLog(VoterLogBase):
 
     @property
     def term(self) -> int:
-        return self._store.journal.term
+        return self._store.raft_log.term
 
     @property
     def leader(self) -> int | None:
@@ -144,13 +144,13 @@ class SoloMetadataLog(VoterLogBase):
         return self._image.version
 
     def committed(self, from_index: int) -> Iterator[CommittedEntry]:
-        journal = self._store.journal
-        if from_index < journal.first_index:
-            raise LookupError(f"entries begin at {journal.first_index}, not {from_index}")
+        raft_log = self._store.raft_log
+        if from_index < raft_log.first_index:
+            raise LookupError(f"entries begin at {raft_log.first_index}, not {from_index}")
         through = self._image.version  # another thread may be appending more
         return (
             CommittedEntry(entry.index, entry.term, decode(entry.data))
-            for entry in journal.entries(from_index)
+            for entry in raft_log.entries(from_index)
             if entry.kind is not EntryKind.NO_OP and entry.index <= through
         )
 
@@ -162,8 +162,8 @@ class SoloMetadataLog(VoterLogBase):
         self._wake.set()
         await asyncio.wait([self._task])
         self._refuse_queue("the metadata log is closed")
-        journal = self._store.journal
-        await self._run_blocking(journal.close if self._failure is None else journal.abandon)
+        raft_log = self._store.raft_log
+        await self._run_blocking(raft_log.close if self._failure is None else raft_log.abandon)
 
     # --- proposals --------------------------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ class SoloMetadataLog(VoterLogBase):
         """Write all waiting proposals with one write and one sync."""
         queue, self._queue = self._queue, {}
         self._writing = list(queue)
-        first = self._store.journal.last_index + 1
+        first = self._store.raft_log.last_index + 1
         entries = [
             Entry(index, self.term, EntryKind.COMMAND, data)
             for index, data in enumerate(queue.values(), start=first)
@@ -235,8 +235,8 @@ class SoloMetadataLog(VoterLogBase):
     async def _compact_if_due(self) -> None:
         store, options, image = self._store, self._options, self._image
         if (
-            store.journal.last_index <= self._compact_index_at
-            and store.journal.size_bytes <= self._compact_bytes_at
+            store.raft_log.last_index <= self._compact_index_at
+            and store.raft_log.size_bytes <= self._compact_bytes_at
         ):
             return
         try:
@@ -245,8 +245,8 @@ class SoloMetadataLog(VoterLogBase):
         except (OSError, StorageFull) as error:
             event(_log, logging.WARNING, "metadata_not_compacted", error=str(error))
             self._compact_index_at = image.version + options.compact_entries // COMPACT_RETRIES
-        # The journal keeps the entries since the previous snapshot, so this is its smallest size.
-        self._compact_bytes_at = store.journal.size_bytes + options.compact_bytes
+        # The Raft log keeps the entries since the previous snapshot, so this is its smallest size.
+        self._compact_bytes_at = store.raft_log.size_bytes + options.compact_bytes
 
     def _fail(self, error: BaseException) -> None:
         """Stop after an error: the entries may or may not be written, and nothing is written after them (rule
@@ -284,8 +284,8 @@ def _open_in_new_term(
                 reason=f"its metadata belong to {stated}, not to broker {voter.broker_id} of directory"
                 f" {voter.directory_id}",
             )
-        term = max(store.journal.term, image.controller_epoch) + 1
-        store.journal.set_term(term, str(voter.broker_id))
+        term = max(store.raft_log.term, image.controller_epoch) + 1
+        store.raft_log.set_term(term, str(voter.broker_id))
     _log_repairs(store)
     return image
 
@@ -304,7 +304,7 @@ def _format_new_cluster(files: Files, directory: Path, voter: Voter, cluster_id:
 
 
 def replayed(store: Store) -> MetadataImage:
-    """Rebuild the metadata image by applying the journal to the snapshot. With a single voter, all entries
+    """Rebuild the metadata image by applying the Raft log to the snapshot. With a single voter, all entries
     are committed.
     """
     image = EMPTY
@@ -314,26 +314,26 @@ def replayed(store: Store) -> MetadataImage:
         except ValueError as error:
             raise UnsupportedFormat(what=f"{store.home}: {error}") from None
         assert image.version == store.snapshot.last_index, "a snapshot is named by its version"
-    for entry in store.journal.entries(image.version + 1):
+    for entry in store.raft_log.entries(image.version + 1):
         if entry.kind is not EntryKind.NO_OP:
             image, _ = apply(image, entry.index, decode(entry.data))
     return image
 
 
 def _append_and_sync(store: Store, entries: list[Entry]) -> None:
-    store.journal.append(entries)
-    store.journal.sync()
-    store.journal.set_commit_index(entries[-1].index)
+    store.raft_log.append(entries)
+    store.raft_log.sync()
+    store.raft_log.set_commit_index(entries[-1].index)
 
 
 def _make_snapshot(store: Store, image: MetadataImage) -> Snapshot:
-    term = store.journal.term_at(image.version)
-    assert term is not None, "the journal has the last applied entry, or begins after it"
+    term = store.raft_log.term_at(image.version)
+    assert term is not None, "the Raft log has the last applied entry, or begins after it"
     return Snapshot(image.version, term, encode_snapshot(image))
 
 
 def _log_repairs(store: Store) -> None:
-    if store.journal.cut_bytes:
-        event(_log, logging.WARNING, "metadata_journal_cut", cut_bytes=store.journal.cut_bytes)
+    if store.raft_log.cut_bytes:
+        event(_log, logging.WARNING, "metadata_journal_cut", cut_bytes=store.raft_log.cut_bytes)
     if store.damaged_snapshots:
         event(_log, logging.ERROR, "metadata_snapshots_damaged", last_indexes=list(store.damaged_snapshots))

@@ -3,7 +3,7 @@ kept.
 
     <home>/snapshot-<last index>
 
-The older one is needed if the newer is damaged; the journal has the entries between them.
+The older one is needed if the newer is damaged; the Raft log has the entries between them.
 """
 
 from __future__ import annotations

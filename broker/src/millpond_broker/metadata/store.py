@@ -1,4 +1,4 @@
-"""A voter's metadata directory: the journal and its snapshots, which are checked against each other at the
+"""A voter's metadata directory: the Raft log and its snapshots, which are checked against each other at the
 start.
 
 <data directory>/metadata/    created as a whole by the format step
@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from millpond_broker.metadata.journal import JOURNAL, Base, Entry, EntryKind, Journal
-from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.raft_log import RAFT_LOG_FILE, Base, Entry, EntryKind, RaftLog
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.metadata.snapshots import (
     Snapshot,
     read_snapshot,
@@ -41,9 +41,11 @@ def is_formatted(files: Files, directory: Path) -> bool:
 
 
 def was_written_before(files: Files, directory: Path, time_ms: int) -> bool:
-    """Whether the last write to the journal is older than this time. Opening it may write. Raises OSError."""
-    journal = directory / METADATA / JOURNAL
-    return files.exists(journal) and files.written_ms(journal) < time_ms
+    """Whether the last write to the Raft log is older than this time. Opening it may write. Raises
+    OSError.
+    """
+    raft_log = directory / METADATA / RAFT_LOG_FILE
+    return files.exists(raft_log) and files.written_ms(raft_log) < time_ms
 
 
 def format_directory(files: Files, directory: Path, first_command: bytes, *, term: int, vote: str) -> None:
@@ -72,42 +74,42 @@ def _format(files: Files, directory: Path, base: Base, entries: Sequence[Entry])
             files.unlink(making / name)
     else:
         files.make_directory(making)
-    Journal.create(files, making, base, entries)
+    RaftLog.create(files, making, base, entries)
     files.rename(making, directory / METADATA)
     files.sync_directory(directory)
 
 
 @dataclass
 class Store:
-    """A voter's metadata on disk: its open journal and its latest snapshot. It must be used by one thread at
+    """A voter's metadata on disk: its open Raft log and its latest snapshot. It must be used by one thread at
     a time.
     """
 
     files: Files
     home: Path
-    journal: Journal
+    raft_log: RaftLog
     snapshot: Snapshot | None
-    """The snapshot to start from. The journal has the entries after it."""
+    """The snapshot to start from. The Raft log has the entries after it."""
     damaged_snapshots: tuple[int, ...] = ()
     """Snapshots that could not be read but were not needed."""
 
     @classmethod
     def open(cls, files: Files, directory: Path) -> Store:
-        """Open the journal, and load the snapshot that it continues. Raises JournalDamaged without having
+        """Open the Raft log, and load the snapshot that it continues. Raises RaftLogDamaged without having
         changed any entry, and OSError.
         """
         home = directory / METADATA
         files.sync_directory(directory)  # a format may have been killed between its rename and sync
-        journal = Journal.open(files, home)
+        raft_log = RaftLog.open(files, home)
         try:
-            return _match_snapshot_to_journal(files, home, journal)
+            return _match_snapshot_to_raft_log(files, home, raft_log)
         except BaseException:  # closes the descriptor in every case; re-raised
-            journal.abandon()
+            raft_log.abandon()
             raise
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Store a snapshot, and delete the journal up to the previous one. After OSError or StorageFull,
-        nothing has changed or there is an additional snapshot. Raises JournalFailed.
+        """Store a snapshot, and delete the Raft log up to the previous one. After OSError or StorageFull,
+        nothing has changed or there is an additional snapshot. Raises RaftLogFailed.
         """
         previous = self.snapshot
         if previous is not None and previous.last_index == snapshot.last_index:
@@ -116,47 +118,47 @@ class Store:
         self.snapshot = snapshot
         if previous is not None:
             # Keep two entries that are also in the older snapshot, by which the log is matched with it.
-            self.journal.delete_to(max(self.journal.first_index, previous.last_index - 1))
+            self.raft_log.delete_to(max(self.raft_log.first_index, previous.last_index - 1))
         kept = {snapshot.last_index, *((previous.last_index,) if previous else ())}
         remove_other_snapshots(self.files, self.home, kept)
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace everything here by another voter's snapshot; the term and the vote stay. Durable when it
         returns. After OSError or StorageFull, nothing has changed, or the next start uses the snapshot.
-        Raises JournalFailed.
+        Raises RaftLogFailed.
         """
         write_snapshot(self.files, self.home, snapshot)
         # From here on, a start would use the snapshot and complete the rest.
-        self.journal.reset(snapshot.last_index + 1, snapshot.last_term)
+        self.raft_log.reset(snapshot.last_index + 1, snapshot.last_term)
         self.snapshot = snapshot
         with suppress(OSError):  # the snapshot is installed, and the next compaction deletes the others
             remove_other_snapshots(self.files, self.home, {snapshot.last_index})
 
 
-def _match_snapshot_to_journal(files: Files, home: Path, journal: Journal) -> Store:
-    """Find the latest valid snapshot that the journal continues without a gap, or use the journal alone if it
-    begins with the first entry. A crash after the rename of a snapshot leaves no gap.
+def _match_snapshot_to_raft_log(files: Files, home: Path, raft_log: RaftLog) -> Store:
+    """Find the latest valid snapshot that the Raft log continues without a gap, or use the Raft log alone if
+    it begins with the first entry. A crash after the rename of a snapshot leaves no gap.
     """
     damaged = []
     for index in snapshot_indexes(files, home):
         snapshot = read_snapshot(files, home, index)
         if snapshot is None:
             damaged.append(index)
-            if index > journal.last_index:
+            if index > raft_log.last_index:
                 break  # nothing else here has the entries of that snapshot
             continue
-        agrees = journal.term_at(index) == snapshot.last_term
-        if index + 1 < journal.first_index or (index + 1 == journal.first_index and not agrees):
+        agrees = raft_log.term_at(index) == snapshot.last_term
+        if index + 1 < raft_log.first_index or (index + 1 == raft_log.first_index and not agrees):
             break
         if not agrees:
-            # The journal ends before the snapshot or differs from it. The snapshot came from the leader, so
+            # The Raft log ends before the snapshot or differs from it. The snapshot came from the leader, so
             # it is valid. The term and the vote stay.
-            journal.reset(index + 1, snapshot.last_term)
-        return Store(files, home, journal, snapshot, tuple(damaged))
+            raft_log.reset(index + 1, snapshot.last_term)
+        return Store(files, home, raft_log, snapshot, tuple(damaged))
     else:
-        if journal.first_index == 1:
-            return Store(files, home, journal, None, tuple(damaged))
-    raise JournalDamaged(
-        f"{home}: the journal has entries {journal.first_index} to {journal.last_index}, but no valid"
+        if raft_log.first_index == 1:
+            return Store(files, home, raft_log, None, tuple(damaged))
+    raise RaftLogDamaged(
+        f"{home}: the Raft log has entries {raft_log.first_index} to {raft_log.last_index}, but no valid"
         f" snapshot has the entries before (damaged snapshots: {damaged or 'none'})"
     )

@@ -14,9 +14,9 @@ from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, ProposeOutcome, Unknown
 from millpond_broker.metadata.command_codec import CommandTooLarge, encode
-from millpond_broker.metadata.journal import JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
 from millpond_broker.metadata.log import MetadataLogFailed, Watchers
+from millpond_broker.metadata.raft_log import RaftLogFailed
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.storage.files import DISK_FULL
 
 T = TypeVar("T")
@@ -141,8 +141,8 @@ def settle(outcome: PendingOutcome, result: ProposeOutcome) -> None:
 
 @contextmanager
 def storage_errors(directory: Path, *others: type[Exception]) -> Iterator[None]:
-    """Raise errors of the journal and the disk, and `others`, as StorageFailed or StorageFull."""
-    errors: tuple[type[Exception], ...] = (JournalDamaged, JournalFailed, OSError, *others)
+    """Raise errors of the Raft log and the disk, and `others`, as StorageFailed or StorageFull."""
+    errors: tuple[type[Exception], ...] = (RaftLogDamaged, RaftLogFailed, OSError, *others)
     try:
         yield
     except errors as error:

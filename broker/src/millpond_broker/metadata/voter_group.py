@@ -128,7 +128,7 @@ class GroupMetadataLog(VoterLogBase):
                     on_applied=on_applied,
                 )
             except BaseException:  # closes the descriptor in every case; re-raised
-                store.journal.abandon()
+                store.raft_log.abandon()
                 raise
 
         made: list[tuple[VoterThread, PeerLinks]] = []  # kept here to be closed after a cancellation

@@ -91,9 +91,9 @@ class Starter:
         await self.bootstrap.make_formatted(directory)
         store = Store.open(self.files, DATA)
         image = EMPTY
-        for entry in store.journal.entries(FIRST_COMMAND_INDEX):
+        for entry in store.raft_log.entries(FIRST_COMMAND_INDEX):
             image, _ = apply(image, entry.index, decode(entry.data))
-        store.journal.close()
+        store.raft_log.close()
         self.image = image
         self.bootstrap.follow(lambda: self.image)
 
@@ -183,8 +183,8 @@ async def test_all_begin_with_the_same_entries_term_and_vote() -> None:
         logs = []
         for one in made:
             store = Store.open(one.files, DATA)
-            logs.append((store.journal.entries(1), store.journal.term, store.journal.vote))
-            store.journal.close()
+            logs.append((store.raft_log.entries(1), store.raft_log.term, store.raft_log.vote))
+            store.raft_log.close()
         assert logs[0] == logs[1] == logs[2]
 
 

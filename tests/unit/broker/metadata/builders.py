@@ -1,4 +1,4 @@
-"""What the tests of the journal build with: a data directory on a simulated disk, and short entries."""
+"""What the tests of the Raft log build with: a data directory on a simulated disk, and short entries."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from millpond_broker.metadata.journal import JOURNAL, Base, Entry, EntryKind, Journal
+from millpond_broker.metadata.raft_log import RAFT_LOG_FILE, Base, Entry, EntryKind, RaftLog
 from millpond_broker.storage.files import Files
 from tests.sim.disk import SimFiles
 
 DIRECTORY: Final = Path("/data")
 HOME: Final = DIRECTORY / "metadata"
-FILE: Final = HOME / JOURNAL
+FILE: Final = HOME / RAFT_LOG_FILE
 
 
 def disk(seed: int = 0) -> SimFiles:
@@ -33,14 +33,14 @@ def entries(start: int, end: int, term: int = 1, size: int = 10) -> list[Entry]:
     return [entry(index, term, size) for index in range(start, end)]
 
 
-def made(files: SimFiles, base: Base | None = None) -> Journal:
-    """A new journal."""
+def made(files: SimFiles, base: Base | None = None) -> RaftLog:
+    """A new Raft log."""
     files.make_directory(HOME)
     files.sync_directory(DIRECTORY)
-    Journal.create(files, HOME, base or Base())
-    return Journal.open(files, HOME)
+    RaftLog.create(files, HOME, base or Base())
+    return RaftLog.open(files, HOME)
 
 
-def reopened(files: Files) -> Journal:
-    """The journal as the next process finds it."""
-    return Journal.open(files, HOME)
+def reopened(files: Files) -> RaftLog:
+    """The Raft log as the next process finds it."""
+    return RaftLog.open(files, HOME)

@@ -284,7 +284,7 @@ async def test_a_written_entry_is_not_reported_as_committed_before_its_answer() 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(log.propose(Barrier(), TIMEOUT))
         await done.wait()
-        assert log._store.journal.last_index == version + 1
+        assert log._store.raft_log.last_index == version + 1
         assert list(log.committed(version + 1)) == []
         free.set()
     assert [entry.index for entry in log.committed(version + 1)] == [version + 1]
@@ -369,19 +369,19 @@ async def test_a_callback_that_raises_ends_the_log() -> None:
 # --- compaction ----------------------------------------------------------------------------------------
 
 
-async def test_the_journal_stays_short_and_the_image_comes_back() -> None:
+async def test_the_raft_log_stays_short_and_the_image_comes_back() -> None:
     files = disk()
     options = SoloOptions(compact_entries=10)
     async with opened(files, options=options) as log:
         await join(log)
         for _ in range(60):
             await do(log, allocation(log.image))
-        assert len(log._store.journal) <= 3 * options.compact_entries
+        assert len(log._store.raft_log) <= 3 * options.compact_entries
         snapshots = [name for name in files.list(HOME) if name.startswith("snapshot-")]
         assert len(snapshots) == 2
         with pytest.raises(LookupError):
             log.committed(1)
-        first = log._store.journal.first_index
+        first = log._store.raft_log.first_index
         assert [entry.index for entry in log.committed(first)] == list(range(first, log.image.version + 1))
         assert list(log.committed(log.image.version + 1)) == []
         assert decode_snapshot(log.snapshot().data) == log.image
@@ -392,7 +392,7 @@ async def test_the_journal_stays_short_and_the_image_comes_back() -> None:
         await do(log, allocation(await join(log, 2)))
 
 
-async def test_a_large_journal_is_compacted_by_its_bytes() -> None:
+async def test_a_large_raft_log_is_compacted_by_its_bytes() -> None:
     files = disk()
     async with opened(files, options=SoloOptions(compact_bytes=4000)) as log:
         await join(log)
@@ -479,7 +479,7 @@ async def test_a_crash_at_any_step_of_a_life_loses_nothing_that_was_answered() -
 
 
 async def test_the_same_proposals_make_the_same_image_however_often_it_stopped() -> None:
-    """Determinism through journal, snapshot and restart."""
+    """Determinism through Raft log, snapshot and restart."""
     images: list[MetadataImage] = []
     for starts in (1, len(LIFE)):
         files, per_start = disk(), len(LIFE) // starts

@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
-from millpond_broker.metadata.journal import Base, Entry, EntryKind, Journal
-from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.raft_log import Base, Entry, EntryKind, RaftLog
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.metadata.snapshots import Snapshot, snapshot_indexes, write_snapshot
 from millpond_broker.metadata.store import Store, format_directory, is_formatted
 from tests.sim.disk import SimFiles, SimulatedCrash
@@ -29,10 +29,10 @@ def snapshot(index: int, term: int = 1) -> Snapshot:
 def store_with(last_index: int, files: SimFiles | None = None) -> Store:
     """A store with so many entries, all durable."""
     files = files or disk()
-    journal = made(files)
-    journal.append(entries(1, last_index + 1))
-    journal.sync()
-    journal.abandon()
+    raft_log = made(files)
+    raft_log.append(entries(1, last_index + 1))
+    raft_log.sync()
+    raft_log.abandon()
     return Store.open(files, DIRECTORY)
 
 
@@ -57,43 +57,43 @@ def test_formatting_makes_all_of_it_or_nothing() -> None:
             outcomes.add(is_formatted(machine, DIRECTORY))
             if not is_formatted(machine, DIRECTORY):
                 format_directory(machine, DIRECTORY, b"init", term=1, vote="1")
-            journal = Store.open(machine, DIRECTORY).journal
-            assert journal.entries(1) == [
+            raft_log = Store.open(machine, DIRECTORY).raft_log
+            assert raft_log.entries(1) == [
                 Entry(1, 0, EntryKind.NO_OP, b""),
                 Entry(2, 1, EntryKind.COMMAND, b"init"),
             ]
-            assert (journal.term, journal.vote) == (1, "1")
+            assert (raft_log.term, raft_log.vote) == (1, "1")
     assert outcomes == {False, True}
 
 
 def test_a_store_starts_from_its_latest_snapshot_and_the_entries_after_it() -> None:
     store = store_with(20)
     store.compact(snapshot(20))
-    store.journal.append(entries(21, 25))
-    store.journal.sync()
+    store.raft_log.append(entries(21, 25))
+    store.raft_log.sync()
     store.files.crash()  # type: ignore[attr-defined]  # the simulated disk
     again = Store.open(store.files, DIRECTORY)
     assert again.snapshot == snapshot(20)
-    assert again.journal.entries(21) == entries(21, 25)
+    assert again.raft_log.entries(21) == entries(21, 25)
 
 
-def test_two_snapshots_are_kept_and_the_journal_from_the_older_one() -> None:
+def test_two_snapshots_are_kept_and_the_raft_log_from_the_older_one() -> None:
     store = store_with(20)
     for at in (20, 30, 40, 50):
         store.compact(snapshot(at))
-        assert store.journal.last_index == at
-        store.journal.append(entries(at + 1, at + 11))
-        store.journal.sync()
+        assert store.raft_log.last_index == at
+        store.raft_log.append(entries(at + 1, at + 11))
+        store.raft_log.sync()
     assert snapshot_indexes(store.files, HOME) == [50, 40]
-    assert store.journal.first_index == 39, "two entries that the older snapshot has stay"
-    assert store.journal.last_index == 60
+    assert store.raft_log.first_index == 39, "two entries that the older snapshot has stay"
+    assert store.raft_log.last_index == 60
 
 
 def test_a_damaged_snapshot_is_replaced_by_the_one_before_it() -> None:
     store = store_with(20)
     store.compact(snapshot(20))
-    store.journal.append(entries(21, 41))
-    store.journal.sync()
+    store.raft_log.append(entries(21, 41))
+    store.raft_log.sync()
     store.compact(snapshot(40))
     files = store.files
     assert isinstance(files, SimFiles)
@@ -103,7 +103,7 @@ def test_a_damaged_snapshot_is_replaced_by_the_one_before_it() -> None:
         again = Store.open(machine, DIRECTORY)
         assert again.snapshot == snapshot(20)
         assert again.damaged_snapshots == (40,)
-        assert again.journal.entries(21) == entries(21, 41)
+        assert again.raft_log.entries(21) == entries(21, 41)
     files.flip_bit(path_of(40), 300)
     Store.open(files, DIRECTORY).compact(snapshot(40))
     assert Store.open(files, DIRECTORY).snapshot == snapshot(40)
@@ -112,7 +112,7 @@ def test_a_damaged_snapshot_is_replaced_by_the_one_before_it() -> None:
     assert snapshot_indexes(files, HOME) == [40, 20], "taken again, it drives out nothing"
 
 
-def test_a_damaged_first_snapshot_is_made_up_for_by_the_whole_journal() -> None:
+def test_a_damaged_first_snapshot_is_made_up_for_by_the_whole_raft_log() -> None:
     store = store_with(20)
     store.compact(snapshot(20))
     files = store.files
@@ -120,64 +120,64 @@ def test_a_damaged_first_snapshot_is_made_up_for_by_the_whole_journal() -> None:
     files.flip_bit(path_of(20), 99)
     again = Store.open(files, DIRECTORY)
     assert again.snapshot is None
-    assert again.journal.entries(1) == entries(1, 21)
+    assert again.raft_log.entries(1) == entries(1, 21)
 
 
-def test_a_gap_between_snapshot_and_journal_is_refused() -> None:
+def test_a_gap_between_snapshot_and_raft_log_is_refused() -> None:
     """Such a voter would start with an empty state, vote, and lead."""
     for kept in ((), (5,), (3, 8)):
         files = disk()
-        journal = made(files, Base(first_index=10, previous_term=1))
-        journal.append(entries(10, 15))
-        journal.close()
+        raft_log = made(files, Base(first_index=10, previous_term=1))
+        raft_log.append(entries(10, 15))
+        raft_log.close()
         for index in kept:
             write_snapshot(files, HOME, snapshot(index))
-        with pytest.raises(JournalDamaged, match="has entries 10 to"):
+        with pytest.raises(RaftLogDamaged, match="has entries 10 to"):
             Store.open(files, DIRECTORY)
         write_snapshot(files, HOME, snapshot(9))
         assert Store.open(files, DIRECTORY).snapshot == snapshot(9), "just before it is no gap"
 
 
-def test_a_snapshot_of_another_term_just_before_the_journal_is_refused() -> None:
+def test_a_snapshot_of_another_term_just_before_the_raft_log_is_refused() -> None:
     files = disk()
     made(files, Base(first_index=10, previous_term=1)).close()
     write_snapshot(files, HOME, snapshot(9, term=2))
-    with pytest.raises(JournalDamaged):
+    with pytest.raises(RaftLogDamaged):
         Store.open(files, DIRECTORY)
 
 
-def test_a_damaged_snapshot_of_what_the_journal_lacks_is_refused() -> None:
+def test_a_damaged_snapshot_of_what_the_raft_log_lacks_is_refused() -> None:
     store = store_with(20)
     files = store.files
     assert isinstance(files, SimFiles)
     write_snapshot(files, HOME, snapshot(30))
     files.flip_bit(path_of(30), 77)
-    with pytest.raises(JournalDamaged, match=r"\[30\]"):
+    with pytest.raises(RaftLogDamaged, match=r"\[30\]"):
         Store.open(files, DIRECTORY)
 
 
 @pytest.mark.parametrize("at", [snapshot(30), snapshot(15, term=2)], ids=["ahead", "conflicting"])
-def test_a_snapshot_that_the_journal_does_not_reach_or_contradicts_stands_for_it(at: Snapshot) -> None:
-    """It came from the leader, and the crash came before the journal was cleared. Term and vote stay."""
+def test_a_snapshot_that_the_raft_log_does_not_reach_or_contradicts_stands_for_it(at: Snapshot) -> None:
+    """It came from the leader, and the crash came before the Raft log was cleared. Term and vote stay."""
     store = store_with(20)
-    store.journal.set_term(6, "3")
+    store.raft_log.set_term(6, "3")
     write_snapshot(store.files, HOME, at)
     again = Store.open(store.files, DIRECTORY)
     assert again.snapshot == at
-    assert (again.journal.first_index, again.journal.last_index) == (at.last_index + 1, at.last_index)
-    assert again.journal.last_term == at.last_term
-    assert (again.journal.term, again.journal.vote) == (6, "3")
-    again.journal.append([entry(at.last_index + 1, 6)])
+    assert (again.raft_log.first_index, again.raft_log.last_index) == (at.last_index + 1, at.last_index)
+    assert again.raft_log.last_term == at.last_term
+    assert (again.raft_log.term, again.raft_log.vote) == (6, "3")
+    again.raft_log.append([entry(at.last_index + 1, 6)])
 
 
 def test_a_crash_at_any_step_of_a_compaction_loses_nothing() -> None:
     store = store_with(20)
     store.compact(snapshot(20))
-    store.journal.append(entries(21, 41, size=60))
-    store.journal.sync()
+    store.raft_log.append(entries(21, 41, size=60))
+    store.raft_log.sync()
     store.compact(snapshot(40))
-    store.journal.append(entries(41, 51, size=60))
-    store.journal.sync()
+    store.raft_log.append(entries(41, 51, size=60))
+    store.raft_log.sync()
     files = store.files
     assert isinstance(files, SimFiles)
 
@@ -197,9 +197,9 @@ def test_a_crash_at_any_step_of_a_compaction_loses_nothing() -> None:
             machine.crash()
             again = Store.open(machine, DIRECTORY)
             assert again.snapshot in (snapshot(40), snapshot(50))
-            assert again.journal.entries(41) == entries(41, 51, size=60)
-            again.journal.append([entry(51)])
-            again.journal.sync()
+            assert again.raft_log.entries(41) == entries(41, 51, size=60)
+            again.raft_log.append([entry(51)])
+            again.raft_log.sync()
             reached.add(again.snapshot)
             again.compact(snapshot(51))
             assert not [name for name in machine.list(HOME) if name.endswith(".new")]
@@ -219,10 +219,10 @@ def test_a_rename_that_only_the_cache_has_is_durable_before_anything_is_built_on
             format_directory(machine, DIRECTORY, b"init", term=1, vote="1")
         store = Store.open(machine, DIRECTORY)
         for last in (10, 20):
-            store.journal.append(entries(store.journal.last_index + 1, last + 1))
-            store.journal.sync()
+            store.raft_log.append(entries(store.raft_log.last_index + 1, last + 1))
+            store.raft_log.sync()
             store.compact(snapshot(last))
-        store.journal.delete_to(15)
+        store.raft_log.delete_to(15)
 
     grow(whole)
     for operations in range(whole.operations - before + 1):
@@ -235,14 +235,14 @@ def test_a_rename_that_only_the_cache_has_is_durable_before_anything_is_built_on
             if not is_formatted(machine, DIRECTORY):
                 continue
             again = Store.open(machine, DIRECTORY)
-            last = again.journal.last_index
-            again.journal.append(entries(last + 1, last + 4))
-            again.journal.sync()
+            last = again.raft_log.last_index
+            again.raft_log.append(entries(last + 1, last + 4))
+            again.raft_log.sync()
             machine.crash()
-            assert Store.open(machine, DIRECTORY).journal.last_index == last + 3
+            assert Store.open(machine, DIRECTORY).raft_log.last_index == last + 3
 
 
-def test_a_directory_without_a_journal_does_not_start() -> None:
+def test_a_directory_without_a_raft_log_does_not_start() -> None:
     files = disk()
     files.make_directory(HOME)
     with pytest.raises(FileNotFoundError):
@@ -250,11 +250,11 @@ def test_a_directory_without_a_journal_does_not_start() -> None:
     assert is_formatted(files, DIRECTORY), "nor is it formatted again"
 
 
-def test_a_journal_left_half_made_is_in_nobodys_way() -> None:
+def test_a_raft_log_left_half_made_is_in_nobodys_way() -> None:
     store = store_with(5)
     files = store.files
     files.open(HOME / "journal.new", create=True).write_at(0, [b"half"])
     again = Store.open(files, DIRECTORY)
     again.compact(snapshot(5))
-    again.journal.delete_to(3)
-    assert Journal.open(files, HOME).first_index == 3
+    again.raft_log.delete_to(3)
+    assert RaftLog.open(files, HOME).first_index == 3

@@ -11,7 +11,6 @@ from google.protobuf.message import DecodeError
 
 from millpond_broker.core.metadata.brokers import TEXT_CHARACTERS_MAX
 from millpond_broker.metadata.command_codec import COMMAND_BYTES_MAX
-from millpond_broker.metadata.journal import Entry, EntryKind
 from millpond_broker.metadata.raft.messages import (
     Address,
     Appended,
@@ -25,6 +24,7 @@ from millpond_broker.metadata.raft.messages import (
     TimeoutNow,
     Vote,
 )
+from millpond_broker.metadata.raft_log import Entry, EntryKind
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.v1 import raft_pb2 as pb
 

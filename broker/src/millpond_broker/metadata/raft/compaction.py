@@ -24,7 +24,7 @@ _log: Final = logging.getLogger(__name__)
 SNAPSHOT_BACKOFF: Final = Backoff.fixed(10.0)
 """The pause after a snapshot that could not be written."""
 POSTPONED_BYTES_FACTOR: Final = 4
-"""How many times its normal size the journal may reach for the sake of a lagging voter."""
+"""How many times its normal size the Raft log may reach for the sake of a lagging voter."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,8 +34,8 @@ class CompactionOptions:
     entries: int = 4096
     """The number of entries after which the next snapshot is due. A start replays up to this many, and up to
     twice as many are kept in memory."""
-    journal_bytes: int = 16 << 20
-    """The growth of the journal's file after which the next snapshot is due, in case entries are large."""
+    raft_log_bytes: int = 16 << 20
+    """The growth of the Raft log's file after which the next snapshot is due, in case entries are large."""
     entries_max: int = 65_536
     """A snapshot is postponed while another voter lags so far that it would then need a snapshot itself, but
     only up to this number, so that a failed voter cannot fill the disks of the others."""
@@ -51,7 +51,7 @@ class Compaction:
         self._options = options
         self._is_wanted = False
         self._not_before = 0.0
-        self._due_at_bytes = options.journal_bytes
+        self._due_at_bytes = options.raft_log_bytes
 
     def request_snapshot(self) -> None:
         """Take a snapshot at the next opportunity, even if other voters lag."""
@@ -59,11 +59,11 @@ class Compaction:
 
     def compact_if_due(self, image: MetadataImage, others: Collection[int], now: float) -> None:
         """Take a snapshot of the image if one is due, and delete the entries before the previous snapshot.
-        `others` are the other voters. Blocks; raises JournalFailed.
+        `others` are the other voters. Blocks; raises RaftLogFailed.
         """
         store, options = self._store, self._options
         taken = store.snapshot.last_index if store.snapshot else 0
-        grown, size_bytes = image.version - taken, store.journal.size_bytes
+        grown, size_bytes = image.version - taken, store.raft_log.size_bytes
         is_due = grown > options.entries or size_bytes > self._due_at_bytes
         if grown <= 0 or not (is_due or self._is_wanted) or now < self._not_before:
             return
@@ -71,17 +71,17 @@ class Compaction:
         if may_wait and not self._is_wanted and self._would_delete_needed_entries(others, taken):
             return
         self._is_wanted = False
-        term = store.journal.term_at(image.version)
-        assert term is not None, "the journal has the last applied entry, or begins after it"
+        term = store.raft_log.term_at(image.version)
+        assert term is not None, "the Raft log has the last applied entry, or begins after it"
         try:
             store.compact(Snapshot(image.version, term, encode_snapshot(image)))
         except (OSError, StorageFull) as error:
             event(_log, logging.WARNING, "metadata_not_compacted", error=str(error))
             self._not_before = now + SNAPSHOT_BACKOFF.fixed_s
             return
-        self._log.forget_voter_changes(store.journal.first_index - 1)
-        # The journal keeps the entries since the previous snapshot, so this is its smallest size.
-        self._due_at_bytes = store.journal.size_bytes + options.journal_bytes
+        self._log.forget_voter_changes(store.raft_log.first_index - 1)
+        # The Raft log keeps the entries since the previous snapshot, so this is its smallest size.
+        self._due_at_bytes = store.raft_log.size_bytes + options.raft_log_bytes
 
     def _would_delete_needed_entries(self, others: Collection[int], kept_from: int) -> bool:
         """Whether this leader would delete entries that another voter lacks. Followers decide only for

@@ -14,7 +14,6 @@ from crc32c import crc32c
 
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.metadata.command_codec import decode_snapshot
-from millpond_broker.metadata.journal import Journal
 from millpond_broker.metadata.raft.messages import (
     Appended,
     AppendEntries,
@@ -23,6 +22,7 @@ from millpond_broker.metadata.raft.messages import (
     RequestVote,
     Vote,
 )
+from millpond_broker.metadata.raft_log import RaftLog
 
 
 class Guards:
@@ -30,19 +30,19 @@ class Guards:
 
     # --- nothing is sent before it is durable (rule 37) -------------------------------------------------
 
-    def sync_before_sending(self, journal: Journal) -> None:
-        """Sync the journal before messages leave. The library never syncs. If a power loss erases a vote, an
+    def sync_before_sending(self, raft_log: RaftLog) -> None:
+        """Sync the Raft log before messages leave. The library never syncs. If a power loss erases a vote, an
         acknowledgement or an entry that others have counted, acknowledged commands are lost.
         """
-        journal.sync()
+        raft_log.sync()
 
-    def sync_before_commit(self, journal: Journal, index: int) -> None:
-        """Sync the journal before an entry is committed. A leader counts its own log among those that have an
-        entry. If it is the only voter, or has not synced what it sent, it would acknowledge an entry that
+    def sync_before_commit(self, raft_log: RaftLog, index: int) -> None:
+        """Sync the Raft log before an entry is committed. A leader counts its own log among those that have
+        an entry. If it is the only voter, or has not synced what it sent, it would acknowledge an entry that
         exists only in its page cache.
         """
         del index
-        journal.sync()
+        raft_log.sync()
 
     # --- appending (Raft §5.3) --------------------------------------------------------------------------
 

@@ -23,7 +23,6 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from millpond_broker.metadata.command_codec import COMMAND_BYTES_MAX
-from millpond_broker.metadata.journal import EntryKind
 from millpond_broker.metadata.raft.log_view import LogView, Row, command_of, entry_of, kind_of
 from millpond_broker.metadata.raft.messages import (
     Appended,
@@ -33,6 +32,7 @@ from millpond_broker.metadata.raft.messages import (
     TimeoutNow,
     Vote,
 )
+from millpond_broker.metadata.raft_log import EntryKind
 
 assert VERSION == "0.3.17", f"hardened for pysyncobj 0.3.17, not {VERSION}"
 
@@ -91,7 +91,7 @@ class RaftHost(Protocol):
 
 
 class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
-    """A PySyncObj Raft node whose journal, transport and serializer are replaced. It must be used by one
+    """A PySyncObj Raft node whose log, transport and serializer are replaced. It must be used by one
     thread; `tick` drives it.
     """
 
@@ -117,13 +117,13 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             onStateChanged=lambda _old, _new: outer.state_changed(),
         )
         super().__init__(Node(broker_id), [], settings, transport=_Transport(outer))
-        journal = log.journal
+        raft_log = log.raft_log
         self._SyncObj__raftLog = log
         self._SyncObj__serializer = _NoSerializer(outer)
-        self._SyncObj__raftCurrentTerm = max(journal.term, journal.last_term)
-        voted = journal.vote if journal.term >= journal.last_term else None
+        self._SyncObj__raftCurrentTerm = max(raft_log.term, raft_log.last_term)
+        voted = raft_log.vote if raft_log.term >= raft_log.last_term else None
         self._SyncObj__votedForNodeId = None if voted is None else int(voted)
-        self._SyncObj__raftCommitIndex = max(journal.commit_index, applied_index)
+        self._SyncObj__raftCommitIndex = max(raft_log.commit_index, applied_index)
         self._SyncObj__raftLastApplied = applied_index
         self._SyncObj__leaderCommitIndex = None
 

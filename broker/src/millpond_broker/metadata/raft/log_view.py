@@ -1,7 +1,7 @@
-"""The journal of a voter in the form that the library expects of a log.
+"""The Raft log of a voter in the form that the library expects.
 
 The library treats a log as a list of (command, index, term) that is never empty. The first element stands for
-the entry before the first one in the journal, of which only the index and the term are known: the end of a
+the entry before the first one in the Raft log, of which only the index and the term are known: the end of a
 snapshot, or index 0. A command consists of the library's byte for its kind, and the data.
 """
 
@@ -12,7 +12,7 @@ from typing import Final
 
 from millpond_broker.core.metadata.commands import AddVoter, RemoveVoter
 from millpond_broker.metadata.command_codec import decode
-from millpond_broker.metadata.journal import Entry, EntryKind, Journal
+from millpond_broker.metadata.raft_log import Entry, EntryKind, RaftLog
 
 Row = tuple[bytes, int, int]
 """(command, index, term), as the library uses it."""
@@ -33,42 +33,42 @@ def kind_of(command: bytes) -> EntryKind:
 
 
 def entry_of(row: Row) -> Entry:
-    """Convert a PySyncObj log row to a journal entry."""
+    """Convert a PySyncObj log row to an entry of the Raft log."""
     command, index, term = row
     return Entry(index, term, kind_of(command), command[1:])
 
 
 class LogView:
-    """Adapts the journal to PySyncObj's log interface. Methods in camel case are named by the library.
+    """Adapts the Raft log to PySyncObj's log interface. Methods in camel case are named by the library.
 
     `on_voters_changed` is called whenever entries that change the voters were added or deleted.
     """
 
     def __init__(
         self,
-        journal: Journal,
+        raft_log: RaftLog,
         *,
-        sync_before_commit: Callable[[Journal, int], None],
+        sync_before_commit: Callable[[RaftLog, int], None],
         on_voters_changed: Callable[[], None],
     ) -> None:
-        self.journal = journal
+        self.raft_log = raft_log
         self._sync_before_commit = sync_before_commit
         self._on_voters_changed = on_voters_changed
         self.voter_changes: dict[int, VoterChange] = {}
-        """The changes of voters in the journal by index, in order."""
-        for entry in journal.entries(journal.first_index):
+        """The changes of voters in the Raft log by index, in order."""
+        for entry in raft_log.entries(raft_log.first_index):
             self._record_voter_change(entry)
 
     # --- called by the library ----------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return 1 + self.journal.last_index - (self.journal.first_index - 1)
+        return 1 + self.raft_log.last_index - (self.raft_log.first_index - 1)
 
     def __getitem__(self, position: int) -> Row:
         """Return index and term of a row, which is all that the library reads from single rows."""
-        journal = self.journal
-        index = journal.last_index if position == -1 else journal.first_index - 1 + position
-        term = journal.term_at(index)
+        raft_log = self.raft_log
+        index = raft_log.last_index if position == -1 else raft_log.first_index - 1 + position
+        term = raft_log.term_at(index)
         if term is None:
             raise IndexError(index)
         return b"", index, term
@@ -77,17 +77,17 @@ class LogView:
         """Return rows from an index on: at most `count`, and no more than fit into `bytes_max`, but at least
         one. Empty if the index is before the first row.
         """
-        journal = self.journal
-        if from_index is None or not journal.first_index - 1 <= from_index <= journal.last_index:
+        raft_log = self.raft_log
+        if from_index is None or not raft_log.first_index - 1 <= from_index <= raft_log.last_index:
             return []
         rows: list[Row] = []
-        if from_index == journal.first_index - 1:
+        if from_index == raft_log.first_index - 1:
             rows.append(self[0])
             from_index += 1
         # Without limits, the library only needs the first row, and whether there are more.
-        wanted = (2 if bytes_max is None else journal.last_index) if count is None else count
+        wanted = (2 if bytes_max is None else raft_log.last_index) if count is None else count
         total = 0
-        for entry in journal.entries(from_index, max(0, wanted - len(rows))):
+        for entry in raft_log.entries(from_index, max(0, wanted - len(rows))):
             rows.append((command_of(entry.kind, entry.data), entry.index, entry.term))
             total += len(entry.data)
             if bytes_max is not None and total >= bytes_max:
@@ -97,14 +97,14 @@ class LogView:
     def add(self, command: bytes, index: int, term: int) -> None:
         """Append an entry. If StorageFull is raised, nothing was appended."""
         entry = entry_of((command, index, term))
-        self.journal.append([entry])
+        self.raft_log.append([entry])
         if self._record_voter_change(entry):
             self._on_voters_changed()
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 - the library's name
         """Delete the entries from this row on. If StorageFull is raised, nothing was deleted."""
-        index = self.journal.first_index - 1 + position
-        self.journal.delete_from(index)
+        index = self.raft_log.first_index - 1 + position
+        self.raft_log.delete_from(index)
         gone = [at for at in self.voter_changes if at >= index]
         for at in gone:
             del self.voter_changes[at]
@@ -115,13 +115,13 @@ class LogView:
         """Record the commit index. The library counts its own log among those that have the entry, so it is
         synced first.
         """
-        if index > self.journal.commit_index:
-            self._sync_before_commit(self.journal, index)
-            self.journal.set_commit_index(index)
+        if index > self.raft_log.commit_index:
+            self._sync_before_commit(self.raft_log, index)
+            self.raft_log.set_commit_index(index)
 
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802 - the library's name
         """Record term and vote durably. Raises StorageFull."""
-        self.journal.set_term(term, None if voted_for is None else str(voted_for))
+        self.raft_log.set_term(term, None if voted_for is None else str(voted_for))
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
         """Do nothing: no work is deferred."""
@@ -134,7 +134,7 @@ class LogView:
             del self.voter_changes[at]
 
     def restart(self) -> None:
-        """Forget all voter changes, because a snapshot has replaced the journal."""
+        """Forget all voter changes, because a snapshot has replaced the Raft log."""
         self.voter_changes.clear()
 
     def changes_after(self, index: int) -> Sequence[VoterChange]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from millpond_broker.metadata.journal import Entry
+from millpond_broker.metadata.raft_log import Entry
 from millpond_broker.metadata.snapshots import Snapshot
 
 

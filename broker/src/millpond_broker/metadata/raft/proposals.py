@@ -17,10 +17,10 @@ from millpond_broker.core.metadata.brokers import why_not_change_voters
 from millpond_broker.core.metadata.commands import AddVoter, Envelope, RemoveVoter
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
 from millpond_broker.metadata.command_codec import decode
-from millpond_broker.metadata.journal import EntryKind
 from millpond_broker.metadata.raft.guards import Guards
 from millpond_broker.metadata.raft.library import Library
 from millpond_broker.metadata.raft.log_view import LogView
+from millpond_broker.metadata.raft_log import EntryKind
 
 
 @dataclass(slots=True, eq=False)

@@ -23,7 +23,6 @@ from millpond_broker.core.metadata.commands import AddVoter, InitCluster
 from millpond_broker.core.metadata.commands import Voter as VoterRecord
 from millpond_broker.core.metadata.outcomes import ProposeOutcome
 from millpond_broker.metadata.command_codec import decode, decode_snapshot
-from millpond_broker.metadata.journal import EntryKind
 from millpond_broker.metadata.log import CommittedEntry
 from millpond_broker.metadata.raft import codec
 from millpond_broker.metadata.raft.compaction import Compaction, CompactionOptions
@@ -46,6 +45,7 @@ from millpond_broker.metadata.raft.messages import (
 )
 from millpond_broker.metadata.raft.pre_vote import Elections
 from millpond_broker.metadata.raft.proposals import Proposals
+from millpond_broker.metadata.raft_log import EntryKind
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import FIRST_COMMAND_INDEX, Store
 from millpond_broker.observe.logs import event
@@ -116,9 +116,9 @@ class Voter:
     ) -> None:
         """`now` returns the time of the library's clock in seconds. `configured` has the addresses of voters,
         and `address` that of this one; both are used until the log contains them. If the voter `was_added`,
-        the log may begin with another directory under its id. If the machine `has_rebooted` since the journal
-        was written, rule 53 applies. Raises VoterFailed, and NotADataDirectory for the metadata of another
-        broker or directory.
+        the log may begin with another directory under its id. If the machine `has_rebooted` since the Raft
+        log was written, rule 53 applies. Raises VoterFailed, and NotADataDirectory for the metadata of
+        another broker or directory.
         """
         self._store = store
         self._broker_id = broker_id
@@ -146,7 +146,7 @@ class Voter:
         self._snapshots_out: dict[int, tuple[int, float]] = {}  # by peer: last index, and when it was sent
         self._votes_counted: tuple[int, set[int]] = (0, set())  # a term, and the voters counted in it
         self._log = LogView(
-            store.journal,
+            store.raft_log,
             sync_before_commit=self._guards.sync_before_commit,
             on_voters_changed=self._update_voters,
         )
@@ -217,7 +217,7 @@ class Voter:
     @property
     def image_term(self) -> int:
         """The term of the last applied entry."""
-        return self._store.journal.term_at(self._image.version) or 0
+        return self._store.raft_log.term_at(self._image.version) or 0
 
     @property
     def idle_seconds(self) -> float:
@@ -330,7 +330,7 @@ class Voter:
                     for voter in sorted(self._other_voters()):
                         self.send(voter, question)
                 self._library.tick()
-                assert self._library.applied_index >= self._store.journal.first_index - 1, "no gap to apply"
+                assert self._library.applied_index >= self._store.raft_log.first_index - 1, "no gap to apply"
                 self._compaction.compact_if_due(self._image, self._other_voters(), self._now())
             except StorageFull as error:
                 self._handle_full_disk(error)
@@ -355,14 +355,14 @@ class Voter:
         self._failure = self._failure or VoterFailed("the voter is closed")
         self._proposals.on_leadership_lost()
         self._proposals.report_outcomes()
-        self._store.journal.close()
+        self._store.raft_log.close()
 
     def abandon(self) -> None:
         """Close the files after VoterFailed, without making anything durable."""
         self._failure = self._failure or VoterFailed("the voter is closed")
         self._proposals.on_leadership_lost()
         self._proposals.report_outcomes()
-        self._store.journal.abandon()
+        self._store.raft_log.abandon()
 
     # --- messages -----------------------------------------------------------------------------------------
 
@@ -379,10 +379,10 @@ class Voter:
 
     def _has_applied_all_of(self, heartbeat: AppendEntries) -> bool:
         """Whether this log ends where the leader's does, and is committed and applied to that end."""
-        journal = self._store.journal
-        if (heartbeat.previous_index, heartbeat.previous_term) != (journal.last_index, journal.last_term):
+        raft_log = self._store.raft_log
+        if (heartbeat.previous_index, heartbeat.previous_term) != (raft_log.last_index, raft_log.last_term):
             return False
-        return heartbeat.commit_index == self._library.applied_index == journal.last_index
+        return heartbeat.commit_index == self._library.applied_index == raft_log.last_index
 
     def _handle_message(self, peer: int, message: Message) -> None:
         library = self._library
@@ -421,9 +421,9 @@ class Voter:
         if not self._accept_leader_term(peer, message.term):
             return
         self._elections.on_leader_commit(message.commit_index)
-        journal = self._store.journal
+        raft_log = self._store.raft_log
         message, agrees_up_to = self._guards.without_known_entries(
-            journal.term_at, journal.first_index - 1, journal.last_index, message
+            raft_log.term_at, raft_log.first_index - 1, raft_log.last_index, message
         )
         if agrees_up_to is None:
             self._library.deliver(peer, message)
@@ -438,7 +438,7 @@ class Voter:
             return
         if not self._guards.is_answer_of_term(message, self._library.term):
             return
-        if message.next_index - 1 > self._store.journal.last_index:
+        if message.next_index - 1 > self._store.raft_log.last_index:
             return  # a peer cannot have more of this leader's log than the leader
         if message.success:
             self._held_messages.mark_acknowledged(peer, message.next_index)
@@ -469,7 +469,7 @@ class Voter:
             return
         library, snapshot = self._library, message.snapshot
         library.deliver_heartbeat(peer, message.term, 0)
-        term_here = self._store.journal.term_at(snapshot.last_index)
+        term_here = self._store.raft_log.term_at(snapshot.last_index)
         if self._guards.is_snapshot_needed(message, term_here, library.applied_index):
             image = self._guards.image_of(message)
             if image is None:
@@ -498,7 +498,7 @@ class Voter:
     # --- called by the library (`RaftHost`) -----------------------------------------------------------------
 
     def send(self, peer: int, message: Message) -> None:
-        """Queue a message for a peer. It is released at the end of the tick, after the journal is synced."""
+        """Queue a message for a peer. It is released at the end of the tick, after the Raft log is synced."""
         if isinstance(message, AppendEntries) and message.entries and self._is_installing_snapshot(peer):
             # The peer is still installing a snapshot and cannot append, so it gets only a heartbeat.
             message = replace(message, entries=())
@@ -510,7 +510,7 @@ class Voter:
         if not self._held_messages.add(peer, message):
             # Otherwise the library would create messages for all further entries. The tick ends by correcting
             # this index.
-            self._library.send_again_from(peer, self._store.journal.last_index + 1)
+            self._library.send_again_from(peer, self._store.raft_log.last_index + 1)
 
     def _is_installing_snapshot(self, peer: int) -> bool:
         return self._now() - self._snapshots_out.get(peer, (0, NEVER_SENT))[1] <= SNAPSHOT_SECONDS
@@ -541,8 +541,8 @@ class Voter:
         if kind is EntryKind.VOTERS or self._image.voters is not before.voters:
             self._update_voters()
         if self._on_applied is not None:
-            term = self._store.journal.term_at(index)
-            assert term is not None, "applied entries are in the journal"
+            term = self._store.raft_log.term_at(index)
+            assert term is not None, "applied entries are in the Raft log"
             self._on_applied(CommittedEntry(index, term, envelope), result)
 
     def submit(self) -> None:
@@ -599,7 +599,7 @@ class Voter:
     def _flush(self) -> None:
         if not self._held_messages:
             return
-        self._guards.sync_before_sending(self._store.journal)
+        self._guards.sync_before_sending(self._store.raft_log)
         for peer, message in self._held_messages.take():
             self._outgoing.append((peer, codec.encode(message)))
 
@@ -644,7 +644,7 @@ def _image_at_start(store: Store) -> MetadataImage:
             raise VoterFailed(f"{store.home}: {error}") from None
         assert image.version == store.snapshot.last_index, "a snapshot is named by its version"
         return image
-    for entry in store.journal.entries(FIRST_COMMAND_INDEX, 1):
+    for entry in store.raft_log.entries(FIRST_COMMAND_INDEX, 1):
         envelope = decode(entry.data)
         assert isinstance(envelope.command, InitCluster), "every log begins with this command"
         return apply(EMPTY, entry.index, envelope)[0]

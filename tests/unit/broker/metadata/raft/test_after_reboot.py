@@ -1,9 +1,9 @@
-"""Rule 53: one disk that forgets the end of its journal loses no change of the metadata."""
+"""Rule 53: one disk that forgets the end of its Raft log loses no change of the metadata."""
 
 import pytest
 
-from millpond_broker.metadata.journal import JOURNAL
 from millpond_broker.metadata.raft.after_reboot import ABSENT_SECONDS_MAX
+from millpond_broker.metadata.raft_log import RAFT_LOG_FILE
 from millpond_broker.metadata.store import METADATA
 from tests.unit.broker.metadata.raft.ring import DIRECTORY, STEP_SECONDS, ring
 
@@ -16,19 +16,19 @@ def lose_power(group):
     lagging = others[: len(group.voters) // 2]
     for each in lagging:
         group.crash(each)
-    size = group.disks[forgetful].list(DIRECTORY / METADATA)[JOURNAL]
+    size = group.disks[forgetful].list(DIRECTORY / METADATA)[RAFT_LOG_FILE]
     group.take_ids(leader, 1)
     committed = group.voters[leader].image.next_producer_id
     whole = set(group.voters) - {forgetful}
     for each in list(group.voters):
         group.crash(each)
-    group.disks[forgetful].cut(DIRECTORY / METADATA / JOURNAL, size)
+    group.disks[forgetful].cut(DIRECTORY / METADATA / RAFT_LOG_FILE, size)
     return whole, committed
 
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("has_rebooted", [True, False])
-def test_the_change_survives_only_because_voters_wait_for_a_whole_journal(count, has_rebooted):
+def test_the_change_survives_only_because_voters_wait_for_a_whole_raft_log(count, has_rebooted):
     with ring(count) as group:
         whole, committed = lose_power(group)
         for each in set(group.disks) - whole:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond_broker.metadata.journal import Entry, EntryKind
 from millpond_broker.metadata.raft.guards import Guards
 from millpond_broker.metadata.raft.messages import Appended, AppendEntries, PreVote, RequestVote, Vote
+from millpond_broker.metadata.raft_log import Entry, EntryKind
 
 GUARDS = Guards()
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from millpond_broker.metadata.journal import Entry, EntryKind
 from millpond_broker.metadata.raft.held_messages import UNANSWERED_BYTES_MAX, HeldMessages
 from millpond_broker.metadata.raft.library import BATCH_BYTES
 from millpond_broker.metadata.raft.messages import AppendEntries, Message, Vote
+from millpond_broker.metadata.raft_log import Entry, EntryKind
 
 
 def append(first: int, count: int = 1, *, term: int = 3, commit: int = 0, size: int = 10) -> AppendEntries:

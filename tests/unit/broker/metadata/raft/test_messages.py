@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from millpond_broker.metadata.command_codec import COMMAND_BYTES_MAX
-from millpond_broker.metadata.journal import Entry, EntryKind
 from millpond_broker.metadata.raft.codec import NUMBER_END, BadMessage, decode, encode
 from millpond_broker.metadata.raft.messages import (
     Address,
@@ -25,6 +24,7 @@ from millpond_broker.metadata.raft.messages import (
     TimeoutNow,
     Vote,
 )
+from millpond_broker.metadata.raft_log import Entry, EntryKind
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.v1 import raft_pb2 as pb
 

@@ -105,7 +105,7 @@ def test_a_voter_that_lacks_compacted_entries_receives_a_snapshot() -> None:
         late = next(key for key in one.voters if key != leader)
         one.crash(late)
         one.take_ids(leader, 300)
-        assert one.voters[leader]._store.journal.first_index > 100
+        assert one.voters[leader]._store.raft_log.first_index > 100
         one.start(late)
         one.settle()
         assert ids(one.voters[late]) == 300
@@ -334,7 +334,7 @@ def test_an_answer_of_another_term_counts_for_nothing() -> None:
         one.isolate(leader)
         outcomes = one.ask(leader, Barrier())
         voter.tick()
-        last = voter._store.journal.last_index
+        last = voter._store.raft_log.last_index
         for peer in set(one.voters) - {leader}:
             voter.receive(peer, encode(Appended(voter.term - 1, last + 1, success=True)))
             for success in (True, False):
@@ -352,20 +352,20 @@ def test_a_repeated_append_takes_nothing_back() -> None:
         one.take_ids(leader, 10)
         one.settle()
         follower = next(key for key in one.voters if key != leader)
-        voter, journal = one.voters[follower], one.voters[leader]._store.journal
-        first = journal.entries(journal.first_index)[0]
-        last = voter._store.journal.last_index
+        voter, raft_log = one.voters[follower], one.voters[leader]._store.raft_log
+        first = raft_log.entries(raft_log.first_index)[0]
+        last = voter._store.raft_log.last_index
         repeated = AppendEntries(
-            journal.term,
-            journal.commit_index,
+            raft_log.term,
+            raft_log.commit_index,
             first.index - 1,
-            journal.term_at(first.index - 1) or 0,
+            raft_log.term_at(first.index - 1) or 0,
             (first,),
         )
-        size = voter._store.journal.size_bytes
+        size = voter._store.raft_log.size_bytes
         voter.receive(leader, encode(repeated))
-        assert voter._store.journal.last_index == last
-        assert voter._store.journal.size_bytes == size, "nothing was written"
+        assert voter._store.raft_log.last_index == last
+        assert voter._store.raft_log.size_bytes == size, "nothing was written"
 
 
 def test_a_leader_hands_over() -> None:

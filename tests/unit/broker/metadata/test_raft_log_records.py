@@ -1,4 +1,4 @@
-"""Records of the journal: what a crash may leave is cut, what was durable is never cut (rule 40)."""
+"""Records of the Raft log: what a crash may leave is cut, what was durable is never cut (rule 40)."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from millpond_broker.metadata.journal_records import (
+from millpond_broker.metadata.raft_log_records import (
     SECTOR_BYTES,
     UNIT_BYTES,
-    JournalDamaged,
     Kind,
+    RaftLogDamaged,
     UnplacedRecord,
     pack,
     scan,
@@ -53,7 +53,7 @@ def test_a_file_cut_short_in_what_was_durable_is_refused() -> None:
     """A file that replaced another says of itself that it is durable as a whole."""
     whole = pack(UnplacedRecord(Kind.BASE), 0, 128) + pack(UnplacedRecord(Kind.ENTRY, 1, b"a" * 60), 32, 128)
     assert payloads(whole) == [b"", b"a" * 60]
-    with pytest.raises(JournalDamaged, match="was durable"):
+    with pytest.raises(RaftLogDamaged, match="was durable"):
         scan(whole[:-UNIT_BYTES])
 
 
@@ -86,7 +86,7 @@ def test_zeros_at_the_end_are_cut() -> None:
 def test_zeros_below_what_a_later_record_saw_durable_are_damage() -> None:
     data = bytearray(written(b"a" * 500, b"b" * 500, b"c" * 500))
     data[512:1024] = bytes(512)
-    with pytest.raises(JournalDamaged):
+    with pytest.raises(RaftLogDamaged):
         scan(bytes(data))
 
 
@@ -96,11 +96,11 @@ def test_no_flipped_bit_goes_unseen() -> None:
     for bit in range(0, 8 * len(data), 5):
         flipped = bytearray(data)
         flipped[bit >> 3] ^= 1 << (bit & 7)
-        with pytest.raises(JournalDamaged):
+        with pytest.raises(RaftLogDamaged):
             scan(bytes(flipped))
 
 
-def test_a_value_that_quotes_a_journal_is_no_evidence() -> None:
+def test_a_value_that_quotes_a_raft_log_is_no_evidence() -> None:
     """A checksum holds for one position: copied elsewhere, even aligned, a record is nothing."""
     quoted = written(*[b"q" * 20] * 9)
     synced = written(b"a")
@@ -113,5 +113,5 @@ def test_any_bytes_are_read_torn_or_refused() -> None:
     random = Random(3)
     for _ in range(300):
         data = random.randbytes(random.randint(0, 300))
-        with suppress(JournalDamaged):
+        with suppress(RaftLogDamaged):
             assert scan(data).records == []

@@ -1,4 +1,4 @@
-"""The records of a journal file, which allow an interrupted write to be distinguished from damage.
+"""The records of a Raft log file, which allow an interrupted write to be distinguished from damage.
 
 A record is a header of 32 bytes and a payload. It is padded to a multiple of 32 bytes, so that no header
 spans two sectors of the disk:
@@ -11,7 +11,7 @@ spans two sectors of the disk:
 Records are only appended, and what a start removes is gone durably before anything is written in its place.
 Therefore a crash leaves an unsynced write complete, shortened, or with sectors of zeros. Such a write is
 *torn* and removed. Anything else was durable before, as was everything below the `durable_end` of a valid
-record: it is *damaged*, and the journal does not open.
+record: it is *damaged*, and the Raft log does not open.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ _ZEROS: Final = bytes(SECTOR_BYTES)
 assert SECTOR_BYTES % UNIT_BYTES == 0, "no header spans two sectors"
 
 
-class JournalDamaged(Exception):
-    """The journal differs from what was durable, or is missing. Nothing in the directory was changed."""
+class RaftLogDamaged(Exception):
+    """The Raft log differs from what was durable, or is missing. Nothing in the directory was changed."""
 
 
 class Kind(enum.IntEnum):
-    """The type of a journal record. It is never 0, which means that nothing was written."""
+    """The type of a Raft log record. It is never 0, which means that nothing was written."""
 
     BASE = 1
     """The first record of a file, which describes what came before."""
@@ -59,7 +59,7 @@ class Kind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A record read from a journal file. `position` is its byte offset in the file."""
+    """A record read from a Raft log file. `position` is its byte offset in the file."""
 
     kind: Kind
     flags: int
@@ -71,7 +71,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class UnplacedRecord:
-    """A journal record that is yet to be written, and so has no file position."""
+    """A Raft log record that is yet to be written, and so has no file position."""
 
     kind: Kind
     index: int = 0
@@ -80,7 +80,7 @@ class UnplacedRecord:
 
 
 class Scan(NamedTuple):
-    """The valid records of a journal file, and where they end. `torn` describes the interrupted write that
+    """The valid records of a Raft log file, and where they end. `torn` describes the interrupted write that
     follows them, or is None.
     """
 
@@ -112,7 +112,7 @@ class _InvalidRecord(Exception):
 
 
 def scan(data: bytes) -> Scan:
-    """Parse a journal file up to its end, or to the first interrupted write. Raises JournalDamaged."""
+    """Parse a Raft log file up to its end, or to the first interrupted write. Raises RaftLogDamaged."""
     records: list[Record] = []
     position = durable_end = 0
     torn = None
@@ -121,7 +121,7 @@ def scan(data: bytes) -> Scan:
             record = _read_record(data, position)
         except _InvalidRecord as bad:
             if not bad.is_torn:
-                raise JournalDamaged(f"{bad} at byte {position}") from None
+                raise RaftLogDamaged(f"{bad} at byte {position}") from None
             durable_end = max(durable_end, *_later_durable_ends(data, position), 0)
             torn = str(bad)
             break
@@ -129,7 +129,7 @@ def scan(data: bytes) -> Scan:
         durable_end = max(durable_end, record.durable_end)
         position += _record_size(len(record.payload))
     if position < durable_end:
-        raise JournalDamaged(
+        raise RaftLogDamaged(
             f"{torn or 'the file ends'} at byte {position}; it was durable up to {durable_end}"
         )
     return Scan(records, position, torn)
@@ -170,7 +170,7 @@ def _has_empty_sector(data: bytes, start: int, end: int) -> bool:
 
 
 def _later_durable_ends(data: bytes, position: int) -> Iterator[int]:
-    """Yield the durable ends in valid records after an invalid one. Payloads that contain parts of a journal
+    """Yield the durable ends in valid records after an invalid one. Payloads that contain parts of a Raft log
     do not count, since the checksum of a record includes its position.
     """
     for later in range(position + UNIT_BYTES, len(data) - UNIT_BYTES + 1, UNIT_BYTES):

@@ -1,6 +1,7 @@
-"""The journal on a disk that keeps only what was synced: nothing confirmed is lost, nothing damaged believed.
+"""The Raft log on a disk that keeps only what was synced: nothing confirmed is lost, nothing damaged
+believed.
 
-Rule 40, and what the Raft library needs of a journal.
+Rule 40, and what the Raft library needs of it.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import StorageFull, UnsupportedFormat
-from millpond_broker.metadata.journal import FORMAT, Base, Entry, EntryKind, Journal, JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.raft_log import FORMAT, Base, Entry, EntryKind, RaftLog, RaftLogFailed
+from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.unit.broker.metadata.builders import FILE, HOME, disk, entries, entry, made, reopened
 
@@ -25,21 +26,21 @@ def files() -> SimFiles:
     return disk()
 
 
-def test_a_new_journal_is_empty_and_durable(files: SimFiles) -> None:
+def test_a_new_raft_log_is_empty_and_durable(files: SimFiles) -> None:
     made(files).abandon()
     files.crash()
-    journal = reopened(files)
-    assert (journal.first_index, journal.last_index, journal.last_term) == (1, 0, 0)
-    assert (journal.term, journal.vote, journal.commit_index, len(journal)) == (0, None, 0, 0)
+    raft_log = reopened(files)
+    assert (raft_log.first_index, raft_log.last_index, raft_log.last_term) == (1, 0, 0)
+    assert (raft_log.term, raft_log.vote, raft_log.commit_index, len(raft_log)) == (0, None, 0, 0)
 
 
 def test_synced_entries_survive_any_crash_and_others_may_survive_in_order(files: SimFiles) -> None:
-    journal = made(files)
-    journal.append(entries(1, 4))
-    journal.sync()
-    assert not journal.dirty
-    journal.append(entries(4, 9, size=400))
-    assert journal.dirty
+    raft_log = made(files)
+    raft_log.append(entries(1, 4))
+    raft_log.sync()
+    assert not raft_log.dirty
+    raft_log.append(entries(4, 9, size=400))
+    assert raft_log.dirty
     seen = set()
     for seed in range(40):
         machine = files.clone(Random(seed))
@@ -53,9 +54,9 @@ def test_synced_entries_survive_any_crash_and_others_may_survive_in_order(files:
 
 def test_term_and_vote_are_durable_at_once(files: SimFiles) -> None:
     """Raft §5.2: a vote that is forgotten is given twice."""
-    journal = made(files)
+    raft_log = made(files)
     for term, vote in ((1, None), (1, "2"), (3, ""), (4, "a:7071")):
-        journal.set_term(term, vote)
+        raft_log.set_term(term, vote)
         for seed in range(CRASHES):
             machine = files.clone(Random(seed))
             machine.crash()
@@ -64,33 +65,33 @@ def test_term_and_vote_are_durable_at_once(files: SimFiles) -> None:
 
 
 def test_a_vote_is_given_once_a_term(files: SimFiles) -> None:
-    journal = made(files)
-    journal.set_term(2, "1")
-    journal.set_term(2, "1")
+    raft_log = made(files)
+    raft_log.set_term(2, "1")
+    raft_log.set_term(2, "1")
     with pytest.raises(AssertionError, match="one vote"):
-        journal.set_term(2, "2")
+        raft_log.set_term(2, "2")
     with pytest.raises(AssertionError, match="never decrease"):
-        journal.set_term(1, None)
+        raft_log.set_term(1, None)
 
 
 def test_entries_that_were_taken_back_stay_away(files: SimFiles) -> None:
-    journal = made(files)
-    journal.append(entries(1, 6))
-    journal.delete_from(4)
-    journal.delete_from(9)
-    journal.append(entries(4, 6, term=2))
-    journal.sync()
+    raft_log = made(files)
+    raft_log.append(entries(1, 6))
+    raft_log.delete_from(4)
+    raft_log.delete_from(9)
+    raft_log.append(entries(4, 6, term=2))
+    raft_log.sync()
     files.crash()
     assert reopened(files).entries(1) == entries(1, 4) + entries(4, 6, term=2)
 
 
 def test_an_unsynced_taking_back_and_what_follows_it_are_lost_together_or_not(files: SimFiles) -> None:
     """New entries never stand behind old ones that they replace."""
-    journal = made(files)
-    journal.append(entries(1, 6, size=300))
-    journal.sync()
-    journal.delete_from(4)
-    journal.append(entries(4, 8, term=2, size=300))
+    raft_log = made(files)
+    raft_log.append(entries(1, 6, size=300))
+    raft_log.sync()
+    raft_log.delete_from(4)
+    raft_log.append(entries(4, 8, term=2, size=300))
     for seed in range(60):
         machine = files.clone(Random(seed))
         machine.crash()
@@ -100,37 +101,37 @@ def test_an_unsynced_taking_back_and_what_follows_it_are_lost_together_or_not(fi
 
 
 def test_committed_entries_cannot_be_truncated(files: SimFiles) -> None:
-    journal = made(files)
-    journal.append(entries(1, 5))
-    journal.set_commit_index(3)
+    raft_log = made(files)
+    raft_log.append(entries(1, 5))
+    raft_log.set_commit_index(3)
     with pytest.raises(AssertionError, match="committed entries are never deleted"):
-        journal.delete_from(3)
-    journal.delete_from(4)
-    journal.set_commit_index(2)
-    assert journal.commit_index == 3, "it does not go back"
+        raft_log.delete_from(3)
+    raft_log.delete_from(4)
+    raft_log.set_commit_index(2)
+    assert raft_log.commit_index == 3, "it does not go back"
 
 
 def test_the_commit_index_is_written_with_the_next_append(files: SimFiles) -> None:
     """Unsynced by itself: it may be forgotten, never be ahead."""
-    journal = made(files)
-    journal.append(entries(1, 5))
-    journal.set_commit_index(3)
-    journal.sync()
+    raft_log = made(files)
+    raft_log.append(entries(1, 5))
+    raft_log.set_commit_index(3)
+    raft_log.sync()
     assert reopened(files).commit_index == 0
-    journal.append([entry(5)])
-    journal.sync()
+    raft_log.append([entry(5)])
+    raft_log.sync()
     files.crash()
     assert reopened(files).commit_index == 3
 
 
 def test_forgetting_the_front_keeps_the_rest_with_term_and_vote(files: SimFiles) -> None:
-    journal = made(files)
-    journal.set_term(3, "1")
-    journal.append([*entries(1, 4), *entries(4, 9, term=2)])
-    journal.sync()
-    before = journal.size_bytes
-    journal.delete_to(6)
-    assert journal.size_bytes < before
+    raft_log = made(files)
+    raft_log.set_term(3, "1")
+    raft_log.append([*entries(1, 4), *entries(4, 9, term=2)])
+    raft_log.sync()
+    before = raft_log.size_bytes
+    raft_log.delete_to(6)
+    assert raft_log.size_bytes < before
     for machine in (files, files.clone(Random(1))):
         machine.crash()
         found = reopened(machine)
@@ -141,14 +142,14 @@ def test_forgetting_the_front_keeps_the_rest_with_term_and_vote(files: SimFiles)
         found.sync()
 
 
-def test_forgetting_everything_leaves_a_journal_to_go_on_with(files: SimFiles) -> None:
-    journal = made(files)
-    journal.set_term(7, "1")
-    journal.append(entries(1, 4, term=5))
-    journal.reset(40, 6)
-    assert (journal.first_index, journal.last_index, journal.last_term) == (40, 39, 6)
-    journal.append([entry(40, 7)])
-    journal.sync()
+def test_forgetting_everything_leaves_a_raft_log_to_go_on_with(files: SimFiles) -> None:
+    raft_log = made(files)
+    raft_log.set_term(7, "1")
+    raft_log.append(entries(1, 4, term=5))
+    raft_log.reset(40, 6)
+    assert (raft_log.first_index, raft_log.last_index, raft_log.last_term) == (40, 39, 6)
+    raft_log.append([entry(40, 7)])
+    raft_log.sync()
     files.crash()
     assert reopened(files).entries(0) == [entry(40, 7)]
 
@@ -176,12 +177,12 @@ def every_crash(files: SimFiles, change: Callable[[SimFiles], None]) -> list[Sim
     return left
 
 
-def test_a_crash_at_any_step_of_a_compaction_leaves_the_journal_before_or_after(files: SimFiles) -> None:
+def test_a_crash_at_any_step_of_a_compaction_leaves_the_raft_log_before_or_after(files: SimFiles) -> None:
     """Nothing is rewritten in place."""
-    journal = made(files)
-    journal.set_term(2, "1")
-    journal.append(entries(1, 30, size=100))
-    journal.sync()
+    raft_log = made(files)
+    raft_log.set_term(2, "1")
+    raft_log.append(entries(1, 30, size=100))
+    raft_log.sync()
 
     def compact(machine: SimFiles) -> None:
         reopened(machine).delete_to(20)
@@ -197,10 +198,10 @@ def test_a_crash_at_any_step_of_a_compaction_leaves_the_journal_before_or_after(
 
 def test_a_crash_at_any_step_of_a_start_changes_nothing_that_counts(files: SimFiles) -> None:
     """What a start keeps of an unsynced tail, no later start may lose (rule 40)."""
-    journal = made(files)
-    journal.append(entries(1, 4))
-    journal.sync()
-    journal.append(entries(4, 12, size=300))
+    raft_log = made(files)
+    raft_log.append(entries(1, 4))
+    raft_log.sync()
+    raft_log.append(entries(4, 12, size=300))
     for seed in range(8):
         torn = files.clone(Random(seed))
         torn.crash()
@@ -215,13 +216,13 @@ def test_appends_and_syncs_survive_a_crash_at_any_step(files: SimFiles) -> None:
 
     def work(machine: SimFiles) -> None:
         confirmed[id(machine)] = 0
-        journal = reopened(machine)
+        raft_log = reopened(machine)
         for start in range(1, 13, 3):
-            journal.append(entries(start, start + 3, size=200))
-            journal.sync()
+            raft_log.append(entries(start, start + 3, size=200))
+            raft_log.sync()
             confirmed[id(machine)] = start + 2
-            journal.set_commit_index(start + 2)
-        journal.close()
+            raft_log.set_commit_index(start + 2)
+        raft_log.close()
 
     for machine in every_crash(files, work):
         found = reopened(machine)
@@ -232,44 +233,44 @@ def test_appends_and_syncs_survive_a_crash_at_any_step(files: SimFiles) -> None:
 # --- a failing disk --------------------------------------------------------------------------------------
 
 
-def test_after_a_failed_sync_the_journal_is_dead(files: SimFiles) -> None:
+def test_after_a_failed_sync_the_raft_log_is_dead(files: SimFiles) -> None:
     """Rule 40: a failed fdatasync is never retried, and nothing is written after it."""
-    journal = made(files)
-    journal.append([entry(1)])
+    raft_log = made(files)
+    raft_log.append([entry(1)])
     files.fail_next_sync(FILE)
-    with pytest.raises(JournalFailed):
-        journal.sync()
+    with pytest.raises(RaftLogFailed):
+        raft_log.sync()
     operations = files.operations
     for use in (
-        journal.sync,
-        lambda: journal.append([entry(2)]),
-        lambda: journal.set_term(5, None),
-        lambda: journal.delete_from(1),
-        lambda: journal.delete_to(1),
-        lambda: journal.reset(5, 1),
+        raft_log.sync,
+        lambda: raft_log.append([entry(2)]),
+        lambda: raft_log.set_term(5, None),
+        lambda: raft_log.delete_from(1),
+        lambda: raft_log.delete_to(1),
+        lambda: raft_log.reset(5, 1),
     ):
-        with pytest.raises(JournalFailed):
+        with pytest.raises(RaftLogFailed):
             use()
-    journal.close()
+    raft_log.close()
     assert files.operations == operations, "it does not touch the disk any more"
 
 
-def test_entries_synced_into_a_removed_journal_are_not_durable(files: SimFiles) -> None:
+def test_entries_synced_into_a_removed_raft_log_are_not_durable(files: SimFiles) -> None:
     """A voter would otherwise acknowledge commands that its next start does not find."""
-    journal = made(files)
+    raft_log = made(files)
     files.unlink(FILE)
-    journal.append([entry(1)])
-    with pytest.raises(JournalFailed, match="the file was removed"):
-        journal.sync()
+    raft_log.append([entry(1)])
+    with pytest.raises(RaftLogFailed, match="the file was removed"):
+        raft_log.sync()
 
 
 def test_entries_of_a_failed_sync_count_only_once_they_are_durable(files: SimFiles) -> None:
     """Rule 40: pages that are clean and lost. A start writes them again, or they would go with the power."""
-    journal = made(files)
-    journal.append(entries(1, 4, size=300))
+    raft_log = made(files)
+    raft_log.append(entries(1, 4, size=300))
     files.fail_next_sync(FILE)
-    with pytest.raises(JournalFailed):
-        journal.sync()
+    with pytest.raises(RaftLogFailed):
+        raft_log.sync()
     files.kill()
     found = reopened(files)
     assert found.entries(1) == entries(1, 4, size=300), "the page cache shows it"
@@ -287,13 +288,13 @@ def test_a_start_on_a_disk_that_cannot_sync_fails(files: SimFiles) -> None:
 
 
 def test_a_write_error_is_as_final_as_a_failed_sync(files: SimFiles) -> None:
-    journal = made(files)
+    raft_log = made(files)
     files.fail_writes(FILE)
-    with pytest.raises(JournalFailed):
-        journal.append([entry(1)])
+    with pytest.raises(RaftLogFailed):
+        raft_log.append([entry(1)])
     files.heal()
-    with pytest.raises(JournalFailed):
-        journal.append([entry(1)])
+    with pytest.raises(RaftLogFailed):
+        raft_log.append([entry(1)])
 
 
 @pytest.mark.parametrize("room_bytes", [0, 1, 40, 500])
@@ -301,51 +302,51 @@ def test_on_a_full_disk_an_append_is_refused_whole_and_works_again_with_room(
     files: SimFiles, room_bytes: int
 ) -> None:
     """Rule 40: it passes; and what was refused never comes back."""
-    journal = made(files)
-    journal.append([entry(1)])
+    raft_log = made(files)
+    raft_log.append([entry(1)])
     files.capacity_bytes = files.list(HOME)[FILE.name] + room_bytes
     with pytest.raises(StorageFull):
-        journal.append(entries(2, 9, size=100))
+        raft_log.append(entries(2, 9, size=100))
     for seed in range(CRASHES):
         machine = files.clone(Random(seed))
         machine.crash()
         machine.capacity_bytes = None
         assert reopened(machine).entries(1) == [entry(1)]
     with pytest.raises(StorageFull):
-        journal.set_term(1, "1" * 500)
-    assert journal.term == 0
+        raft_log.set_term(1, "1" * 500)
+    assert raft_log.term == 0
     files.capacity_bytes = None
-    journal.append([entry(2)])
-    journal.sync()
+    raft_log.append([entry(2)])
+    raft_log.sync()
     files.crash()
     assert reopened(files).entries(1) == [entry(1), entry(2)]
 
 
-def test_on_a_full_disk_a_compaction_leaves_the_journal_as_it_was(files: SimFiles) -> None:
-    journal = made(files)
-    journal.append(entries(1, 10))
-    journal.sync()
+def test_on_a_full_disk_a_compaction_leaves_the_raft_log_as_it_was(files: SimFiles) -> None:
+    raft_log = made(files)
+    raft_log.append(entries(1, 10))
+    raft_log.sync()
     files.capacity_bytes = files.list(HOME)[FILE.name] + 100
     with pytest.raises(StorageFull):
-        journal.delete_to(3)
+        raft_log.delete_to(3)
     assert set(files.list(HOME)) == {FILE.name}
     files.capacity_bytes = None
-    journal.append([entry(10)])
-    journal.sync()
+    raft_log.append([entry(10)])
+    raft_log.sync()
     files.crash()
     assert reopened(files).entries(1) == entries(1, 11)
 
 
 def test_a_directory_that_cannot_be_synced_ends_a_compaction_for_good(files: SimFiles) -> None:
     """Under the name may be either file: an append to one of them could get lost."""
-    journal = made(files)
-    journal.append(entries(1, 10))
-    journal.sync()
+    raft_log = made(files)
+    raft_log.append(entries(1, 10))
+    raft_log.sync()
     files.fail_next_sync(HOME)
-    with pytest.raises(JournalFailed):
-        journal.delete_to(5)
-    with pytest.raises(JournalFailed):
-        journal.append([entry(10)])
+    with pytest.raises(RaftLogFailed):
+        raft_log.delete_to(5)
+    with pytest.raises(RaftLogFailed):
+        raft_log.append([entry(10)])
     files.crash()
     found = reopened(files)
     assert found.entries(1) == entries(found.first_index, 10)
@@ -355,12 +356,12 @@ def test_a_directory_that_cannot_be_synced_ends_a_compaction_for_good(files: Sim
 
 
 def test_no_flipped_bit_loses_or_changes_what_was_durable(files: SimFiles) -> None:
-    """A journal that was closed vouches for all of itself: any flip is refused, or harmless."""
-    journal = made(files)
-    journal.set_term(2, "1")
-    journal.append([*entries(1, 4, size=50), *entries(4, 6, term=2, size=700)])
-    journal.sync()
-    journal.close()
+    """A Raft log that was closed vouches for all of itself: any flip is refused, or harmless."""
+    raft_log = made(files)
+    raft_log.set_term(2, "1")
+    raft_log.append([*entries(1, 4, size=50), *entries(4, 6, term=2, size=700)])
+    raft_log.sync()
+    raft_log.close()
     size = files.list(HOME)[FILE.name]
     refused = 0
     for bit in range(0, 8 * size, 13):
@@ -368,7 +369,7 @@ def test_no_flipped_bit_loses_or_changes_what_was_durable(files: SimFiles) -> No
         machine.flip_bit(FILE, bit)
         try:
             found = reopened(machine)
-        except JournalDamaged:
+        except RaftLogDamaged:
             refused += 1
             assert machine.list(HOME) == files.list(HOME), "nothing was changed"
             continue
@@ -378,46 +379,46 @@ def test_no_flipped_bit_loses_or_changes_what_was_durable(files: SimFiles) -> No
 
 
 @pytest.mark.parametrize("closed", [True, False])
-def test_a_truncated_journal_is_refused_if_the_truncation_can_be_detected(
+def test_a_truncated_raft_log_is_refused_if_the_truncation_can_be_detected(
     files: SimFiles, closed: bool
 ) -> None:
-    journal = made(files)
+    raft_log = made(files)
     for index in range(1, 8):
-        journal.append([entry(index)])
-        journal.sync()
+        raft_log.append([entry(index)])
+        raft_log.sync()
     if closed:
-        journal.close()
+        raft_log.close()
     size = files.list(HOME)[FILE.name]
     for cut in range(0, size, 16):
         machine = files.clone(Random(cut))
         machine.cut(FILE, cut)
         try:
             found = reopened(machine)
-        except JournalDamaged:
+        except RaftLogDamaged:
             continue
         assert found.entries(1) == entries(1, found.last_index + 1), "what is left is sound"
 
 
-def test_a_journal_whose_beginning_is_gone_is_refused(files: SimFiles) -> None:
+def test_a_raft_log_whose_beginning_is_gone_is_refused(files: SimFiles) -> None:
     made(files).abandon()
     files.cut(FILE, 0)
-    with pytest.raises(JournalDamaged, match="does not begin"):
+    with pytest.raises(RaftLogDamaged, match="does not begin"):
         reopened(files)
 
 
-def test_a_journal_of_a_later_format_is_refused(files: SimFiles, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("millpond_broker.metadata.journal.FORMAT", FORMAT + 1)
+def test_a_raft_log_of_a_later_format_is_refused(files: SimFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("millpond_broker.metadata.raft_log.FORMAT", FORMAT + 1)
     made(files).abandon()
     monkeypatch.undo()
     with pytest.raises(UnsupportedFormat, match=f"format {FORMAT + 1}"):
         reopened(files)
 
 
-def test_the_journal_reports_the_bytes_that_its_start_truncated(files: SimFiles) -> None:
-    journal = made(files)
-    journal.append([entry(1)])
-    journal.sync()
-    journal.close()
+def test_the_raft_log_reports_the_bytes_that_its_start_truncated(files: SimFiles) -> None:
+    raft_log = made(files)
+    raft_log.append([entry(1)])
+    raft_log.sync()
+    raft_log.close()
     file = files.open(FILE)
     file.write_at(file.size(), [bytes(700)])
     found = reopened(files)
@@ -428,19 +429,19 @@ def test_the_journal_reports_the_bytes_that_its_start_truncated(files: SimFiles)
 def test_every_kind_of_entry_comes_back(files: SimFiles) -> None:
     """The Raft library's own are kept for it."""
     said = [Entry(index, 0, kind, bytes([kind])) for index, kind in enumerate(EntryKind, start=1)]
-    journal = made(files, Base(term=4, vote="1"))
-    journal.append(said)
-    journal.close()
-    journal.close()
+    raft_log = made(files, Base(term=4, vote="1"))
+    raft_log.append(said)
+    raft_log.close()
+    raft_log.close()
     found = reopened(files)
     assert found.entries(1) == said
     assert (found.term, found.vote) == (4, "1")
 
 
 def test_closing_makes_everything_durable(files: SimFiles) -> None:
-    journal = made(files)
-    journal.append(entries(1, 5, size=400))
-    journal.close()
+    raft_log = made(files)
+    raft_log.append(entries(1, 5, size=400))
+    raft_log.close()
     files.crash()
     assert reopened(files).last_index == 4
 
@@ -457,6 +458,6 @@ def test_a_failed_open_gives_its_descriptor_back(files: SimFiles, monkeypatch: p
         return file
 
     monkeypatch.setattr(files, "open", watched)
-    with pytest.raises(JournalDamaged):
-        Journal.open(files, HOME)
+    with pytest.raises(RaftLogDamaged):
+        RaftLog.open(files, HOME)
     assert closed == [FILE]

@@ -1,10 +1,10 @@
-"""The journal of a metadata voter: its log entries, term and vote on disk, with checksums.
+"""The Raft log of a metadata voter: its entries, term and vote on disk, with checksums.
 
-It offers what a Raft log needs, for a single voter as well as for a library that runs several. The
+It serves a single voter as well as a library that runs several. The
 documentation of each method says what is durable when it returns. No message that relies on more may leave
 the process (rule 37). The entries are also kept in memory, which compaction bounds.
 
-    <home>/journal         see `journal_records`; a compaction writes `journal.new` and renames it
+    <home>/journal         see `raft_log_records`; a compaction writes `journal.new` and renames it
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import StorageFull, UnsupportedFormat
-from millpond_broker.metadata.journal_records import (
-    JournalDamaged,
+from millpond_broker.metadata.raft_log_records import (
     Kind,
+    RaftLogDamaged,
     Record,
     Scan,
     UnplacedRecord,
@@ -33,13 +33,14 @@ from millpond_broker.storage.files import DISK_FULL, File, Files, check_not_remo
 
 FORMAT: Final = 1
 """The format of the file. Files with a greater one are refused."""
-JOURNAL: Final = "journal"
+RAFT_LOG_FILE: Final = "journal"
+"""The stored name of the Raft log's file."""
 _BASE: Final = struct.Struct(">HQQQ")
 """The format, the previous term, the commit index, and a reserved field; the term and the vote follow."""
 _TERM: Final = struct.Struct(">Q")
 
 
-class JournalFailed(Exception):
+class RaftLogFailed(Exception):
     """The disk has failed, so it is not known what is durable, and trying again would prove nothing. The
     process must end (rule 40).
     """
@@ -68,8 +69,8 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The header of a journal file: the Raft state when the file was written. Everything before `first_index`
-    is in a snapshot.
+    """The header of a Raft log file: the Raft state when the file was written. Everything before
+    `first_index` is in a snapshot.
     """
 
     first_index: int = 1
@@ -80,16 +81,16 @@ class Base:
     commit_index: int = 0
 
 
-class Journal:
+class RaftLog:
     """A voter's Raft log, term and vote, in an append-only file. It must be used by one thread at a time.
 
     first_index - 1 ≤ last_index and commit_index ≤ last_index; more entries than commit_index says may be
-    committed. After JournalFailed, every method except `close` raises it again.
+    committed. After RaftLogFailed, every method except `close` raises it again.
     """
 
     def __init__(self, files: Files, path: Path, file: File, end: int) -> None:
         self.cut_bytes = 0
-        """How many bytes of an interrupted write were removed when the journal was opened."""
+        """How many bytes of an interrupted write were removed when the Raft log was opened."""
         self._files = files
         self._path = path
         self._file = file
@@ -108,39 +109,39 @@ class Journal:
 
     @classmethod
     def create(cls, files: Files, home: Path, base: Base, entries: Sequence[Entry] = ()) -> None:
-        """Create or replace the journal in `home` atomically and durably."""
-        write_beside(files, home / JOURNAL, _encode_file(base, entries))
-        put_in_place(files, home / JOURNAL)
+        """Create or replace the Raft log in `home` atomically and durably."""
+        write_beside(files, home / RAFT_LOG_FILE, _encode_file(base, entries))
+        put_in_place(files, home / RAFT_LOG_FILE)
 
     @classmethod
-    def open(cls, files: Files, home: Path) -> Journal:
-        """Open the journal in `home`. Everything in it is durable afterwards; torn writes are removed.
+    def open(cls, files: Files, home: Path) -> RaftLog:
+        """Open the Raft log in `home`. Everything in it is durable afterwards; torn writes are removed.
 
-        Raises JournalDamaged without having changed anything, and OSError.
+        Raises RaftLogDamaged without having changed anything, and OSError.
         """
-        path = home / JOURNAL
+        path = home / RAFT_LOG_FILE
         file = files.open(path)
         try:
             data = file.read_at(0, file.size())
             found = scan(data)
-            journal = cls(files, path, file, found.end)
-            journal._replay(found)
+            raft_log = cls(files, path, file, found.end)
+            raft_log._replay(found)
             _make_durable(file, data[: found.end])
             # The name must be durable too: otherwise a crash could bring back the file before the last
             # rename.
             files.sync_directory(home)
-            journal.cut_bytes = len(data) - found.end
+            raft_log.cut_bytes = len(data) - found.end
         except (ValueError, struct.error) as error:
             file.close()
-            raise JournalDamaged(f"{path} has a record that this version cannot read: {error}") from None
+            raise RaftLogDamaged(f"{path} has a record that this version cannot read: {error}") from None
         except BaseException:  # closes the descriptor in every case; re-raised
             file.close()
             raise
-        return journal
+        return raft_log
 
     def _replay(self, found: Scan) -> None:
         if not found.records or found.records[0].kind is not Kind.BASE:
-            raise JournalDamaged(f"{self._path} does not begin with the header of a journal")
+            raise RaftLogDamaged(f"{self._path} does not begin with the header of a Raft log")
         for record in found.records:
             self._replay_record(record)
 
@@ -214,7 +215,9 @@ class Journal:
         return self._entries[start : None if count_max is None else start + count_max]
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry, also of the one before the first; None if it is not in the journal."""
+        """Return the term of an entry, also of the one before the first; None if it is not in the Raft
+        log.
+        """
         if index == self.first_index - 1:
             return self._base.previous_term
         if not self.first_index <= index <= self.last_index:
@@ -268,7 +271,7 @@ class Journal:
         """Record that entries up to `index` are committed. It is written with the next append, and may be
         lost.
         """
-        assert index <= self.last_index, "committed entries are in the journal"
+        assert index <= self.last_index, "committed entries are in the Raft log"
         self._commit_index = max(self._commit_index, index)
 
     def sync(self) -> None:
@@ -287,26 +290,26 @@ class Journal:
     def delete_to(self, index: int) -> None:
         """Delete the entries before `index`, which are in a durable snapshot. Durable when it returns.
 
-        After StorageFull, the journal is unchanged.
+        After StorageFull, the Raft log is unchanged.
         """
         self._check_not_failed()
         previous_term = self.term_at(index - 1)
-        assert previous_term is not None, "the previous entry is in the journal"
+        assert previous_term is not None, "the previous entry is in the Raft log"
         self._rewrite(index, previous_term, self.entries(index))
 
     def reset(self, first_index: int, previous_term: int) -> None:
         """Delete all entries, which a durable snapshot replaces. The term and the vote stay. Durable when it
-        returns. After StorageFull, the journal is unchanged.
+        returns. After StorageFull, the Raft log is unchanged.
         """
         self._check_not_failed()
         self._rewrite(first_index, previous_term, [])
 
     def close(self) -> None:
-        """Make everything durable, mark the journal as closed, and close the file. Further calls do
+        """Make everything durable, mark the Raft log as closed, and close the file. Further calls do
         nothing.
         """
         if self._failure is None:
-            self._failure = ValueError("the journal is closed")
+            self._failure = ValueError("the Raft log is closed")
             with suppress(OSError):  # all promises are durable already, and the next start verifies the file
                 self._file.sync()
                 record = pack(UnplacedRecord(Kind.CLOSED), self._end, self._end)
@@ -316,7 +319,7 @@ class Journal:
 
     def abandon(self) -> None:
         """Close the file without making anything durable."""
-        self._failure = self._failure or ValueError("the journal is closed")
+        self._failure = self._failure or ValueError("the Raft log is closed")
         self._file.close()
 
     # --- internals --------------------------------------------------------------------------------------
@@ -365,13 +368,13 @@ class Journal:
             raise self._fail(error) from None
         self._durable_end = self._end
 
-    def _fail(self, error: OSError) -> JournalFailed:
+    def _fail(self, error: OSError) -> RaftLogFailed:
         self._failure = error
-        return JournalFailed(f"{self._path}: {error}")
+        return RaftLogFailed(f"{self._path}: {error}")
 
     def _check_not_failed(self) -> None:
         if self._failure is not None:
-            raise JournalFailed(f"{self._path}: {self._failure}")
+            raise RaftLogFailed(f"{self._path}: {self._failure}")
 
 
 # --- bytes -----------------------------------------------------------------------------------------------
@@ -386,7 +389,7 @@ def _pack_records(drafts: Sequence[UnplacedRecord], position: int, durable_end: 
 
 
 def _encode_file(base: Base, entries: Sequence[Entry]) -> bytes:
-    """Encode a whole journal file. Its records are marked as durable, because the file is renamed into place
+    """Encode a whole Raft log file. Its records are marked as durable, because the file is renamed into place
     only after a sync.
     """
     payload = _BASE.pack(FORMAT, base.previous_term, base.commit_index, 0) + _term_payload(
@@ -425,5 +428,5 @@ def _make_durable(file: File, data: bytes) -> None:
     """
     file.truncate(len(data))
     if file.write_at(0, [data]) != len(data):
-        raise OSError(errno.ENOSPC, "short write over a journal")
+        raise OSError(errno.ENOSPC, "short write over a Raft log")
     file.sync()
