@@ -158,7 +158,7 @@ def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
                 await port.put(
                     [put_of(Status(call).ended("done" if number % 10 else "cancelled", now_ms), 0, now_ms)]
                 )
-            await port.put([Put("job:spoilt", b"no status", 0)])
+            await port.put([Put("job:corrupt", b"no status", 0)])
             await send(tasks, ["waiting"])
             assert [job.id for job in await tasks.jobs(state="cancelled")] == names[::10][::-1]
             await tasks.retry(names[0])

@@ -1,7 +1,7 @@
 """The metadata image under any commands at all: it never fails, never parts ways, and keeps its promises.
 
 `apply` is deterministic and never fails. Commands come from small worlds, so that they hit one
-another, and now and then from nowhere; every one travels as bytes, and some of the bytes are spoiled.
+another, and now and then from nowhere; every one travels as bytes, and some of the bytes are corrupted.
 """
 
 from __future__ import annotations
@@ -154,16 +154,16 @@ LEVEL_2: st.SearchStrategy[Command] = st.one_of(
 
 @st.composite
 def proposals(draw: Any) -> bytes:
-    """One proposal as bytes, perhaps spoiled."""
+    """One proposal as bytes, perhaps corrupted."""
     proposer = draw(st.sampled_from([b"p" * 16, b"q" * 16]) | st.binary(max_size=17))
     sequence = draw(st.integers(1, 30) | U64)
     data = encode(Envelope(proposer, sequence, draw(st.integers(0, 3) | U64), draw(COMMANDS | LEVEL_2)))
     if draw(st.integers(0, 9)):
         return data
-    spoiled = bytearray(data)
+    corrupted = bytearray(data)
     for at, byte in draw(st.lists(st.tuples(st.integers(0, len(data) - 1), st.integers(0, 255)), max_size=3)):
-        spoiled[at] = byte
-    return bytes(spoiled[: draw(st.integers(0, len(data)))])
+        corrupted[at] = byte
+    return bytes(corrupted[: draw(st.integers(0, len(data)))])
 
 
 SETUP: list[Command] = [

@@ -259,7 +259,7 @@ def test_a_slow_backup_aborts_no_transaction(monkeypatch):
     play(story)
 
 
-def test_a_dead_partition_of_another_topic_spoils_no_backup():
+def test_a_dead_partition_of_another_topic_invalidates_no_backup():
     async def story(world, client):
         await orders(client)
         await client.admin.create_topic("t", partitions=1, replicas=1)

@@ -293,7 +293,7 @@ class TableReader(Consumer[Any, Any]):
                 raise result
             self._held.moved()
             return []
-        if self._ahead.is_spoilt:
-            self._ahead.is_spoilt = False
+        if self._ahead.is_invalidated:
+            self._ahead.is_invalidated = False
             self._held.doubt()
         return self._held.end_round(self._read_to(), result, now)

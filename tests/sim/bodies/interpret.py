@@ -263,7 +263,7 @@ class Interpreter:
         self._join(node, view, await asyncio.gather(*self._branches(node, view)))
 
     async def group(self, node, view):
-        """Before Python 3.13, a group that has failed can spoil an `asyncio.timeout` of its task."""
+        """Before Python 3.13, a group that has failed can break an `asyncio.timeout` of its task."""
         block = self._group(node, view)
         await (asyncio.create_task(block) if self.timeouts else block)
 

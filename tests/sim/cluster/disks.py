@@ -64,7 +64,7 @@ class Disks:
     """Strikes, and judges, in a run with these `kinds` of faults."""
 
     def __init__(self, world: World, kinds: Collection[str], *, shares: bool) -> None:
-        """`shares`: other faults spoil logs, too. Each partition is then struck by them, or by rot."""
+        """`shares`: other faults corrupt logs, too. Each partition is then struck by them, or by rot."""
         self._world = world
         self._random = Random(f"disks {world.seed}")
         self._rots, self._shares = ROT in kinds, shares
@@ -80,7 +80,7 @@ class Disks:
     # --- rot --------------------------------------------------------------------------------------------
 
     def may_rot(self, key: Key) -> bool:
-        """Whether rot may strike this partition, and so nothing else may spoil it."""
+        """Whether rot may strike this partition, and so nothing else may corrupt it."""
         return self._rots and (not self._shares or Random(f"rot {self._world.seed} {key}").random() < 0.5)
 
     def rot(self) -> None:
@@ -103,10 +103,10 @@ class Disks:
         taken: list[range] = []
         for host, log in logs:
             with suppress(OSError, LogDamaged, SimulatedCrash):  # other faults are at work
-                self._spoil(key, host, log, range(start, end), taken)
+                self._corrupt(key, host, log, range(start, end), taken)
         self._world.count(f"rot in {len(taken)} of {len(logs)}")
 
-    def _spoil(self, key: Key, host: BrokerHost, log: Log, within: range, taken: list[range]) -> None:
+    def _corrupt(self, key: Key, host: BrokerHost, log: Log, within: range, taken: list[range]) -> None:
         """Turn a bit in a batch that has none of the offsets that are `taken`."""
         free = [
             (offsets, stored)

@@ -59,7 +59,7 @@ OTHERS: Final = (
     "client dies",
 )
 OF_ONE_REPLICA: Final = ("flip", "truncate", "remove", "forget")
-"""They spoil what was synced. Of each partition only one replica is ever struck, its victim: what is below
+"""They corrupt what was synced. Of each partition only one replica is ever struck, its victim: what is below
 the high watermark is on another one at least, since a minimum of two is in sync: nothing may be lost to them.
 """
 BAD_DISKS: Final = (*OF_ONE_REPLICA, ROT)
@@ -459,7 +459,7 @@ class Nemesis:
             remove_log(disk, directory)
 
     def _victims(self, host: BrokerHost) -> list[Log]:
-        """Logs on this disk that may be spoilt, and have not been removed."""
+        """Logs on this disk that may be corrupted, and have not been removed."""
         partitions = host.broker._partitions if host.broker is not None else None
         return [
             partition.log
@@ -471,7 +471,7 @@ class Nemesis:
         ]
 
     def _victim(self, key: tuple[bytes, int]) -> int:
-        """The one broker whose replica of that partition may be spoilt, however often."""
+        """The one broker whose replica of that partition may be corrupted, however often."""
         return Random(f"victim {self.world.seed} {key}").choice(list(self.world.hosts))
 
     def _clock(self, host: BrokerHost) -> None:

@@ -24,7 +24,9 @@ from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.stage import Phase, Stage
 
 NOT_BESIDE: Final = frozenset({*BAD_DISKS, STAYS_FULL, "disk full", "sync fails"})
-"""The first may spoil the other copies. With the rest, a broker cannot mark the loss, and does not start."""
+"""The first may corrupt the other copies. With the rest, a broker cannot mark the loss, and does
+not start.
+"""
 EVERY_SECONDS: Final = 2.5
 
 
@@ -65,9 +67,9 @@ class JournalThief:
             if path.name == DAMAGED_JOURNAL:
                 victim.disk.unlink(path)
         if files := journal.journal_files(victim.disk, DATA_DIR):
-            self._spoil(*self._random.choice(sorted(files.items())))
+            self._corrupt(*self._random.choice(sorted(files.items())))
 
-    def _spoil(self, path: Path, number: int) -> None:
+    def _corrupt(self, path: Path, number: int) -> None:
         disk = self._victim.disk
         listed_bytes = read_listed(disk, DATA_DIR).synced_bytes.get(number, 0)
         is_listed = listed_bytes > 0 and not path.suffix

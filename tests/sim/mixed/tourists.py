@@ -2,7 +2,7 @@
 
 wrong-answer    an answer agrees with what this program has done before, or with the metadata
 
-A stop changes only things with a name of its own, so a request that arrives late spoils no later stop.
+A stop changes only things with a name of its own, so a request that arrives late disturbs no later stop.
 """
 
 from __future__ import annotations

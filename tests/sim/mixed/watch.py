@@ -1,7 +1,7 @@
 """Fills the model with what happens in the cluster: topics as the metadata have them, and records as high
 watermarks pass them.
 
-Batches are noted as replicas append them, since faults spoil what is on disks, and compaction rewrites it.
+Batches are noted as replicas append them, since faults corrupt what is on disks, and compaction rewrites it.
 """
 
 from __future__ import annotations

@@ -389,7 +389,7 @@ class WorkQueues:
                     room -= (messages := lease.records.end - lease.records.start)
                     found.charge_rate_limit(messages)
                     found.counters.count_delivery(lease, now_ms - parcel.add(lease.records))
-                    # Each has its own batches: to older clients, an unreadable one spoils all beside it.
+                    # Each has its own batches: to older clients, an unreadable one makes all beside it fail.
                     leased[at] = Leased(0, lease, parcel.pack())
             if leased:
                 await call.answers(answers)

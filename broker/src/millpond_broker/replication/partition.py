@@ -253,7 +253,7 @@ class Partition:
         self.is_gone = False
         # The partition epoch in which the log was found to be so damaged that it can neither be truncated nor
         # opened.
-        self.spoilt_in: int | None = None
+        self.corrupt_in: int | None = None
         # Where the records end that this replica has taken from a backup, and the steady time of that.
         self.restored = (0, 0)
         # The offset at which the log was mended last (rule 48).

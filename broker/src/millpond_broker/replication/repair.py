@@ -132,8 +132,8 @@ class ReplicaRepair:
         last member opens it anew instead, so that it is only damaged, and can be mended.
         """
         me = self._broker_id
-        assert partition.spoilt_in is not None, "the log cannot be repaired"
-        if me not in (*state.isr, *state.elr) and dict(state.floors).get(me, 0) > partition.spoilt_in:
+        assert partition.corrupt_in is not None, "the log cannot be repaired"
+        if me not in (*state.isr, *state.elr) and dict(state.floors).get(me, 0) > partition.corrupt_in:
             self._work.ask(partition, Clear(log.log_start))
         elif {*state.isr, *state.elr} - {me}:
             self._requests.give_up(partition, leaves=True)

@@ -571,7 +571,7 @@ class ReplicaManager:
             return
         if partition.log is None:
             self._work.ask(partition, Open(log_options_of(topic.config, topic.name)))
-        elif partition.spoilt_in is not None:
+        elif partition.corrupt_in is not None:
             self._stand_by(partition, state)
             self._repair.start_over(partition, partition.log, state)
         elif self._is_being_mended(partition, partition.log, state):
@@ -853,7 +853,7 @@ class ReplicaManager:
         elif log is not None and log.failure is None and partition.state is not State.CLOSED:
             if isinstance(work, Open | Mend) and self._me() is not None:
                 partition.has_lost |= log.recovery.may_have_lost or partition.missing is not None
-            partition.spoilt_in = None
+            partition.corrupt_in = None
             if partition.following is not None:
                 partition.following.log_ready()
             else:
@@ -861,11 +861,11 @@ class ReplicaManager:
         found = self._state_of(partition.key)
         has_failed = log is not None and log.failure is not None
         is_only = found is not None and set(found[1].replicas) == {self._options.broker_id}
-        is_spoilt = partition.is_gone and not is_only
-        if has_failed and found and (is_spoilt or isinstance(partition.error, CorruptBatch)):
-            partition.spoilt_in = found[1].partition_epoch
+        is_beyond_repair = partition.is_gone and not is_only
+        if has_failed and found and (is_beyond_repair or isinstance(partition.error, CorruptBatch)):
+            partition.corrupt_in = found[1].partition_epoch
         if isinstance(work, Delete) or (
-            log is not None and (log.failure is None or partition.spoilt_in is not None)
+            log is not None and (log.failure is None or partition.corrupt_in is not None)
         ):
             self._place_again(partition.key)
         elif has_failed and partition.is_gone:
@@ -880,7 +880,7 @@ class ReplicaManager:
             self._assign_role(key, *state)
 
     def _repair_log(self, partition: Partition) -> None:
-        if partition.spoilt_in is None:
+        if partition.corrupt_in is None:
             self._repair.reopen(partition)
         else:
             self._place_again(partition.key)

@@ -138,7 +138,7 @@ def _is_only_result(key: bytes, value: bytes | None) -> bool:
         RecursionError,
         AttributeError,
         KeyError,
-    ):  # any writer of the topic can spoil a record
+    ):  # any writer of the topic can corrupt a record
         return False
 
 

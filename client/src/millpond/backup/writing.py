@@ -268,7 +268,7 @@ class _BackupRun:
                 self._progress.begin(new_records)
             new_records -= await self._copy_all(wanted, cut)
             has_lost = await self._drop_lost_records([*moment.marks, *marks_of(cut.ends)])
-            if not await self._scope.adopt_changed_policies() and not cut.is_spoilt and not has_lost:
+            if not await self._scope.adopt_changed_policies() and not cut.is_invalidated and not has_lost:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
@@ -451,7 +451,7 @@ class _BackupRun:
                     # The tombstone of a value that was copied may have expired unread (rule 25).
                     self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
                     del self._begun[key]
-                    cut.is_spoilt = True
+                    cut.is_invalidated = True
                     return
                 self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
             except Diverged as error:

@@ -54,7 +54,7 @@ def position_of(node: Node, value: bytes, suffix: str = ".log") -> tuple[Path, i
     return None
 
 
-def spoil(node: Node, offset: int) -> None:
+def corrupt(node: Node, offset: int) -> None:
     found = position_of(node, VALUES[offset])
     assert found is not None
     node.files.flip_bit(found[0], 8 * (found[1] + 500))
@@ -91,7 +91,7 @@ async def test_damage_in_every_replica_at_once_loses_nothing(offsets: tuple[int,
     """All three give up their places, so that the partition is offline; it comes back by itself."""
     async with filled() as cluster:
         for node, offset in zip(cluster.nodes.values(), offsets, strict=True):
-            spoil(node, offset)
+            corrupt(node, offset)
         for node, offset in zip(cluster.nodes.values(), offsets, strict=True):
             notice(node, offset)
         await is_whole_again(cluster)
@@ -101,8 +101,8 @@ async def test_damage_in_every_replica_at_once_loses_nothing(offsets: tuple[int,
 async def test_the_last_eligible_replica_leads_again_when_a_lender_is_back() -> None:
     async with filled() as cluster:
         await cluster.nodes[2].crash()
-        spoil(cluster.nodes[1], 4)
-        spoil(cluster.nodes[3], 4)
+        corrupt(cluster.nodes[1], 4)
+        corrupt(cluster.nodes[3], 4)
         notice(cluster.nodes[3], 4)
         await until(lambda: cluster.state().isr == (1,))
         notice(cluster.nodes[1], 4)
@@ -115,7 +115,7 @@ async def test_damage_on_record_is_mended_after_a_restart_of_all() -> None:
     """Each log then ends at its damage, and lends what lies behind that all the same."""
     async with filled() as cluster:
         for node, offset in zip(cluster.nodes.values(), (1, 7, 13), strict=True):
-            spoil(node, offset)
+            corrupt(node, offset)
             with suppress(CorruptBatch):
                 node.log().read(offset, 1, len(VALUES))
         for node in cluster.nodes.values():
@@ -129,8 +129,8 @@ async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has
     async with filled(LENDING_LEVEL - 1) as cluster:
         leader, follower = cluster.nodes[1], cluster.nodes[3]
         await cluster.nodes[2].crash()
-        spoil(leader, 13)
-        spoil(follower, 1)
+        corrupt(leader, 13)
+        corrupt(follower, 1)
         notice(follower, 1)
         await until(lambda: cluster.state().is_offline)
         await follower.partitions.upkeep(nothing_needed)
@@ -140,7 +140,7 @@ async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has
 async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync() -> None:
     async with filled(LENDING_LEVEL - 1) as cluster:
         follower = cluster.nodes[3]
-        spoil(follower, 1)
+        corrupt(follower, 1)
         notice(follower, 1)
         await is_whole_again(cluster)
         assert files_of(follower, ".aside")
@@ -151,7 +151,7 @@ async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync() -> Non
 async def test_the_scrubber_has_damage_mended_that_nobody_reads() -> None:
     async with filled() as cluster:
         for node, offset in zip(cluster.nodes.values(), (19, 7, 13), strict=True):
-            spoil(node, offset)
+            corrupt(node, offset)
         for node in cluster.nodes.values():
             await scrub(node)
         await is_whole_again(cluster)
@@ -162,7 +162,7 @@ async def test_the_scrubber_only_reports_where_no_other_replica_is_in_sync() -> 
         node = cluster.nodes[1]
         await cluster.nodes[2].crash()
         await cluster.nodes[3].crash()
-        spoil(node, 4)
+        corrupt(node, 4)
         await scrub(node)
         assert node.log().corruption is None
         (trouble,) = node.partitions.troubles.current

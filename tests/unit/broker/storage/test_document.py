@@ -1,4 +1,4 @@
-"""Checkpoints and settings: replaced whole or not at all; no flipped bit spoils one (rule 41)."""
+"""Checkpoints and settings: replaced whole or not at all; no flipped bit corrupts one (rule 41)."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def replica(seed: int = 0, options: LogOptions = OPTIONS) -> tuple[SimFiles, Log
     return files, log
 
 
-def spoil(files: SimFiles, offset: int, byte: int = BATCH_BYTES - 1) -> None:
+def corrupt(files: SimFiles, offset: int, byte: int = BATCH_BYTES - 1) -> None:
     files.flip_bit(segment_path(offset - offset % 4), 8 * (offset % 4 * BATCH_BYTES + byte))
 
 
@@ -91,7 +91,7 @@ def test_any_byte_of_a_batch_is_mended(offset: int, *, restarts: bool) -> None:
         files, log = replica()
         log.note_high_watermark(COUNT)
         log.checkpoint()
-        spoil(files, offset, byte)
+        corrupt(files, offset, byte)
         assert is_damaged(log)
         log = mended(files, restarted(files, log) if restarts else log, lender)
         assert read(log, 0) == expected(0, COUNT)
@@ -101,7 +101,7 @@ def test_any_byte_of_a_batch_is_mended(offset: int, *, restarts: bool) -> None:
 def test_one_hole_is_filled_from_two_replicas_that_are_damaged_themselves() -> None:
     (files, log), (second, _), (third, _) = replica(), replica(), replica()
     for where, offset in ((files, 5), (files, 6), (second, 5), (third, 6)):
-        spoil(where, offset)
+        corrupt(where, offset)
     assert read(mended(files, log, second, third), 0) == expected(0, COUNT)
 
 
@@ -120,20 +120,20 @@ def test_a_replica_that_has_diverged_lends_in_vain_and_nothing_changes() -> None
     other = open_log(lender, OPTIONS)
     fill(other, 5)
     other.append([batch(b"stranger")], EPOCH + 1)
-    spoil(files, 5)
+    corrupt(files, 5)
     before = files.open(segment_path(4)).read_at(0, EVERYTHING)
     with pytest.raises(Unmendable):
         mended(files, log, lender)
     assert files.open(segment_path(4)).read_at(0, EVERYTHING) == before
 
 
-@pytest.mark.parametrize("spoilt", [(4,), (5, 6)])
-def test_trimmed_records_need_no_lender(spoilt: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("corrupted", [(4,), (5, 6)])
+def test_trimmed_records_need_no_lender(corrupted: tuple[int, ...]) -> None:
     (files, log), (lender, other) = replica(), replica()
     log.trim(6)
     other.trim(6)
-    for offset in spoilt:
-        spoil(files, offset)
+    for offset in corrupted:
+        corrupt(files, offset)
     log = mended(files, log, lender)
     assert not is_damaged(log)
     assert read(log, 6) == expected(6, COUNT)
@@ -154,10 +154,10 @@ def test_a_transaction_whose_trimmed_marker_was_damaged_is_not_open_again() -> N
 
 def test_segments_that_were_set_aside_lend() -> None:
     (files, log), (lender, other) = replica(), replica()
-    spoil(lender, 1)
+    corrupt(lender, 1)
     assert is_damaged(other)
     restarted(lender, other).restart_at(0)
-    spoil(files, 9)
+    corrupt(files, 9)
     assert read(mended(files, log, lender), 0) == expected(0, COUNT)
 
 
@@ -183,7 +183,7 @@ def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_mended_one(offset
         files, log = replica(steps)
         log.note_high_watermark(COUNT)
         log.checkpoint()
-        spoil(files, offset)
+        corrupt(files, offset)
         assert is_damaged(log)
         files.crash_after(steps)
         with suppress(SimulatedCrash):
@@ -348,6 +348,6 @@ def test_a_log_is_mended_although_a_crash_came_before_its_epochs_were_stored():
         fill(log, 1)
         sync(log)
     files.crash()
-    spoil(files, 0)
+    corrupt(files, 0)
     log = mended(files, open_log(files, OPTIONS), replica()[0])
     assert (is_damaged(log), log.log_end) == (False, 3)

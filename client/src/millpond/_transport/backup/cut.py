@@ -23,7 +23,7 @@ class Cut:
         """`before`, `after`: the log offsets from before and after the search for `ends`."""
         self.ends = ends
         self._late = LateTransactions()
-        self.is_spoilt = False
+        self.is_invalidated = False
         """Whether a log has changed so that the snapshot needs a later cut."""
         self._connection = connection
         self._before = before
@@ -49,7 +49,7 @@ class Cut:
             ) as reader:
                 await reader.see_headers(lambda header: self._late.see(key, header, cut))
         except (Diverged, OffsetOutOfRange):
-            self.is_spoilt = True
+            self.is_invalidated = True
         else:
             self.check(key, reader)
 
@@ -69,8 +69,10 @@ class Cut:
         return self._late.left_out()
 
     def check(self, key: TopicPartition, reader: RecordReader) -> None:
-        """Set `is_spoilt` if compaction replaced records to copy with newer ones that the snapshot lacks."""
-        self.is_spoilt |= reader.compacted_to > self._before[key].stable_end
+        """Set `is_invalidated` if compaction replaced records to copy with newer ones that the
+        snapshot lacks.
+        """
+        self.is_invalidated |= reader.compacted_to > self._before[key].stable_end
 
 
 async def find_cut(connection: Connection, before: Logs, questions: Sequence[OffsetQuestion]) -> Cut:

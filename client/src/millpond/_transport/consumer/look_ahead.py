@@ -27,7 +27,7 @@ class LookAhead:
         questions: Iterable[OffsetQuestion],
         see: Callable[[TopicPartition, BatchHeader], None],
     ) -> None:
-        self.is_spoilt = False
+        self.is_invalidated = False
         """Set if compaction, or a loss of records, may have hidden a transaction."""
         self._connection = connection
         self._topics = {each.topic.name: each.topic for each in questions}
@@ -55,7 +55,7 @@ class LookAhead:
 
     async def _read_partition(self, key: TopicPartition, end: int) -> None:
         def see(header: BatchHeader) -> None:
-            self.is_spoilt |= may_hide_transaction(header, self._seen_to[key], reader.compacted_to)
+            self.is_invalidated |= may_hide_transaction(header, self._seen_to[key], reader.compacted_to)
             self._seen_to[key] = header.next_offset
             self._see(key, header)
 
@@ -67,6 +67,6 @@ class LookAhead:
                     await reader.see_headers(see)
             except (Diverged, OffsetOutOfRange) as error:
                 if isinstance(error, Diverged) or error.log_start <= self._seen_to[key]:
-                    self.is_spoilt = True
+                    self.is_invalidated = True
                     return
                 self._seen_to[key] = error.log_start  # no reader gets what was before

@@ -90,7 +90,7 @@ async def _search(
         if _ends_of(later) == _ends_of(first):
             return WholeEnds(first)
         await ahead.read(starts, _ends_of(later))
-        if ahead.is_spoilt:
+        if ahead.is_invalidated:
             return None
         search.extend()
         if all(end <= earlier[key].stable_end for key, end in search.ends.items()):

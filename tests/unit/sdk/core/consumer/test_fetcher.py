@@ -498,10 +498,10 @@ def test_the_fetcher_delivers_every_record_once_through_all_faults(seed: int) ->
             parts = leader.respond(rng.randrange(4) if faults else 1000)
             if faults and parts and rng.random() < 0.1:
                 part = parts[-1]
-                spoiled = bytearray(part.batches or b"?")
+                corrupted = bytearray(part.batches or b"?")
                 # The last byte: not a base offset, for which its place alone vouches (see the test on that).
-                spoiled[-1] ^= 1 << rng.randrange(8)
-                parts[-1] = part._replace(batches=bytes(spoiled) if part.batches else b"")
+                corrupted[-1] ^= 1 << rng.randrange(8)
+                parts[-1] = part._replace(batches=bytes(corrupted) if part.batches else b"")
             made.received(session, parts, now)
             if session.closing or (faults and rng.random() < 0.1):
                 del streams[number]

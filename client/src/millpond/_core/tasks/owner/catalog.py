@@ -91,7 +91,7 @@ def current_catalog(change: Change) -> JobCatalog | None:
 def _add(catalog: JobCatalog, version: int, value: bytes, now_ms: int) -> None:
     try:
         status = decode_status(value)
-    except (ValueError, RecursionError):  # any writer of the topic can spoil a record
+    except (ValueError, RecursionError):  # any writer of the topic can corrupt a record
         return
     call = status.call
     forgotten_ms = min(status.forgotten_ms, NEVER_MS)

@@ -106,7 +106,11 @@ def decide(change: Change, given: Input, rights: Rights = allow_all) -> Answer:
     except MillpondError as error:
         change.roll_back(savepoint)
         return Refused.of(error)
-    except (ValueError, OverflowError, RecursionError) as error:  # any writer of the topic can spoil a record
+    except (
+        ValueError,
+        OverflowError,
+        RecursionError,
+    ) as error:  # any writer of the topic can corrupt a record
         change.roll_back(savepoint)
         return Refused.of(
             InvalidRequest(reason=f"the command or the record of {given.key} is not valid: {error}")
