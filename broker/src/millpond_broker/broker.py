@@ -32,7 +32,7 @@ from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests,
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
-from millpond_broker.core.cluster.early_warnings import Use, ending_tokens, near_limits, uses_of_access
+from millpond_broker.core.cluster.early_warnings import Use, expiring_tokens, near_limits, uses_of_access
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
@@ -469,14 +469,14 @@ class Broker:
         uses += parts.features.keys.uses()
         if self.access.is_required:
             uses += self.quotas.uses(image)
-        ending = ""
+        expiring = ""
         if parts.controller.is_controller:
             uses.append(Use("limits.partitions_max", tally(image).partitions, self.options.partitions_max))
             uses += [metadata.room.use(image), *uses_of_access(image, now_ms)]
-            ending = ending_tokens(image.access.tokens.values(), now_ms)
+            expiring = expiring_tokens(image.access.tokens.values(), now_ms)
         self.troubles.announce(TroubleKind.LIMIT_NEAR, near_limits(uses))
-        self.troubles.announce(TroubleKind.TOKEN_EXPIRES, ending)
-        self.troubles.announce(TroubleKind.CLIENT_CERTIFICATE, self.client_certificates.ending())
+        self.troubles.announce(TroubleKind.TOKEN_EXPIRES, expiring)
+        self.troubles.announce(TroubleKind.CLIENT_CERTIFICATE, self.client_certificates.describe_expiring())
 
     async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
         assert self._features is not None, "it runs beside them"

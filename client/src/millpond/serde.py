@@ -338,8 +338,8 @@ class Protobuf(_SchemaSerde[M]):
 
 def subject_owner(connection: Connection, topic: str) -> str:
     """Return the topic whose subject applies: a priority topic such as `orders.high` uses `orders`."""
-    name, _, ending = topic.rpartition(".")
-    if ending == "normal" or ending not in PRIORITIES:
+    name, _, suffix = topic.rpartition(".")
+    if suffix == "normal" or suffix not in PRIORITIES:
         return topic
     topics = connection.view.topics
     own, owner = topics.get(topic), topics.get(name)

@@ -76,13 +76,13 @@ def test_a_message_that_is_fetched_can_be_requeued_and_rejected(connection, admi
 
 
 @pytest.mark.parametrize(
-    ("query", "endings"), [("", ["high", "critical"]), ("?most_urgent=0", ["low", "background"])]
+    ("query", "suffixes"), [("", ["high", "critical"]), ("?most_urgent=0", ["low", "background"])]
 )
-def test_priorities_have_the_order_of_rabbitmq_or_of_redis(url, admin, name, query, endings):
+def test_priorities_have_the_order_of_rabbitmq_or_of_redis(url, admin, name, query, suffixes):
     with Connection(url + query, connect_timeout=WAIT_SECONDS) as connection:
         for priority in (0, 5, 6):
             Producer(connection).publish(1, routing_key="jobs", declare=[Queue("jobs")], priority=priority)
-    for topic in (f"{name}.queue-jobs", *(f"{name}.queue-jobs.{ending}" for ending in endings)):
+    for topic in (f"{name}.queue-jobs", *(f"{name}.queue-jobs.{suffix}" for suffix in suffixes)):
         assert list(admin.list_offsets(topic, at="end").values()) == [1]
 
 

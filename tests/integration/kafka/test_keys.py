@@ -48,8 +48,8 @@ async def test_every_way_to_send_follows_the_hash_of_the_topic(kafka_cluster, ga
 def test_topics_of_kafka_clients_have_murmur2_and_others_keep_theirs(sync_client, gateways, topic):
     with AdminClient({"bootstrap.servers": gateways[0]}) as admin:
         admin.create_topics([NewTopic(f"{topic}-made", 2, 1)])[f"{topic}-made"].result(30)
-    for ending in ("", "-used"):
-        write_as_kafka(gateways[0], topic + ending, "murmur2")
+    for suffix in ("", "-used"):
+        write_as_kafka(gateways[0], topic + suffix, "murmur2")
     hashes = [
         sync_client.admin.describe_topic(topic + end).config["key_hash"] for end in ("", "-made", "-used")
     ]

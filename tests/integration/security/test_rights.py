@@ -158,7 +158,7 @@ async def test_a_tenant_has_names_of_its_own(cluster: Secured) -> None:
         with pytest.raises(UnknownTopic, match="'none'"):
             await shop.admin.describe_topic("none")
     names = {topic.name for topic in await admin.list_topics()}
-    assert names == {f"{tenant}.orders{ending}" for tenant in ("acme", "zorg") for ending in ("", ".dlq")}
+    assert names == {f"{tenant}.orders{suffix}" for tenant in ("acme", "zorg") for suffix in ("", ".dlq")}
     assert {group.group for group in await admin.list_groups()} >= {"acme.billing", "zorg.billing"}
 
 

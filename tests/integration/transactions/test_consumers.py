@@ -514,12 +514,12 @@ async def test_commit_offsets_warns_once_of_automatic_commits(
 
 
 @pytest.mark.parametrize(
-    ("ending", "offset"),
+    ("last_line", "offset"),
     [("", 5), ("1 / 0", 0), ("try: 1 / 0\nfinally: consumer.close()", 0), ("with client: 1 / 0", 0)],
     ids=["exit", "crash", "consumer closed", "client closed"],
 )
 async def test_a_script_without_a_transaction_commits_unless_it_fails(
-    client, millpond_cluster, names, ending, offset
+    client, millpond_cluster, names, last_line, offset
 ) -> None:
     await fill(client, names.source, 5)
     script = f"""
@@ -528,7 +528,7 @@ client = millpond.sync.connect({millpond_cluster.bootstrap!r})
 producer = client.producer(transactional_id={names.name!r})
 consumer = client.consumer({names.source!r}, group={names.name!r}, stop="end")
 print(len(list(consumer)))
-{ending}
+{last_line}
 """
     done = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", script], capture_output=True, timeout=120

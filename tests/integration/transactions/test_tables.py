@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from millpond._transport.producer.ending import EndStream
+from millpond._transport.producer.end_stream import EndStream
 from millpond.errors import ClientClosed, InvalidRequest, MillpondError, OperationTimeout
 from millpond.testing import LocalCluster
 from tests.integration.transactions.conftest import NUMBERS

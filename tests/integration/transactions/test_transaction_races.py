@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from millpond._transport.channel import Link
-from millpond._transport.producer.ending import EndStream
+from millpond._transport.producer.end_stream import EndStream
 from millpond.client import Client
 from millpond.errors import (
     ClientClosed,

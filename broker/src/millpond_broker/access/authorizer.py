@@ -32,7 +32,7 @@ from millpond_broker.core.access.rules import (
     is_tenant,
     prefix_of,
 )
-from millpond_broker.core.cluster.companions import ENDINGS
+from millpond_broker.core.cluster.companions import SUFFIXES
 from millpond_broker.core.cluster.internal_topics import is_internal, topic_id_of
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, TopicImage, frozen
 from millpond_broker.observe.logs import event
@@ -328,17 +328,17 @@ def permission_for_name(image: MetadataImage, operation: Operation, name: str) -
         return permission_for_topic(image, operation, image.topics[topic_id])
     owners = [name]
     for _ in range(OWNERS_MAX):
-        ending = next(filter(owners[-1].endswith, ENDINGS), None)
-        if ending is not None and not is_tenant(image.access.rights, owners[-1].removesuffix(ending)):
-            owners.append(owners[-1].removesuffix(ending))
+        suffix = next(filter(owners[-1].endswith, SUFFIXES), None)
+        if suffix is not None and not is_tenant(image.access.rights, owners[-1].removesuffix(suffix)):
+            owners.append(owners[-1].removesuffix(suffix))
     return _permission_for(operation, Resource(Kind.TOPIC, name, tuple(owners[1:])))
 
 
 def owners_of(image: MetadataImage, topic: TopicImage) -> tuple[str, ...]:
     """Return the names of a companion topic's owner, and of that topic's owner in turn."""
-    for ending in ENDINGS:
-        if topic.name.endswith(ending):
-            owner_id = image.topic_ids.get(topic.name.removesuffix(ending))
+    for suffix in SUFFIXES:
+        if topic.name.endswith(suffix):
+            owner_id = image.topic_ids.get(topic.name.removesuffix(suffix))
             if owner_id is not None and companion_id(topic.topic_id, owner_id) == topic.topic_id:
                 owner = image.topics[owner_id]
                 return owner.name, *owners_of(image, owner)

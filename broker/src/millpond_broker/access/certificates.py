@@ -182,10 +182,10 @@ class CertificateFiles:
         # An expired client authority beside a valid one is a leftover of a rotation, and is ignored.
         client_authorities = [each for each in self.current.client_authorities if now < each.expires_at]
         watched = (*self.current.path, *(client_authorities or self.current.client_authorities))
-        ending = [each for each in watched if now >= each.warn_at]
-        if not ending:
+        expiring = [each for each in watched if now >= each.warn_at]
+        if not expiring:
             return None
-        what, _, expires_at = min(ending, key=lambda each: each.expires_at)
+        what, _, expires_at = min(expiring, key=lambda each: each.expires_at)
         verb = "expires" if now < expires_at else "has expired"
         return f"{what} {verb} on {_iso_date(expires_at)}; replace it"
 

@@ -6,7 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import Final
 
-from millpond_broker.core.cluster.early_warnings import DAY_MS, announced_ms, ending_line
+from millpond_broker.core.cluster.early_warnings import DAY_MS, announced_ms, expiry_line
 from millpond_broker.observe.logs import event
 from millpond_broker.system import Clock
 
@@ -47,7 +47,7 @@ class ClientCertificates:
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
 
-    def ending(self) -> str:
+    def describe_expiring(self) -> str:
         """Describe those that expire soon, or return "". Only the log has their names, once for each."""
         now_ms, now = self._clock.now_ms(), self._clock.monotonic()
         last_end_ms: dict[str, int] = {}
@@ -61,7 +61,7 @@ class ClientCertificates:
             if left is not None and not is_replaced:
                 left_ms.append(left)
                 _log_once(each)
-        return ending_line("client certificate", left_ms)
+        return expiry_line("client certificate", left_ms)
 
 
 def _log_once(shown: _Shown) -> None:

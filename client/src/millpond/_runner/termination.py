@@ -86,9 +86,9 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
             _noted.clear()
             if _has_come.is_set():
                 _has_come.clear()
-                ending = threading.Timer(END_SECONDS, _end_program)
-                ending.daemon = True
-                ending.start()
+                timer = threading.Timer(END_SECONDS, _end_program)
+                timer.daemon = True
+                timer.start()
 
 
 _system.at_fork(after_in_child=_ends.clear)

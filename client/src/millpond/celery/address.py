@@ -20,7 +20,7 @@ _URL: Final = re.compile(rf"(?:{SCHEME}://)?(?:([^:/?]*):([^/?]*)@)?([^@/?]*)(?:
 _NAMESPACE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,49}")
 _PLAIN: Final = re.compile(r"[A-Za-z0-9._-]{0,150}")
 _COMPANIONS: Final = (".critical", ".high", ".low", ".background", ".dlq")
-"""A topic with such an ending belongs to the topic without it."""
+"""A topic with such a suffix belongs to the topic without it."""
 
 
 def _seconds(text: str) -> float:

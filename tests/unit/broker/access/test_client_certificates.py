@@ -33,17 +33,17 @@ def test_they_are_announced_in_one_line_until_no_machine_has_the_old_ones(issue,
     known.note("shop", old)
     known.note("mail", issue("mail", 370))
     clock.seconds += 334 * DAY
-    assert known.ending() == ""
+    assert known.describe_expiring() == ""
     clock.seconds += 11 * DAY
-    assert known.ending() == "2 client certificates expire soon, the first within 20 days"
+    assert known.describe_expiring() == "2 client certificates expire soon, the first within 20 days"
     known.note("shop", issue("shop", 730))
     known.note("shop", old)
-    assert known.ending().startswith("2 ")
+    assert known.describe_expiring().startswith("2 ")
     clock.seconds += REPLACED_SECONDS + 1
-    assert known.ending() == "a client certificate expires within 25 days"
+    assert known.describe_expiring() == "a client certificate expires within 25 days"
     assert len(caplog.records) == 2
     clock.seconds += 25 * DAY
-    assert known.ending() == ""
+    assert known.describe_expiring() == ""
 
 
 def test_beyond_the_limit_the_longest_unused_is_forgotten(issue, monkeypatch):
@@ -53,10 +53,10 @@ def test_beyond_the_limit_the_longest_unused_is_forgotten(issue, monkeypatch):
     for name, pem in (("a", first), ("b", issue("b", 101)), ("a", first), ("c", issue("c", 103))):
         known.note(name, pem)
     clock.seconds += 100 * DAY
-    assert known.ending() == "2 client certificates expire soon, the first within 2 days"
+    assert known.describe_expiring() == "2 client certificates expire soon, the first within 2 days"
 
 
 def test_one_that_cannot_be_read_fails_no_call():
     known = ClientCertificates(Clock())
     known.note("odd", b"no certificate")
-    assert known.ending() == ""
+    assert known.describe_expiring() == ""

@@ -15,7 +15,7 @@ from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.metadata.commands import OWNERS_LEVEL, CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 
-ENDINGS: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)
+SUFFIXES: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)
 """The suffixes that companions add to their topic's name."""
 OWN_SETTINGS: Final = ("flush", "has_grown", "restoring")
 """The settings that a companion does not inherit when its topic is changed."""
@@ -41,7 +41,7 @@ def new_companion(
 
     Raises the errors of `new_topic`, and InvalidRequest if it is not the name of a companion.
     """
-    if name not in {owner.name + ending for ending in ENDINGS}:
+    if name not in {owner.name + suffix for suffix in SUFFIXES}:
         raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
     left_out = {"has_grown"}
     own = {"flush": flush} if flush and flush != owner.config.flush and name.endswith(DEAD_LETTERS) else {}
@@ -81,9 +81,9 @@ def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
 
 def owner_of(image: MetadataImage, topic: TopicImage) -> TopicImage:
     """Return the topic that a companion belongs to, or the topic itself if it is not a companion."""
-    for ending in ENDINGS:
+    for suffix in SUFFIXES:
         owner_id = (
-            image.topic_ids.get(topic.name.removesuffix(ending)) if topic.name.endswith(ending) else None
+            image.topic_ids.get(topic.name.removesuffix(suffix)) if topic.name.endswith(suffix) else None
         )
         if owner_id is not None and companion_id(topic.topic_id, owner_id) == topic.topic_id:
             return owner_of(image, image.topics[owner_id])
@@ -92,8 +92,8 @@ def owner_of(image: MetadataImage, topic: TopicImage) -> TopicImage:
 
 def companions_of(image: MetadataImage, owner: TopicImage) -> Iterator[TopicImage]:
     """Yield the companions of a topic recursively, each after its own companions."""
-    for ending in ENDINGS:
-        topic_id = image.topic_ids.get(owner.name + ending)
+    for suffix in SUFFIXES:
+        topic_id = image.topic_ids.get(owner.name + suffix)
         if topic_id is not None and companion_id(topic_id, owner.topic_id) == topic_id:
             companion = image.topics[topic_id]
             yield from companions_of(image, companion)

@@ -48,13 +48,13 @@ def near_limits(uses: Iterable[Use]) -> str:
     return ", ".join(named) + more
 
 
-def ending_tokens(tokens: Iterable[Token], now_ms: int) -> str:
+def expiring_tokens(tokens: Iterable[Token], now_ms: int) -> str:
     """Describe the tokens that expire soon, or return "". It names none: only administrators list tokens."""
     left_ms = (announced_ms(token.created_ms, token.expires_ms, now_ms, TOKEN_WARN_MS) for token in tokens)
-    return ending_line("token", [left for left in left_ms if left is not None])
+    return expiry_line("token", [left for left in left_ms if left is not None])
 
 
-def ending_line(what: str, left_ms: Sequence[int]) -> str:
+def expiry_line(what: str, left_ms: Sequence[int]) -> str:
     """Sum up credentials of one kind by the times that they have left. Return "" if there is none."""
     if not left_ms:
         return ""

@@ -114,9 +114,9 @@ class QueueAdmin:
         version has created it, or else the default group.
         """
         with suppress(UnknownTopic, Forbidden):
-            ending = ".dlq" if is_dead else ""
-            found = await (await self._cluster.client()).admin.list_queues(topic + ending)
-            if any(each.group == group + ending for each in found):
+            suffix = ".dlq" if is_dead else ""
+            found = await (await self._cluster.client()).admin.list_queues(topic + suffix)
+            if any(each.group == group + suffix for each in found):
                 return group
         return DEFAULT_GROUP
 

@@ -6,7 +6,7 @@ import asyncio
 
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
-from millpond._transport.producer.ending import TRANSACTIONS
+from millpond._transport.producer.end_stream import TRANSACTIONS
 from millpond._transport.producer.transactional import TRANSACTIONS_TOPIC, coordinator_of
 from millpond._transport.retry import Retry, coordinated_by
 from millpond.v1 import transactions_pb2 as pb

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 from millpond._transport.connection import Connection
-from millpond._transport.producer.ending import TRANSACTIONS
+from millpond._transport.producer.end_stream import TRANSACTIONS
 from millpond._transport.producer.transactional import ATTEMPT_SECONDS, coordinator_of
 from millpond._transport.retry import Retry
 from millpond.v1 import transactions_pb2 as pb

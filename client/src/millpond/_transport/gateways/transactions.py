@@ -13,7 +13,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._transport.admin.transactions import list_transactions
 from millpond._transport.connection import Connection
 from millpond._transport.gateways.producer import TransactionName
-from millpond._transport.producer.ending import TRANSACTIONS
+from millpond._transport.producer.end_stream import TRANSACTIONS
 from millpond._transport.producer.transactional import ATTEMPT_SECONDS, coordinator_of
 from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import transactions_pb2 as pb

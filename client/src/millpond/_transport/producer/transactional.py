@@ -21,7 +21,7 @@ from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.membership import GROUPS_TOPIC, group_offsets
-from millpond._transport.producer.ending import TRANSACTIONS, EndStream
+from millpond._transport.producer.end_stream import TRANSACTIONS, EndStream
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.turns import Turns

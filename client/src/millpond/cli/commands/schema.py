@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from millpond.client import Client
 
-KIND_BY_ENDING: Final[dict[str, Kind]] = {".avsc": "AVRO", ".proto": "PROTOBUF"}
+KIND_BY_SUFFIX: Final[dict[str, Kind]] = {".avsc": "AVRO", ".proto": "PROTOBUF"}
 FILE_BYTES_MAX: Final = 8 << 20
 """No larger file has a schema that brokers take, even in UTF-16."""
 
@@ -70,7 +70,7 @@ def _schema_arguments(file: Callable[..., None]) -> Callable[..., None]:
 def _read_schema(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Schema:
     name, text = str(getattr(file, "name", "the input")), read_text(file, FILE_BYTES_MAX)
     found = next((each for each in KINDS if kind is not None and each == kind.upper()), None)
-    found = found or KIND_BY_ENDING.get(Path(name).suffix.lower())
+    found = found or KIND_BY_SUFFIX.get(Path(name).suffix.lower())
     if found is None and _is_avro(text):
         raise click.UsageError(f"{name} looks like an Avro schema; add --kind avro")
     return Schema(text=text, kind=found or "JSON", references=tuple(map(_parse_reference, references)))

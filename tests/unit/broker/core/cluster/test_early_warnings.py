@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond_broker.core.access.credentials import Token
-from millpond_broker.core.cluster.early_warnings import DAY_MS, Use, ending_tokens, near_limits
+from millpond_broker.core.cluster.early_warnings import DAY_MS, Use, expiring_tokens, near_limits
 
 
 @pytest.mark.parametrize(
@@ -22,12 +22,12 @@ from millpond_broker.core.cluster.early_warnings import DAY_MS, Use, ending_toke
 )
 def test_a_token_is_announced_near_its_end(life_days: int, now_ms: int, says: str) -> None:
     tokens = [Token("shop", b"", 0, life_days * DAY_MS), Token("for ever", b"")]
-    assert ending_tokens(tokens, now_ms) == says
+    assert expiring_tokens(tokens, now_ms) == says
 
 
 def test_many_tokens_make_one_line() -> None:
     tokens = [Token("device", b"", 0, 90 * DAY_MS + number) for number in range(2000)]
-    assert ending_tokens(tokens, 85 * DAY_MS) == "2,000 tokens expire soon, the first within 5 days"
+    assert expiring_tokens(tokens, 85 * DAY_MS) == "2,000 tokens expire soon, the first within 5 days"
 
 
 def test_limits_make_one_line_with_the_fullest_first() -> None:

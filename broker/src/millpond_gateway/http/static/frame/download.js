@@ -59,12 +59,12 @@ export function Download(search) {
   const [found, setFound] = useState(null);
   const running = useRef();
   useEffect(() => () => running.current?.abort(), []);
-  const run = (ending, format) => async () => {
+  const run = (extension, format) => async () => {
     const { signal } = (running.current = new AbortController());
     setFound(0);
     try {
       const { lines, isWhole } = await collect(search, format, signal, setFound);
-      save(`${search.file}.${ending}`, [format.head(search.fields), ...lines]);
+      save(`${search.file}.${extension}`, [format.head(search.fields), ...lines]);
       const rows = plural(lines.length, "row");
       toast(isWhole ? `Downloaded ${rows}.` : `Only the first ${rows} were downloaded. Narrow the search.`, isWhole ? undefined : "bad");
     } catch (error) {
@@ -73,5 +73,5 @@ export function Download(search) {
     setFound(null);
   };
   if (found !== null) return html`<button type="button" class="small" onClick=${() => running.current.abort()}>Stop the download (${plural(found, "row")})</button>`;
-  return Object.entries(FORMATS).map(([ending, format]) => html`<button type="button" class="small" onClick=${run(ending, format)}>Download ${format.label}</button>`);
+  return Object.entries(FORMATS).map(([extension, format]) => html`<button type="button" class="small" onClick=${run(extension, format)}>Download ${format.label}</button>`);
 }

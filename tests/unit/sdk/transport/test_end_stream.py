@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import grpc.aio
 import pytest
 
-from millpond._transport.producer.ending import EndStream
+from millpond._transport.producer.end_stream import EndStream
 
 
 @pytest.mark.parametrize(
