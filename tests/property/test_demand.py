@@ -159,9 +159,7 @@ def test_a_pause_a_rate_and_a_retry_hold_messages_back():
 def test_an_order_lets_one_message_of_each_key_count(order, expected):
     async def story(_, client):
         await send(client, [b"a", b"b", b"c", b"d"] * 100, partitions=1)
-        if (
-            order == "strict"
-        ):  # a worker's order by key shows in the deferred messages, but this one leaves no trace
+        if order == "strict":  # deferred messages show a worker's order by key, but not this one
             await client.admin.alter_queue("jobs", "g", order=order)
         async with working(client, order=order, concurrency=2):
             assert await demand(client) == expected

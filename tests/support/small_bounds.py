@@ -11,7 +11,7 @@ from millpond._core.worker import prefetcher
 from millpond._transport.backup import restoring
 from millpond_broker.core.queues import key_rates, pending_changes, slots, supply
 from millpond_broker.core.queues.deferred import page, store
-from millpond_broker.core.queues.placement import deferring, followers, in_order, in_turns
+from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_stream
 from millpond_broker.replication import group_sync
@@ -24,7 +24,7 @@ SMALL_BOUNDS = (
     (pending_changes, "STEP_RECORDS_MAX", 9),
     (deferring, "WAITING_MAX", 8),
     (deferring, "SPARE_PARKED", 0),
-    (followers, "BYTES_MAX", 12 * followers.SIZE_BYTES_MIN),
+    (successors, "BYTES_MAX", 12 * successors.SIZE_BYTES_MIN),
     (in_order, "ROUND_KEYS", 2),
     (in_turns, "ADMITTED_MAX", 6),
     (store, "PAGE_OFFSETS", 16),
@@ -34,7 +34,7 @@ SMALL_BOUNDS = (
 )
 """Module, name and value."""
 OF_CLUSTERS = (
-    (followers, "OPEN_MIN", 2),
+    (successors, "OPEN_MIN", 2),
     (key_rates, "KEYS_MAX", 2),
     (slots, "UNUSED_MAX", 3),
     (key_reader, "READ_BYTES", 2000),

@@ -41,7 +41,7 @@ class KeyOrder(Generic[T]):
         """A heap of times and offsets of messages that wait for their next attempt."""
 
     @property
-    def has_followers(self) -> bool:
+    def has_successors(self) -> bool:
         """Whether some key has several messages."""
         return len(self._keys) > len(self._rows)
 

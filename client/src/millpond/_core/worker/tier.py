@@ -225,9 +225,9 @@ class Stream:
         return any(partition.leases for partition in self.partitions.values())
 
     @property
-    def has_followers(self) -> bool:
+    def has_successors(self) -> bool:
         """Whether messages from this broker wait behind others of their key."""
-        return any(each.order is not None and each.order.has_followers for each in self.partitions.values())
+        return any(each.order is not None and each.order.has_successors for each in self.partitions.values())
 
     def is_deserted(self, view: ClusterView) -> bool:
         """Whether the cluster has given the broker up, and another one leads in its place."""

@@ -339,7 +339,7 @@ class WorkerStreams:
 
     def _pause_between_requests(self, stream: Stream) -> Generator[float | None, None, None]:
         """Pause after a request, so that the next one carries more."""
-        if stream.tier.is_ordered and stream.has_followers:
+        if stream.tier.is_ordered and stream.has_successors:
             return  # they begin only with the next request
         now, pace = self._loop.time, self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])

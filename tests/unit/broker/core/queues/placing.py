@@ -75,7 +75,7 @@ class Queue:
             self.step += 1
             reply = self.ask(StoreProgress(KEY, self.load, self.step, step))
             self.table.stored(self.now, self.now_ms, *(reply or ()))
-        if not self.table.changes.has_changes:  # as in the SDK, only followers wait for a failed message
+        if not self.table.changes.has_changes:  # as in the SDK, only successors wait for a failed message
             self.failed = {
                 at for at in self.failed if any(self.line(it) == self.line(at) for it in self.held)
             }

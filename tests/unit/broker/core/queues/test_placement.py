@@ -129,7 +129,7 @@ def test_an_older_worker_decides_itself_which_messages_wait_for_each_other():
     assert len(queue.held) == 30
 
 
-def test_followers_of_failed_messages_are_taken_back_when_they_fill_their_room():
+def test_successors_of_failed_messages_are_taken_back_when_they_fill_their_room():
     queue = Queue([str(number // 3) for number in range(150)], order="key")
     queue.run(lambda *_: fail())
     assert (len(queue.begun), len(queue.held) <= 12) == (50, True)

@@ -4,7 +4,7 @@ A `LeaseTable` has one placement at a time, and replaces it when its order or tu
 
 - `Placement` (`basic`) keeps all records open. It serves until a worker comes, and below `DEFERRED_LEVEL`.
 - `Deferring` (`deferring`) defers retries, delays and long lines for a slot. The next two extend it.
-- `InOrder` (`in_order`) defers the backlog of each key, within the bounds of `followers`.
+- `InOrder` (`in_order`) defers the backlog of each key, within the bounds of `successors`.
 - `InTurns` (`in_turns`) lets keys take turns.
 
 The last two need the keys of records. The table's owner reads the log for them, and `record_keys` decodes it.

@@ -14,8 +14,8 @@ from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT, TIME, T
 from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.placement.deferring import SOON_MS, Deferring
-from millpond_broker.core.queues.placement.followers import Followers, Paces
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNKNOWN
+from millpond_broker.core.queues.placement.successors import Paces, Successors
 from millpond_broker.core.queues.progress import NEVER_LEASED, Redelivery
 from millpond_broker.core.queues.waiting import among
 
@@ -24,7 +24,7 @@ ROUND_KEYS: Final = 200
 rounds.
 """
 CLOGGED_MS: Final = 5000
-"""The time between two checks for followers that cannot start."""
+"""The time between two checks for successors that cannot start."""
 
 
 class InOrder(Deferring):
@@ -41,7 +41,7 @@ class InOrder(Deferring):
         self._by_key = (SLOT,) if self._is_keyless else (SLOT, ORDER)
         super().__init__(places)
         self.source = source
-        self._open: Final = Followers()
+        self._open: Final = Successors()
         self._paces: Final = Paces()
         self._unread: Final = OffsetSet()
         """The records in `waiting` whose keys are not known."""
@@ -79,7 +79,7 @@ class InOrder(Deferring):
         return self._again.get(offset, NEVER_LEASED).due_ms > now_ms + self._soon_ms
 
     def _check(self, offset: int, firsts: dict[int, int], *, is_surplus: bool) -> None:
-        """Defer a waiting record with its followers if the order demands it, or if it is surplus and no
+        """Defer a waiting record with its successors if the order demands it, or if it is surplus and no
         worker waits for it. `firsts` caches `_first_away`.
         """
         key = self._open.known[offset][0]

@@ -1,4 +1,7 @@
-"""The open records of an ordered queue by key, and the room for those behind a key's first (rule Q18)."""
+"""The open records of an ordered queue by key, and the room for their successors (rule Q18).
+
+A key's *successors* are its open records behind the first one.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +10,18 @@ from collections import Counter
 from typing import Final
 
 BYTES_MAX: Final = 16 << 20
-"""The size of all followers of one partition, which a worker may have in memory."""
+"""The size of all successors of one partition, which a worker may have in memory."""
 FULL_PARTITIONS: Final = 3
 """More partitions than these share what these would have, since one worker may have them all."""
 SIZE_BYTES_MIN: Final = 4 << 10
-"""The least size that a record counts with, which bounds the number of followers."""
+"""The least size that a record counts with, which bounds the number of successors."""
 OPEN_MIN: Final = 16
 """How many open records a key may have that has finished none lately, if there is room."""
 SHARES: Final = 4
-"""One key's followers may take this fraction of what is free, so that some room is left for any key."""
+"""One key's successors may take this fraction of what is free, so that some room is left for any key."""
 
 
-class Followers:
+class Successors:
     """Counts the bytes of the open records that wait for an earlier one of their key."""
 
     def __init__(self) -> None:
@@ -74,7 +77,7 @@ class Followers:
 
 
 class Paces:
-    """How many records each key has finished in the last second or two. A slow key needs few followers, and
+    """How many records each key has finished in the last second or two. A slow key needs few successors, and
     each one would prolong a fail-over, or a hand-over to another worker.
     """
 
