@@ -39,7 +39,7 @@ from millpond_broker.core.keys import index
 from millpond_broker.core.keys.ages import Ages
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
-from millpond_broker.core.queues import cancelling, progress, sieve
+from millpond_broker.core.queues import cancelling, filter_verdicts, progress
 from millpond_broker.core.queues.events import PageStored
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -852,7 +852,10 @@ BACKLOGS: Final = (
     Mutant(
         "a count that is called final includes what the filter rejects (rule Q21)",
         ("miscounted",),
-        ((sieve, "RANGES_MAX", 2), (LeaseTable, "hidden_counter", lambda _, count_hidden: count_hidden)),
+        (
+            (filter_verdicts, "RANGES_MAX", 2),
+            (LeaseTable, "hidden_counter", lambda _, count_hidden: count_hidden),
+        ),
         backlog_of("outage", filter=True),
     ),
     Mutant(

@@ -385,9 +385,10 @@ class Backlogs:
         progress, bounds = state.changes.progress, partition.bounds()
         settled = progress.passed.count - progress.deferred.count
         end = bounds.log_end
-        if (sieve := state.sieve) is not None:  # what is not judged yet must not stop the sends of others
-            end = sieve.end
-            settled += sum(starmap(sieve.count, progress.passed.missing(sieve.start, end)))
+        # What is not judged yet must not stop the sends of others.
+        if (verdicts := state.filter_verdicts) is not None:
+            end = verdicts.end
+            settled += sum(starmap(verdicts.count, progress.passed.missing(verdicts.start, end)))
         start = max(progress.head, bounds.log_start)
         for gap in state.gaps().within(start, end):
             settled += sum(part.end - part.start for part in progress.passed.missing(*gap))

@@ -232,7 +232,7 @@ class Dispatcher:
             table is None
             or table.is_in_order
             or table.placement.source
-            or table.sieve is not None
+            or table.filter_verdicts is not None
             or self._has_room_at
             or partition.leader is not self.leader
             or partition.log is None
@@ -279,7 +279,13 @@ class Dispatcher:
         stored.
         """
         table = self.table
-        if table is None or table.is_in_order or table.is_full or table.placement.needs_tick or table.sieve:
+        if (
+            table is None
+            or table.is_in_order
+            or table.is_full
+            or table.placement.needs_tick
+            or table.filter_verdicts
+        ):
             self._wake.set()
         elif table.changes.has_changes:
             self._store_soon(table)
@@ -421,7 +427,7 @@ class Dispatcher:
                 if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
                 elif now - idle_since >= IDLE_SECONDS and not (
-                    table.changes.progress.deferred.count or table.sieve
+                    table.changes.progress.deferred.count or table.filter_verdicts
                 ):
                     self.is_quiet = not table.workers and not table.doubtful
                     break
@@ -456,10 +462,10 @@ class Dispatcher:
         self.interrupt()
         self._tell_cancelled(table)
         try:
-            if table.sieve is not None:
+            if table.filter_verdicts is not None:
                 self._filter_reader.feed(table, now)
             self._key_reader.feed(table, now, now_ms)
-            if table.sieve is not None and table.wanted_key is None and table.may_sift:
+            if table.filter_verdicts is not None and table.wanted_key is None and table.may_settle_rejected:
                 # The keys were taken up to where the filter had freed them.
                 asyncio.get_running_loop().call_soon(self.look)
         except MillpondError as error:
@@ -750,7 +756,7 @@ class Dispatchers:
             dispatcher = self.of(group, topic_id, number)  # that of a deleted queue ends meanwhile
             table, waited_s = dispatcher.table, self._clock.monotonic() - began
             if table is not None:
-                left = 0 if table.sieve is None else end - table.sieve.end
+                left = 0 if table.filter_verdicts is None else end - table.filter_verdicts.end
                 if not 0 < left <= left_max or waited_s >= VERDICTS_SECONDS:
                     table.advance(table.log_start, dispatcher.partition.stable_bounds().high_watermark)
                     return table

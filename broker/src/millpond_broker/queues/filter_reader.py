@@ -94,7 +94,7 @@ class FilterReader:
             self.retry_at = now + READ_BACKOFF.fixed_s
             raise
         finally:
-            table.sift(now)
+            table.settle_rejected(now)
 
     def _begin_turn(self) -> None:
         self._has_turn = True
@@ -103,17 +103,17 @@ class FilterReader:
     def _feed(self, table: LeaseTable) -> None:
         partition, work = self._partition, 0
         has_turn, self._has_turn = self._has_turn, False
-        while (sieve := table.sieve) and (offset := table.unjudged) is not None:
-            left = (table.high_watermark - offset) * sieve.filter.cost
+        while (verdicts := table.filter_verdicts) and (offset := table.unjudged) is not None:
+            left = (table.high_watermark - offset) * verdicts.filter.cost
             if work >= WORK_MAX or (left > AT_ONCE_MAX and not has_turn):
                 self._turns.ask(self._begin_turn, left, has_worked=work >= WORK_MAX)
                 return
-            if self._at is None or self._at[0] is not sieve.filter or self._at[1] > offset:
-                self._at, self._judging, self._read = (sieve.filter, offset), iter(()), deque()
+            if self._at is None or self._at[0] is not verdicts.filter or self._at[1] > offset:
+                self._at, self._judging, self._read = (verdicts.filter, offset), iter(()), deque()
             if (found := next(self._judging, None)) is not None:
                 start, accepted, cost = found
                 table.take_verdicts(start, accepted)
-                self._at, work = (sieve.filter, start + len(accepted)), work + cost
+                self._at, work = (verdicts.filter, start + len(accepted)), work + cost
             elif not self._read:
                 if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
@@ -123,7 +123,7 @@ class FilterReader:
                     return
                 work += BATCH_WORK + (sum(each.batch.header.size_bytes for each in stored) >> 10)
             elif (each := self._read.popleft()).batch.header.next_offset > offset:
-                self._judging, work = self._judge(each, sieve.filter, offset), work + BATCH_WORK
+                self._judging, work = self._judge(each, verdicts.filter, offset), work + BATCH_WORK
 
     def _judge(self, stored: StoredBatch, by: Filter, at: int) -> Iterator[_Verdicts]:
         """Yield verdicts from offset `at` to the batch's end. Offsets without a record are rejected. What is

@@ -168,9 +168,9 @@ class SingleMessages:
 
 def _will_be_rejected(table: LeaseTable, message: Message) -> bool:
     """Whether the queue's filter has not reached a message, and does not accept it."""
-    if table.sieve is None or message.offset < table.sieve.end:
+    if table.filter_verdicts is None or message.offset < table.filter_verdicts.end:
         return False
-    return not table.sieve.filter.accepts([message.key], [message.headers])[0]
+    return not table.filter_verdicts.filter.accepts([message.key], [message.headers])[0]
 
 
 async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) -> list[int]:

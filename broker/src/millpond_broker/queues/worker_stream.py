@@ -484,7 +484,7 @@ class WorkSession:
             # Whole batches would bring the worker all that a filter rejects.
             found = (
                 None
-                if table.has_due(now) or table.sieve
+                if table.has_due(now) or table.filter_verdicts
                 else self._lease_with_batches(work, table, room, now)
             )
             if found is None:

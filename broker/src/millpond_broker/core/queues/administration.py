@@ -161,9 +161,9 @@ def describe(
 
 def _count_unjudged(table: LeaseTable, free: Iterable[Range], count_hidden: Callable[[int, int], int]) -> int:
     """Count the records in the ranges `free` that the queue's filter may still take out of the backlog."""
-    if table.sieve is None:
+    if table.filter_verdicts is None:
         return 0
-    undecided = table.sieve.undecided()
+    undecided = table.filter_verdicts.undecided()
     parts = (part for each in free for part in undecided.within(*each))
     return sum(part.end - part.start - count_hidden(*part) for part in parts)
 
@@ -243,7 +243,7 @@ def _ended_state(table: LeaseTable, offset: int) -> State | None:
         return State.SETTLED
     if any(offset in step.reopened for step in steps):
         return None
-    if changes.settled_in(Range(offset, offset + 1)) or offset in (table.sieve or ()):
+    if changes.settled_in(Range(offset, offset + 1)) or offset in (table.filter_verdicts or ()):
         return State.DEAD if table.is_closed else State.SETTLED
     return State.DEAD if table.is_closed and offset >= table.next_offset else None
 
@@ -511,11 +511,11 @@ def _list_in_state(
 
 def _accepted_parts(table: LeaseTable, start: int, end: int) -> Iterator[Range]:
     """Yield a range without what the queue's filter rejects, or has yet to judge."""
-    if table.sieve is not None:
-        end = min(end, table.sieve.end)
-        while (part := next(table.sieve.rejected(start, end), None)) is not None:
+    if table.filter_verdicts is not None:
+        end = min(end, table.filter_verdicts.end)
+        while (part := next(table.filter_verdicts.rejected(start, end), None)) is not None:
             yield Range(start, part.start)
-            start = table.sieve.first_accepted(part.end)
+            start = table.filter_verdicts.first_accepted(part.end)
     if start < end:
         yield Range(start, end)
 

@@ -16,6 +16,7 @@ from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.cuts import Cut, void_from
+from millpond_broker.core.queues.filter_verdicts import AHEAD_MAX, FilterVerdicts
 from millpond_broker.core.queues.holders import ANYBODY, Holders
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
@@ -25,7 +26,6 @@ from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, move_waits
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import QueueSettings
-from millpond_broker.core.queues.sieve import AHEAD_MAX, Sieve
 from millpond_broker.core.queues.supply import Picked, Supply
 from millpond_broker.core.queues.waiting import among
 
@@ -155,53 +155,57 @@ class LeaseTable(Supply):
 
     def _follow_filter(self, text: str) -> None:
         if not text or not self.has_letters:  # dead letters were accepted when they were first delivered
-            self.sieve = None
-        elif self.sieve is None or self.sieve.text != text:
+            self.filter_verdicts = None
+        elif self.filter_verdicts is None or self.filter_verdicts.text != text:
             unknown = self.doubtful.copy()
             for offset in self._progress.again:
                 unknown.discard(offset, offset + 1)
-            self.sieve = Sieve(text, parse_filter(text), self._next, unknown)
+            self.filter_verdicts = FilterVerdicts(text, parse_filter(text), self._next, unknown)
 
     @property
     def unjudged(self) -> int | None:
         """The next record whose verdict is to be passed to `take_verdicts`."""
-        if (sieve := self.sieve) is None:
+        if (verdicts := self.filter_verdicts) is None:
             return None
-        sieve.doubtful.discard(0, self._progress.head)
-        sieve.pass_to(self._next)
-        for part in sieve.doubtful:  # also in an open transaction, since all redeliveries wait for these
+        verdicts.doubtful.discard(0, self._progress.head)
+        verdicts.pass_to(self._next)
+        for part in verdicts.doubtful:  # also in an open transaction, since all redeliveries wait for these
             return part.start
-        return sieve.end if sieve.end < min(self._stable_end, sieve.start + AHEAD_MAX) else None
+        return verdicts.end if verdicts.end < min(self._stable_end, verdicts.start + AHEAD_MAX) else None
 
     def take_verdicts(self, start: int, accepted: Sequence[bool]) -> None:
         """Take whether the filter accepts each offset from `start` on. None before `unjudged` is left out."""
-        sieve, end = self.sieve, start + len(accepted)
-        assert sieve is not None, "something was unjudged"
-        for part in sieve.doubtful.pop(Range(start, end)):
+        verdicts, end = self.filter_verdicts, start + len(accepted)
+        assert verdicts is not None, "something was unjudged"
+        for part in verdicts.doubtful.pop(Range(start, end)):
             for offset in range(*part):
                 if not accepted[offset - start]:
-                    sieve.unwanted.add(offset, offset + 1)
-        if start <= sieve.end < min(end, self._stable_end):
-            sieve.add(accepted[sieve.end - start : self._stable_end - start])
+                    verdicts.unwanted.add(offset, offset + 1)
+        if start <= verdicts.end < min(end, self._stable_end):
+            verdicts.add(accepted[verdicts.end - start : self._stable_end - start])
 
-    def sift(self, now: float) -> None:
+    def settle_rejected(self, now: float) -> None:
         """Settle the next records that the filter rejects, which frees the accepted ones between them."""
         if self.is_new:  # until the first worker, another filter finds all records
             return
         first = self._next
-        while self.sieve is not None and (found := self.sieve.take_rejected(self._next)):
+        while self.filter_verdicts is not None and (found := self.filter_verdicts.take_rejected(self._next)):
             self._pass_over(OffsetSet(found))
         if self._next > first:
             self.look_ahead(now)
 
     @property
-    def may_sift(self) -> bool:
-        """Whether leasing has used up what `sift` has freed, although more is judged."""
-        return self.sieve is not None and not self.is_new and self.sieve.start <= self._next < self.sieve.end
+    def may_settle_rejected(self) -> bool:
+        """Whether leasing has used up what `settle_rejected` has freed, although more is judged."""
+        return (
+            self.filter_verdicts is not None
+            and not self.is_new
+            and self.filter_verdicts.start <= self._next < self.filter_verdicts.end
+        )
 
     def first_accepted(self, start: int) -> int:
         """Return the first offset from `start` on that the filter is not known to reject."""
-        return start if self.sieve is None else self.sieve.first_accepted(start)
+        return start if self.filter_verdicts is None else self.filter_verdicts.first_accepted(start)
 
     def _pass_over(self, records: OffsetSet) -> None:
         if records:
@@ -228,12 +232,12 @@ class LeaseTable(Supply):
         return count
 
     def _add_rejected(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
-        if (sieve := self.sieve) is None:
+        if (verdicts := self.filter_verdicts) is None:
             return count_hidden
 
         def count(start: int, end: int) -> int:
-            first, last = (min(max(start, at), end) for at in (sieve.start, sieve.end))
-            return count_hidden(start, first) + sieve.count(first, last) + count_hidden(last, end)
+            first, last = (min(max(start, at), end) for at in (verdicts.start, verdicts.end))
+            return count_hidden(start, first) + verdicts.count(first, last) + count_hidden(last, end)
 
         return count
 
@@ -529,7 +533,11 @@ class LeaseTable(Supply):
                 tried = AttemptHistory(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
         if self._may_end_doubt and (now >= self._doubtful_until or not self.holders.awaited):
-            unwanted = self.sieve.unwanted.pop(Range(0, OFFSET_MAX)) if self.sieve is not None else ()
+            unwanted = (
+                self.filter_verdicts.unwanted.pop(Range(0, OFFSET_MAX))
+                if self.filter_verdicts is not None
+                else ()
+            )
             self._pass_over(OffsetSet(part for each in unwanted for part in self.doubtful.within(*each)))
             for part in self.doubtful:
                 for offset in range(*part):
@@ -557,7 +565,9 @@ class LeaseTable(Supply):
     @property
     def _may_end_doubt(self) -> bool:
         """Whether there are doubtful records, and none of them awaits the filter's verdict."""
-        return bool(self.doubtful) and not (self.sieve is not None and self.sieve.doubtful)
+        return bool(self.doubtful) and not (
+            self.filter_verdicts is not None and self.filter_verdicts.doubtful
+        )
 
     def _expire_workers(self, now: float, now_ms: int) -> None:
         """Remove workers that were silent or disconnected for too long, and schedule the next check."""

@@ -6,13 +6,13 @@ from itertools import groupby
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.filter_verdicts import FilterVerdicts
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.placement.choice import Choice
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, RecordKeys
 from millpond_broker.core.queues.progress import NEVER_LEASED, Progress, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
-from millpond_broker.core.queues.sieve import Sieve
 from millpond_broker.core.queues.slots import PARKED_MAX, Parked
 from millpond_broker.core.queues.waiting import Waiting
 
@@ -58,7 +58,7 @@ class Supply:
         self._retries = self._new_turns = 0
         """How many retries were leased in their turn, and how many new records may still go first."""
         self.settings: QueueSettings = DEFAULTS
-        self.sieve: Sieve | None = None
+        self.filter_verdicts: FilterVerdicts | None = None
         """The verdicts of the queue's filter, if it has one. Only records before its `start` are leased."""
         self.has_letters: Final = has_letters
         self._progress = progress
@@ -207,7 +207,7 @@ class Supply:
     @property
     def _sortable_end(self) -> int:
         end = min(self.high_watermark, self._stable_end, self._progress.leased_to)
-        return end if self.sieve is None else min(end, self.sieve.start)
+        return end if self.filter_verdicts is None else min(end, self.filter_verdicts.start)
 
     def take_keys(self, keys: RecordKeys, now: float, now_ms: int) -> int:
         """Place records by their keys, among which is `wanted_key`. Return roughly how many."""
@@ -280,8 +280,8 @@ class Supply:
 
     def _count_leasable_new_records(self, end: int) -> int:
         """How many records below `end` that were never leased can be leased now."""
-        if self.sieve is not None:
-            end = min(end, self.sieve.start)
+        if self.filter_verdicts is not None:
+            end = min(end, self.filter_verdicts.start)
         if end <= self._next or self.is_closed or self.placement.source or self._choice.is_pending:
             return 0
         end = min(end, self.high_watermark, self._progress.leased_to, self._next + OPEN_MAX - self.unsettled)

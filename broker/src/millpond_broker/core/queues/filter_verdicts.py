@@ -25,7 +25,7 @@ _REJECTED: Final = re.compile("1+")
 _DIGITS: Final = bytes.maketrans(b"\0\1", b"10")
 
 
-class Sieve:
+class FilterVerdicts:
     """The verdicts of one filter from `start` to `end`. Rejected records before `start` are settled."""
 
     def __init__(self, text: str, parsed: Filter, start: int, doubtful: OffsetSet) -> None:

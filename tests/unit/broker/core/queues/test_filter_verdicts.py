@@ -6,13 +6,13 @@ from random import Random
 import pytest
 
 from millpond.wire.ranges import OffsetSet, Range
-from millpond_broker.core.queues import sieve as sieve_module
+from millpond_broker.core.queues import filter_verdicts
 from millpond_broker.core.queues.administration import State, describe, list_records, locate
+from millpond_broker.core.queues.filter_verdicts import RANGES_MAX, FilterVerdicts
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.progress import Progress, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS
-from millpond_broker.core.queues.sieve import RANGES_MAX, Sieve
 from millpond_broker.queues.counters import QueueCounters
 
 FILTERED = replace(DEFAULTS, filter="key = a")
@@ -20,25 +20,25 @@ FILTERED = replace(DEFAULTS, filter="key = a")
 
 @pytest.mark.parametrize("seed", range(20))
 def test_verdicts_are_counted_and_taken_across_chunks(monkeypatch, seed):
-    monkeypatch.setattr(sieve_module, "CHUNK", 16)
-    monkeypatch.setattr(sieve_module, "RANGES_MAX", 4)
+    monkeypatch.setattr(filter_verdicts, "CHUNK", 16)
+    monkeypatch.setattr(filter_verdicts, "RANGES_MAX", 4)
     random = Random(seed)
-    sieve, rejected, leased = Sieve("", None, 5, OffsetSet()), set(), 5
+    verdicts, rejected, leased = FilterVerdicts("", None, 5, OffsetSet()), set(), 5
     for _ in range(60):
         share = random.choice((0, 0.1, 0.5, 1))
         accepted = [random.random() < share for _ in range(random.randrange(40))]
-        rejected |= {at for at, it in enumerate(accepted, sieve.end) if not it}
-        sieve.add(accepted)
-        taken = {at for part in sieve.take_rejected(leased) for at in range(*part)}
-        assert taken == {at for at in rejected if at < sieve.start}
+        rejected |= {at for at, it in enumerate(accepted, verdicts.end) if not it}
+        verdicts.add(accepted)
+        taken = {at for part in verdicts.take_rejected(leased) for at in range(*part)}
+        assert taken == {at for at in rejected if at < verdicts.start}
         rejected -= taken
-        start, end = sorted(random.randrange(sieve.start - 5, sieve.end + 5) for _ in range(2))
+        start, end = sorted(random.randrange(verdicts.start - 5, verdicts.end + 5) for _ in range(2))
         some = [at for at in range(start, end) if at in rejected]
-        assert [at for part in sieve.rejected(start, end) for at in range(*part)] == some
-        assert [at for at in range(start, end) if at in sieve] == some
-        assert sieve.count(start, end) == len(some)
-        assert sieve.first_accepted(start) == min({*range(start, sieve.end + 9)} - rejected)
-        leased = random.randint(leased, sieve.start)
+        assert [at for part in verdicts.rejected(start, end) for at in range(*part)] == some
+        assert [at for at in range(start, end) if at in verdicts] == some
+        assert verdicts.count(start, end) == len(some)
+        assert verdicts.first_accepted(start) == min({*range(start, verdicts.end + 9)} - rejected)
+        leased = random.randint(leased, verdicts.start)
 
 
 def table_of(count, progress=None, epoch_start=0):
@@ -53,14 +53,19 @@ def table_of(count, progress=None, epoch_start=0):
 def judge(table, is_accepted):
     while (start := table.unjudged) is not None:
         table.take_verdicts(start, [*map(is_accepted, range(start, min(start + 700, table.high_watermark)))])
-    table.sift(0)
+    table.settle_rejected(0)
 
 
 def work(table, is_accepted, now=0):
     """Acknowledge all that the table leases, and return the offsets."""
     table.connect("w", (), now)
     done = []
-    while table.changes.has_changes or table.available(now) or table.may_sift or table.unjudged is not None:
+    while (
+        table.changes.has_changes
+        or table.available(now)
+        or table.may_settle_rejected
+        or table.unjudged is not None
+    ):
         if table.next_change() is not None:
             table.stored(now, 0)
         table.tick(now, 0)
@@ -121,7 +126,7 @@ def test_an_open_transaction_delays_only_what_follows_its_start():
     table = table_of(4, Progress(leased_to=8), epoch_start=8)
     table.take_verdicts(0, [True, False] * 2)
     table.take_verdicts(table.unjudged, [True, False] * 3)
-    assert (table.unjudged, table.sieve.end) == (None, 8)
+    assert (table.unjudged, table.filter_verdicts.end) == (None, 8)
     table.tick(60, 0)
     table.connect("other", (), 60)
     table.next_change(), table.stored(60, 0)
@@ -145,7 +150,7 @@ def test_a_filter_drops_nothing_before_the_first_worker():
     table = table_of(9000)
     judge(table, lambda offset: offset == 8500)
     assert not table.changes.has_changes
-    assert not table.may_sift
+    assert not table.may_settle_rejected
     found = describe(table, 0)
     assert (found.ready, found.oldest_offset, table.first_accepted(0)) == (1, 8500, 8500)
     assert [each.offset for each in list_records(table, State.READY, 0, 0, 9)] == [8500]
