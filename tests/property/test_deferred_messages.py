@@ -14,7 +14,7 @@ from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.internal_topics import QUEUES
 from millpond_broker.core.metadata.commands import DEFERRED_LEVEL, FEATURE_LEVEL
-from millpond_broker.core.queues import supply
+from millpond_broker.core.queues import available_records
 from millpond_broker.queues import transfers
 from tests.property.damaging import damage
 from tests.sim.cluster import script
@@ -181,7 +181,7 @@ def test_workers_get_a_batch_that_the_broker_cannot_decompress(options, monkeypa
 def test_a_full_queue_goes_on_when_the_feature_level_rises(options, monkeypatch):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1)
-        await send(client, "x" * (supply.OPEN_MAX + 10) + "ab")
+        await send(client, "x" * (available_records.OPEN_MAX + 10) + "ab")
         async with working(client, fails_for=3600, **options) as begun:
             await asyncio.sleep(3)
             assert table_of(world).is_full

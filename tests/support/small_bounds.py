@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from millpond._core.worker import prefetcher
 from millpond._transport.backup import restoring
-from millpond_broker.core.queues import key_rates, pending_changes, slots, supply
+from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
 from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
 from millpond_broker.core.storage import idempotency_keys
@@ -18,9 +18,9 @@ from millpond_broker.replication import group_sync
 from millpond_broker.storage import journal
 
 SMALL_BOUNDS = (
-    (supply, "OPEN_MAX", 40),
-    (supply, "TURN_RECORDS", 2),
-    (supply, "SORTED_MAX", 7),
+    (available_records, "OPEN_MAX", 40),
+    (available_records, "TURN_RECORDS", 2),
+    (available_records, "SORTED_MAX", 7),
     (pending_changes, "STEP_RECORDS_MAX", 9),
     (deferring, "WAITING_MAX", 8),
     (deferring, "SPARE_PARKED", 0),

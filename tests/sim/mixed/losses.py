@@ -22,7 +22,7 @@ from unittest.mock import patch
 
 from millpond.client import Client
 from millpond_broker.core.cluster import planner
-from millpond_broker.core.queues import supply
+from millpond_broker.core.queues import available_records
 from tests.sim.cluster.disks import STAYS_FULL, forgettable
 from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.process import DATA_DIR, BrokerHost
@@ -73,7 +73,10 @@ def small_margins() -> Iterator[None]:
         inputs = make(*arguments, **named)
         return replace(inputs, options=replace(inputs.options, cut_grace_ms=GRACE_MS))
 
-    with patch.object(planner, "_PlanInput", hurried), patch.object(supply, "AHEAD_MIN", AHEAD_MIN):
+    with (
+        patch.object(planner, "_PlanInput", hurried),
+        patch.object(available_records, "AHEAD_MIN", AHEAD_MIN),
+    ):
         yield
 
 

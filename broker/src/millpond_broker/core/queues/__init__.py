@@ -4,7 +4,8 @@ A queue is a group of workers on a topic. The messages stay in the topic's log; 
 state, by offset, for each partition. Two parties share the work:
 
 - The partition's leader has a `LeaseTable` (`lease_table`). It leases messages to workers and accepts their
-  outcomes (`outcomes`). `supply` decides what is next. Leases to workers are kept only in its memory.
+  outcomes (`outcomes`). `available_records` decides what is next. Leases to workers are kept only in its
+  memory.
 - The group's coordinator has a `QueueMachine` (`machine`). It stores the `Progress` (`progress`) that has to
   outlast a leader: which messages are settled, which are to be redelivered, and how far leasing may have got.
 

@@ -15,6 +15,7 @@ from millpond.wire.clocks import is_ahead
 from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.available_records import AvailableRecords, Picked
 from millpond_broker.core.queues.cuts import Cut, void_from
 from millpond_broker.core.queues.filter_verdicts import AHEAD_MAX, FilterVerdicts
 from millpond_broker.core.queues.holders import ANYBODY, Holders
@@ -26,7 +27,6 @@ from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, move_waits
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import QueueSettings
-from millpond_broker.core.queues.supply import Picked, Supply
 from millpond_broker.core.queues.waiting import among
 
 AWAY_SECONDS: Final = 5.0
@@ -39,7 +39,7 @@ COLD_KEYS_SECONDS: Final = 0.1
 """The time between two checks of whether the keys of a dead worker's records have come from the disk."""
 
 
-class LeaseTable(Supply):
+class LeaseTable(AvailableRecords):
     """Tracks which worker holds which record, for one queue group in one partition and one leader epoch."""
 
     def __init__(

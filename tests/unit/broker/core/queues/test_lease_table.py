@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues import available_records
 from millpond_broker.core.queues import pending_changes as changes
-from millpond_broker.core.queues import supply
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, SILENCE_SECONDS_MIN
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.order import preferred
@@ -103,7 +103,7 @@ def test_an_outcome_that_comes_twice_is_told_from_one_that_comes_too_late():
 
 def test_open_messages_have_a_bound(monkeypatch: pytest.MonkeyPatch):
     """Rule Q13."""
-    monkeypatch.setattr(supply, "OPEN_MAX", 5)
+    monkeypatch.setattr(available_records, "OPEN_MAX", 5)
     queue = Queue()
     queue.connect()
     leases = queue.take(messages=9)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from millpond_broker.core.queues import supply
+from millpond_broker.core.queues import available_records
 from millpond_broker.core.queues.leases import Verdict
 from tests.unit.broker.core.queues.slots import ONE, Group, Leader
 
@@ -48,8 +48,8 @@ def test_a_partition_without_workers_and_a_deleted_topic_keep_no_slot():
 
 
 def test_parked_messages_have_a_bound(monkeypatch):
-    monkeypatch.setattr(supply, "PARKED_MAX", 3)
-    monkeypatch.setattr(supply, "OPEN_MAX", 4)
+    monkeypatch.setattr(available_records, "PARKED_MAX", 3)
+    monkeypatch.setattr(available_records, "OPEN_MAX", 4)
     leader, seen = Leader(Group(), "a", count=20), []
     while leases := leader.take():
         for lease in leases:

@@ -41,7 +41,7 @@ def _is_due(entry: Redelivery, now_ms: int) -> bool:
     return is_free and entry.limit is None and entry.due_ms <= now_ms
 
 
-class Supply:
+class AvailableRecords:
     """The part of a `LeaseTable` that knows no workers."""
 
     def __init__(
