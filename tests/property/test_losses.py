@@ -218,7 +218,7 @@ async def test_a_queue_that_has_lost_all_its_records_does_not_begin_at_the_end_a
     async with losing(world):
         await send(client, "lost", 5)
         await work(client, 1, start="end")
-    await client.admin.purge("jobs", "g", state="ready")  # which loads the queue's state, and cuts it
+    await client.admin.purge("jobs", "g", state="ready")  # which loads the queue's state, and truncates it
     new = await send(client, "new", 3)
     assert await work(client, start="end") == new
 

@@ -350,7 +350,7 @@ class Dispatcher:
             self.partition.watch(self)
             await self._sleep(COMMIT_POLL_SECONDS)
         while self._is_leading and not self._is_deleted():
-            request = LoadProgress(self.key, *self.partition.history(), wants_cuts=True)
+            request = LoadProgress(self.key, *self.partition.history(), wants_truncations=True)
             try:
                 loaded = await self._ask(request)
             except (MillpondError, TimeoutError) as error:
@@ -388,7 +388,7 @@ class Dispatcher:
             has_letters=self._has_letters,
             is_quiet=self.is_quiet,
             holders=loaded.holders,
-            cuts=loaded.cuts,
+            truncations=loaded.truncations,
         )
         table.key_of = self.keys.find
         table.gaps = lambda: gaps_of(self.partition)

@@ -57,7 +57,7 @@ class WorkLog:
         progress: Progress = self.ask([ReadProgress(key)])[0].progress
         return progress
 
-    def cut_from(self, key: tuple[str, str, int], log_end: int) -> bool:
+    def truncate_from(self, key: tuple[str, str, int], log_end: int) -> bool:
         """Drop the progress past the end of a log, and return whether there was any. That is durable also
         with flush="interval". Raises the errors of an append.
         """
@@ -66,12 +66,12 @@ class WorkLog:
         if not progress.reaches(log_end):
             return False
         with self._lock:
-            # A broker finds the cut by leader epochs. These logs have only one, so it is named here.
+            # A broker finds the offset by leader epochs. These logs have only one, so it is named here.
             now_ms = _now_ms()
             request = LoadProgress(key, ((LEADER_EPOCH, 0),), log_end)
             loaded, *others = self._machine.decide(request, now_ms).events
             assert isinstance(loaded, ProgressLoaded), "a load begins with this event"
-            self._wait_durable(self._append([loaded._replace(cut_from=log_end), *others], now_ms))
+            self._wait_durable(self._append([loaded._replace(truncated_from=log_end), *others], now_ms))
         return True
 
     def sync_with(self, messages: Partition) -> None:

@@ -107,7 +107,7 @@ class WorkQueues:
         except CorruptBatch:  # `worker` raises it
             return
         for group, (place, log) in product(progress.groups(), whole.items()):
-            if progress.cut_from((group, self._topic_id, place), log.log_end):
+            if progress.truncate_from((group, self._topic_id, place), log.log_end):
                 _logger.warning(
                     "%s-%d has lost messages from offset %d on that group %s had got; it resumes there",
                     *(*log.partition, log.log_end, group),

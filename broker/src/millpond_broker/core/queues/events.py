@@ -27,7 +27,7 @@ class ProgressLoaded(NamedTuple):
     partition: int
     load: int
     """Greater than the number of any earlier load of this group and partition."""
-    cut_from: int
+    truncated_from: int
     """The log has lost its records from this offset on, so their state is dropped; -1: none."""
     epochs: tuple[int, ...]
     """The leader epochs of the log, and where each began."""

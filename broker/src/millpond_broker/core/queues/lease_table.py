@@ -16,7 +16,6 @@ from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.available_records import AvailableRecords, Picked
-from millpond_broker.core.queues.cuts import Cut, void_from
 from millpond_broker.core.queues.filter_verdicts import AHEAD_MAX, FilterVerdicts
 from millpond_broker.core.queues.holders import ANYBODY, Holders
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
@@ -27,6 +26,7 @@ from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, move_waits
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import QueueSettings
+from millpond_broker.core.queues.truncations import ProgressTruncation, void_from
 from millpond_broker.core.queues.waiting import among
 
 AWAY_SECONDS: Final = 5.0
@@ -55,7 +55,7 @@ class LeaseTable(AvailableRecords):
         has_letters: bool = True,
         is_quiet: bool = False,
         holders: Iterable[int] = (ANYBODY,),
-        cuts: Sequence[Cut] = (),
+        truncations: Sequence[ProgressTruncation] = (),
     ) -> None:
         """Take over a group's stored progress.
 
@@ -66,7 +66,7 @@ class LeaseTable(AvailableRecords):
         """
         super().__init__(progress, load, epoch_start, now, has_letters=has_letters)
         self.holders: Final = Holders(holders)
-        self._cuts = cuts
+        self._truncations = truncations
         self.letters: Final = Letters(self.changes)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
@@ -289,7 +289,7 @@ class LeaseTable(AvailableRecords):
         self.look_ahead(now)
 
     def _reclaim_doubtful_records(self, worker: Worker, ticket: int, records: Range) -> None:
-        end = min(records.end, void_from(self._cuts, ticket // TICKETS_OF_LOAD))
+        end = min(records.end, void_from(self._truncations, ticket // TICKETS_OF_LOAD))
         for part in list(self.doubtful.within(records.start, max(records.start, end))):
             for offset in range(*part):
                 before = self._progress.again.get(offset)

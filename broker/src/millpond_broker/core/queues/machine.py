@@ -19,7 +19,6 @@ from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.metadata.commands import SAVED_WAITS_LEVEL, WAITS_LEVEL
 from millpond_broker.core.queues import events as e
-from millpond_broker.core.queues.cuts import Cut, with_cut
 from millpond_broker.core.queues.deferred.store import Piece
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
@@ -35,6 +34,7 @@ from millpond_broker.core.queues.progress import (
     Redelivery,
 )
 from millpond_broker.core.queues.slots import Line
+from millpond_broker.core.queues.truncations import ProgressTruncation, with_truncation
 from millpond_broker.core.storage.leader_epochs import History, LeaderEpochs
 
 ROWS_MAX: Final = 50
@@ -72,8 +72,8 @@ class LoadProgress(NamedTuple):
     epochs: Sequence[tuple[int, int]]
     """The leader epochs of the leader's log, the current one included, each with its start offset."""
     log_end: int
-    wants_cuts: bool = False
-    """Whether the reply is to have `cuts`. It needs `LOSSES_LEVEL`."""
+    wants_truncations: bool = False
+    """Whether the reply is to have `truncations`. It needs `LOSSES_LEVEL`."""
 
 
 class Loaded(NamedTuple):
@@ -82,7 +82,7 @@ class Loaded(NamedTuple):
     load: int
     progress: Progress
     holders: tuple[int, ...] = (ANYBODY,)
-    cuts: tuple[Cut, ...] = ()
+    truncations: tuple[ProgressTruncation, ...] = ()
     clock_ms: int = 0
     """See `events.ClockRead`. Only the reply to `ReadProgress` has it."""
 
@@ -136,7 +136,7 @@ class _StoredProgress:
     epochs: tuple[tuple[int, int], ...] = ()
     progress: Progress = field(default_factory=Progress)
     holders: frozenset[int] = frozenset((ANYBODY,))
-    cuts: tuple[Cut, ...] = ()
+    truncations: tuple[ProgressTruncation, ...] = ()
     clock_ms: int = 0
     """See `events.ClockRead`."""
 
@@ -182,16 +182,20 @@ class QueueMachine:
 
     def _decide_load(self, request: LoadProgress) -> Decision:
         stored = self._stored.get(request.key, _StoredProgress())
-        cut_from = _lost_from(request.key, stored, History(tuple(request.epochs), request.log_end))
+        truncated_from = _lost_from(request.key, stored, History(tuple(request.epochs), request.log_end))
         progress = stored.progress.copy()
         load = self._next_load(request.key)
-        cuts = stored.cuts
-        if cut_from is not None:
-            progress.cut_from(cut_from)
-            cuts = with_cut(cuts, Cut(cut_from, load), progress.head)
+        truncations = stored.truncations
+        if truncated_from is not None:
+            progress.truncate_from(truncated_from)
+            truncations = with_truncation(
+                truncations, ProgressTruncation(truncated_from, load), progress.head
+            )
         epochs, starts = zip(*request.epochs, strict=True)
         events: list[Event] = [
-            e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
+            e.ProgressLoaded(
+                *request.key, load, -1 if truncated_from is None else truncated_from, epochs, starts
+            )
         ]
         if is_ahead(stored.clock_ms, self._now_ms):
             events.append(e.ClockRead(*request.key, self._now_ms))
@@ -200,7 +204,9 @@ class QueueMachine:
         if progress.posting != stored.progress.posting:
             events += changed(request.key, 0, Change(posting=progress.posting))
         holders = tuple(sorted(stored.holders))
-        return Decision(events, reply=Loaded(load, progress, holders, cuts if request.wants_cuts else ()))
+        return Decision(
+            events, reply=Loaded(load, progress, holders, truncations if request.wants_truncations else ())
+        )
 
     def _next_load(self, key: Key) -> int:
         """Return a number above those of a queue's earlier loads, also of those that this log has lost.
@@ -297,10 +303,10 @@ class QueueMachine:
         stored = self._stored.get(request.key, _StoredProgress())
         if request.only_if_small and stored.progress.deferred.count:
             return Decision()
-        cut_from = None if request.history is None else _lost_from(request.key, stored, request.history)
+        truncated_from = None if request.history is None else _lost_from(request.key, stored, request.history)
         progress = stored.progress.copy()
-        if cut_from is not None:
-            progress.cut_from(cut_from)
+        if truncated_from is not None:
+            progress.truncate_from(truncated_from)
         clock_ms = stored.clock_ms if self._level() >= SAVED_WAITS_LEVEL else 0
         return Decision(reply=Loaded(0, progress, clock_ms=clock_ms))
 
@@ -323,9 +329,11 @@ class QueueMachine:
         self._of_groups.setdefault(event.group, {})[event[:3]] = stored.progress
         stored.load, stored.step = event.load, 0
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
-        if event.cut_from >= 0:
-            stored.progress.cut_from(event.cut_from)
-            stored.cuts = with_cut(stored.cuts, Cut(event.cut_from, event.load), stored.progress.head)
+        if event.truncated_from >= 0:
+            stored.progress.truncate_from(event.truncated_from)
+            stored.truncations = with_truncation(
+                stored.truncations, ProgressTruncation(event.truncated_from, event.load), stored.progress.head
+            )
 
     def _apply_changed(self, event: e.ProgressChanged) -> None:
         stored = self._stored[event[:3]]
@@ -417,8 +425,8 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
     yield e.LoadReached(load)
     for key, stored in copies:
         epochs, starts = zip(*stored.epochs, strict=True)
-        for cut in stored.cuts:  # the progress is still empty, so these only restore the list
-            yield e.ProgressLoaded(*key, cut.load, cut.offset, epochs, starts)
+        for truncation in stored.truncations:  # the progress is still empty, so these only restore the list
+            yield e.ProgressLoaded(*key, truncation.load, truncation.offset, epochs, starts)
         yield e.ProgressLoaded(*key, stored.load, -1, epochs, starts)
         if ANYBODY not in stored.holders:
             yield e.HoldersListed(*key, tuple(sorted(stored.holders)), gone=(ANYBODY,))

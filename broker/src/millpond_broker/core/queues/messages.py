@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.queues import events as e
-from millpond_broker.core.queues.cuts import Cut
 from millpond_broker.core.queues.deferred.store import Piece
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.machine import (
@@ -28,6 +27,7 @@ from millpond_broker.core.queues.machine import (
 )
 from millpond_broker.core.queues.progress import Change, Progress
 from millpond_broker.core.queues.rate_shares import AskShare, Share
+from millpond_broker.core.queues.truncations import ProgressTruncation
 from millpond_broker.core.storage.leader_epochs import History
 
 
@@ -38,7 +38,7 @@ class _Load(NamedTuple):
     log_end: int
     epochs: tuple[int, ...]
     epoch_starts: tuple[int, ...]
-    wants_cuts: bool = False
+    wants_truncations: bool = False
 
 
 class _Read(NamedTuple):
@@ -66,8 +66,8 @@ class _Claim(NamedTuple):
 class _Loaded(NamedTuple):
     load: int
     holders: tuple[int, ...] = (ANYBODY,)
-    cut_offsets: tuple[int, ...] = ()
-    cut_loads: tuple[int, ...] = ()
+    truncation_offsets: tuple[int, ...] = ()
+    truncation_loads: tuple[int, ...] = ()
     clock_ms: int = 0
 
 
@@ -117,7 +117,7 @@ def group_of(request: Request) -> str:
 def before_losses_level(request: Request) -> Request:
     """Return a request without the fields that coordinators below `LOSSES_LEVEL` do not know."""
     if isinstance(request, LoadProgress):
-        return request._replace(wants_cuts=False)
+        return request._replace(wants_truncations=False)
     if isinstance(request, ReadProgress):
         return request._replace(history=None)
     return request
@@ -129,7 +129,7 @@ def encode_request(request: Request) -> bytes:
         return _CODEC.encode(request)
     if isinstance(request, LoadProgress):
         epochs, starts = zip(*request.epochs, strict=True)
-        return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts, request.wants_cuts))
+        return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts, request.wants_truncations))
     if isinstance(request, ReadProgress):
         read = _Read(*request.key, request.only_if_small)
         if request.history is not None:
@@ -149,7 +149,7 @@ def decode_request(data: bytes) -> Request:
         return first
     if isinstance(first, _Load):
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
-        return LoadProgress(first[:3], epochs, first.log_end, first.wants_cuts)
+        return LoadProgress(first[:3], epochs, first.log_end, first.wants_truncations)
     if isinstance(first, _Read):
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
         history = History(epochs, first.log_end) if epochs else None
@@ -174,9 +174,9 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
         yield _CODEC.encode(reply or _Done())
         return
     key = "", "", 0
-    cut_offsets = tuple(offset for offset, _ in reply.cuts)
-    cut_loads = tuple(load for _, load in reply.cuts)
-    first = _Loaded(reply.load, reply.holders, cut_offsets, cut_loads, reply.clock_ms)
+    truncation_offsets = tuple(offset for offset, _ in reply.truncations)
+    truncation_loads = tuple(load for _, load in reply.truncations)
+    first = _Loaded(reply.load, reply.holders, truncation_offsets, truncation_loads, reply.clock_ms)
     yield _encode_events(first, *changed(key, 0, reply.progress.whole()))
     for piece in reply.progress.deferred.pieces():
         yield _CODEC.encode(e.PageStored._make(key + piece))
@@ -216,8 +216,8 @@ def decode_reply(data: bytes) -> Answer:
     assert isinstance(first, _Loaded), "there are four kinds of replies"
     progress = Progress()
     progress.apply(_change_from_events(others))
-    cuts = tuple(map(Cut, first.cut_offsets, first.cut_loads))
-    return Loaded(first.load, progress, first.holders, cuts, first.clock_ms)
+    truncations = tuple(map(ProgressTruncation, first.truncation_offsets, first.truncation_loads))
+    return Loaded(first.load, progress, first.holders, truncations, first.clock_ms)
 
 
 def _encode_events(*parts: Event) -> bytes:

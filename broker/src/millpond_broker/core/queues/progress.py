@@ -270,7 +270,7 @@ class Progress:
             self._advance_head()
         self.leased_to = max(self.leased_to, self.head)
 
-    def cut_from(self, end: int) -> None:
+    def truncate_from(self, end: int) -> None:
         """Drop the state from `end` on, where the log has lost its records and will get others."""
         for offsets in (self.passed, self.reopened, self.finished, self.deferred):
             offsets.discard(end, OFFSET_MAX)

@@ -28,7 +28,7 @@ class RestoreSteps:
         """The wrong time and the right one, if the waits were stored by a clock that was ahead (rule S5)."""
         if self._set_back is not None:
             progress.set_clock_back(*self._set_back)
-        progress.cut_from(log_end)
+        progress.truncate_from(log_end)
         progress.apply(
             Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled])
         )

@@ -113,8 +113,8 @@ AFTER_THE_LOSS = History(((0, 0), (1, 80)), 120)
 AFTER_A_FAIL_OVER = History(((0, 0), (1, 80), (2, 120)), 120)
 
 
-def load_with_cuts(machine, history):
-    reply = ask(machine, LoadProgress(KEY, *history, wants_cuts=True))
+def load_with_truncations(machine, history):
+    reply = ask(machine, LoadProgress(KEY, *history, wants_truncations=True))
     assert decode_reply(encode_reply(reply)) == reply
     return reply
 
@@ -130,24 +130,27 @@ def load_with_cuts(machine, history):
 )
 def test_neither_a_read_nor_a_load_has_anything_of_lost_records(change):
     machine = QueueMachine()
-    ask(machine, StoreProgress(KEY, load_with_cuts(machine, BEFORE_THE_LOSS).load, 1, change))
+    ask(machine, StoreProgress(KEY, load_with_truncations(machine, BEFORE_THE_LOSS).load, 1, change))
     read = ask(machine, ReadProgress(KEY, history=AFTER_THE_LOSS)).progress
     assert read.count_unsettled(80, 120) == 40
     assert not read.again
-    assert load_with_cuts(machine, AFTER_THE_LOSS).progress == read
+    assert load_with_truncations(machine, AFTER_THE_LOSS).progress == read
     with pytest.raises(NotLeader):
         raise ask(machine, ReadProgress(KEY, history=BEFORE_THE_LOSS))
 
 
 def test_the_holder_of_a_lost_record_does_not_get_the_new_one_after_another_fail_over():
     machine = QueueMachine()
-    first = load_with_cuts(machine, BEFORE_THE_LOSS).load
+    first = load_with_truncations(machine, BEFORE_THE_LOSS).load
     ask(machine, StoreProgress(KEY, first, 1, Change(leased_to=100)))
-    ask(machine, StoreProgress(KEY, load_with_cuts(machine, AFTER_THE_LOSS).load, 1, Change(leased_to=200)))
+    ask(
+        machine,
+        StoreProgress(KEY, load_with_truncations(machine, AFTER_THE_LOSS).load, 1, Change(leased_to=200)),
+    )
     successor = QueueMachine()
     for event in machine.snapshot():
         successor.apply(event)
-    loaded = load_with_cuts(successor, AFTER_A_FAIL_OVER)
+    loaded = load_with_truncations(successor, AFTER_A_FAIL_OVER)
     table = LeaseTable(
         loaded.progress,
         load=loaded.load,
@@ -155,7 +158,7 @@ def test_the_holder_of_a_lost_record_does_not_get_the_new_one_after_another_fail
         epoch_began=0,
         now=0,
         jitter=float,
-        cuts=loaded.cuts,
+        truncations=loaded.truncations,
     )
     ticket = first * TICKETS_OF_LOAD + 1
     table.connect("slow", [(ticket, Range(78, 90))], 0)
@@ -163,9 +166,12 @@ def test_the_holder_of_a_lost_record_does_not_get_the_new_one_after_another_fail
 
 
 def test_brokers_of_the_previous_level_get_requests_that_they_know():
-    load = before_losses_level(LoadProgress(KEY, *AFTER_THE_LOSS, wants_cuts=True))
+    load = before_losses_level(LoadProgress(KEY, *AFTER_THE_LOSS, wants_truncations=True))
     assert encode_request(load).endswith(b",3,120,[0,1],[0,80]]")
     assert encode_request(before_losses_level(ReadProgress(KEY, True, AFTER_THE_LOSS))).endswith(b",3,true]")
     machine = QueueMachine()
-    ask(machine, StoreProgress(KEY, load_with_cuts(machine, BEFORE_THE_LOSS).load, 1, Change(leased_to=100)))
-    assert ask(machine, load).cuts == ()
+    ask(
+        machine,
+        StoreProgress(KEY, load_with_truncations(machine, BEFORE_THE_LOSS).load, 1, Change(leased_to=100)),
+    )
+    assert ask(machine, load).truncations == ()
