@@ -30,8 +30,8 @@ from millpond.wire.record import TopicPartition
 
 sys.path.append(str(Path(__file__).parents[1] / "deploy" / "demo"))  # its group of processes, and its judge
 
+from evidence import rows
 from group import Group, coordinator
-from journal import rows
 from read import GROUP
 from verify import check_commits, check_processed
 

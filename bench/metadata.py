@@ -157,7 +157,7 @@ async def _million() -> list[Row]:
             row("a million commands", "commands/s", [MILLION / found["seconds"]]),
             row("memory of each voter before", "MB", before),
             row("memory of each voter after", "MB", [resident_mb(p) for p in group.processes.values()]),
-            row("journal and snapshots of each voter", "MB", sizes),
+            row("Raft log and snapshots of each voter", "MB", sizes),
         ]
 
 

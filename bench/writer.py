@@ -4,7 +4,7 @@ acknowledged.
     python -m bench.writer BOOTSTRAP TOPIC ACKNOWLEDGED PARTITIONS RECORDS INTERVAL
 
 So many records go to each partition every INTERVAL seconds, until standard input ends. Each that was
-acknowledged becomes a row [partition, offset, value] of the journal ACKNOWLEDGED.
+acknowledged becomes a row [partition, offset, value] of the evidence file ACKNOWLEDGED.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from millpond.producer import Delivery
 
 sys.path.append(
     str(Path(__file__).parents[1] / "deploy" / "demo")
-)  # its journals, and its group of processes
+)  # its evidence files, and its group of processes
 
-from journal import Journal
+from evidence import EvidenceFile
 from read import until_input_ends
 
 VALUE_BYTES = 100
@@ -48,14 +48,14 @@ async def writing(
 
 
 async def write(
-    bootstrap: str, topic: str, journal: Journal, *, partitions: int, records: int, interval: float
+    bootstrap: str, topic: str, evidence: EvidenceFile, *, partitions: int, records: int, interval: float
 ) -> None:
     """Write until cancelled, and then wait for what is on its way."""
     noting: set[asyncio.Task[None]] = set()
 
     async def note(sent: Sequence[tuple[str, Delivery]]) -> None:
         acks = [(await delivery, value) for value, delivery in sent]
-        journal.write([[ack.partition, ack.offset, value] for ack, value in acks])
+        evidence.write([[ack.partition, ack.offset, value] for ack, value in acks])
 
     async with millpond.connect(bootstrap) as client, client.producer() as producer:
         number, due = 0, time.monotonic()
@@ -82,11 +82,11 @@ async def write(
 async def main(bootstrap: str, topic: str, path: str, *numbers: str) -> None:
     """The process."""
     partitions, records, interval = numbers
-    with Journal(Path(path)) as journal:
+    with EvidenceFile(Path(path)) as evidence:
         work = write(
             bootstrap,
             topic,
-            journal,
+            evidence,
             partitions=int(partitions),
             records=int(records),
             interval=float(interval),

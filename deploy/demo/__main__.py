@@ -27,8 +27,8 @@ import corpus
 import millpond
 import probe
 from acts import PHASE_SECONDS_MAX, READERS, SESSION_SECONDS, Demo
+from evidence import Tally
 from group import Group
-from journal import Tally
 from millpond.testing import LocalCluster
 from probe import Probe
 from second_act import work_through
@@ -48,9 +48,9 @@ async def main() -> int:
         view.say(f"input: {total:,} lines, {size_mb:.1f} MB, of {files:,} Python source files")
         async with LocalCluster(BROKERS) as cluster, cluster.client() as client:
             view.say(f"{BROKERS} brokers are a cluster: {cluster.bootstrap}")
-            journals = await written_and_read(cluster, client, Path(directory), total, view)
+            evidence_files = await written_and_read(cluster, client, Path(directory), total, view)
             view.say("a fresh process reads everything and compares")
-            proven = await verified(view, "verify.py", in_words, cluster.bootstrap, *journals)
+            proven = await verified(view, "verify.py", in_words, cluster.bootstrap, *evidence_files)
             done = await work_through(cluster, client, Path(directory), view)
             proven &= await verified(view, "verify_jobs.py", jobs_in_words, cluster.bootstrap, done)
         verdict = "PROVEN" if proven else "NOT PROVEN"
@@ -61,7 +61,7 @@ async def main() -> int:
 async def written_and_read(
     cluster: LocalCluster, client: millpond.Client, directory: Path, total: int, view: View
 ) -> list[Path]:
-    """Every line goes through the cluster, while some of it is killed; the journals of what was seen."""
+    """Every line goes through the cluster, while some of it is killed; returns the evidence files."""
     for topic, partitions in ((corpus.TOPIC, corpus.PARTITIONS), (probe.TOPIC, BROKERS)):
         await client.admin.create_topic(topic, partitions=partitions)
     acknowledged, beats = directory / "acknowledged", directory / "beats"
@@ -107,14 +107,18 @@ async def _background(*works: Awaitable[None]) -> AsyncIterator[None]:
 
 
 async def verified(
-    view: View, verifier: str, words: Callable[[dict[str, Any]], list[str]], bootstrap: str, *journals: Path
+    view: View,
+    verifier: str,
+    words: Callable[[dict[str, Any]], list[str]],
+    bootstrap: str,
+    *evidence_files: Path,
 ) -> bool:
     """What a verifier found, in words; whether all of it holds."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         str(HERE / verifier),
         bootstrap,
-        *map(str, journals),
+        *map(str, evidence_files),
         stdout=asyncio.subprocess.PIPE,
     )
     try:

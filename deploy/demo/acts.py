@@ -13,8 +13,8 @@ import gate
 import millpond
 import probe
 import produce
+from evidence import Tally
 from group import Group, coordinator
-from journal import Tally
 from millpond.testing import LocalCluster
 from probe import Probe
 from view import View

@@ -1,4 +1,4 @@
-"""A consumer group of processes (`read.py`), which can be killed, and journals of what it processes and
+"""A consumer group of processes (`read.py`), which can be killed, and evidence files of what it processes and
 commits.
 """
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, Self
 
 import millpond
-from journal import Journal
+from evidence import EvidenceFile
 from millpond.admin.groups import GroupDescription
 from millpond.wire.partitioner import partition_for
 from read import GROUP
@@ -99,7 +99,7 @@ class Group:
         """Ask how far the group is, and write it down, until cancelled. Raises RuntimeError if a process
         fails.
         """
-        with Journal(self.committed) as journal:
+        with EvidenceFile(self.committed) as evidence:
             while True:
                 asked_at = time.monotonic()
                 try:
@@ -108,7 +108,7 @@ class Group:
                     pass  # before the first member joins, and while there is no coordinator
                 else:
                     self.offsets.update({each.partition: each.committed or 0 for each in found.offsets})
-                    journal.write([list(each) for each in self.offsets.items()])
+                    evidence.write([list(each) for each in self.offsets.items()])
                     self._described, self._asked_at = found, asked_at
                 for name in self._processes:
                     self._check(name)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import millpond
-from journal import Journal
+from evidence import EvidenceFile
 
 TOPIC: Final = "heartbeat"
 PAUSE_SECONDS: Final = 0.02
@@ -19,32 +19,32 @@ PAUSE_SECONDS: Final = 0.02
 
 
 class Probe:
-    """Writes to the partitions of its topic, and journals rows [partition, offset, value] of what was
+    """Writes to the partitions of its topic, and writes down rows [partition, offset, value] of what was
     acknowledged.
     """
 
-    def __init__(self, client: millpond.Client, journal: Path, partitions: int) -> None:
+    def __init__(self, client: millpond.Client, evidence: Path, partitions: int) -> None:
         self._client = client
-        self._path = journal
+        self._path = evidence
         self._partitions = partitions
         self._first: list[tuple[float, asyncio.Future[float], int]] = []
 
     async def run(self) -> None:
         """Write until cancelled."""
-        with Journal(self._path) as journal:
+        with EvidenceFile(self._path) as evidence:
             async with self._client.producer() as producer, asyncio.TaskGroup() as tasks:
                 for partition in range(self._partitions):
-                    tasks.create_task(self._write(producer, journal, partition))
+                    tasks.create_task(self._write(producer, evidence, partition))
 
     async def _write(
-        self, producer: millpond.Producer[bytes, bytes], journal: Journal, partition: int
+        self, producer: millpond.Producer[bytes, bytes], evidence: EvidenceFile, partition: int
     ) -> None:
         number = 0
         while True:
             began = time.monotonic()
             value = f"{partition}/{number}"
             ack = await producer.send(TOPIC, value.encode(), partition=partition)
-            journal.write([[partition, ack.offset, value]])
+            evidence.write([[partition, ack.offset, value]])
             now = time.monotonic()
             for after, first, wanted in self._first:
                 if wanted == partition and began >= after and not first.done():

@@ -3,9 +3,9 @@
     read.py BOOTSTRAP TOPIC NAME PROCESSED SESSION
 
 Each batch that it has processed becomes a row [name, partition, first offset, next offset, checksum of the
-values, seconds of the monotonic clock] of the journal PROCESSED. Only then does it ask for the next batch,
-and only then may the group commit. It reads until its standard input ends, then commits, and leaves the
-group. If it is killed, the others take over its partitions after SESSION seconds.
+values, seconds of the monotonic clock] of the evidence file PROCESSED. Only then does it ask for the next
+batch, and only then may the group commit. It reads until its standard input ends, then commits, and leaves
+the group. If it is killed, the others take over its partitions after SESSION seconds.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from typing import Final
 from zlib import crc32
 
 import millpond
-from journal import Journal
+from evidence import EvidenceFile
 
 GROUP: Final = "readers"
 
 
 async def main(bootstrap: str, topic: str, name: str, processed: Path, session_seconds: float) -> None:
     """Read the partitions that the group assigns, until cancelled."""
-    with Journal(processed) as journal:
+    with EvidenceFile(processed) as evidence:
         async with (
             millpond.connect(bootstrap, client_id=name) as client,
             client.consumer(topic, group=GROUP, session_timeout=session_seconds) as consumer,
@@ -35,7 +35,7 @@ async def main(bootstrap: str, topic: str, name: str, processed: Path, session_s
             async for batch in consumer.batches():
                 checksum = crc32(b"".join(value or b"" for value in batch.values))
                 span = (batch.partition, batch.offsets[0], batch.offsets[-1] + 1)
-                journal.write([[name, *span, checksum, time.monotonic()]])
+                evidence.write([[name, *span, checksum, time.monotonic()]])
 
 
 async def until_input_ends(work: asyncio.Task[None]) -> None:

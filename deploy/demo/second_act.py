@@ -13,8 +13,8 @@ from typing import Any, Final, Self
 
 import millpond
 from acts import BACK_SECONDS_MAX, PHASE_SECONDS_MAX, POLL_SECONDS
+from evidence import Tally
 from jobs import GROUP, JOBS, PARTITIONS, TOPIC, jobs
-from journal import Tally
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
 from millpond.wire.partitioner import partition_for
@@ -113,7 +113,7 @@ class SecondAct:
 
 
 async def work_through(cluster: LocalCluster, client: millpond.Client, directory: Path, view: View) -> Path:
-    """All jobs are done or die, whatever is killed meanwhile. Returns the journal of what was done."""
+    """All jobs are done or die, whatever is killed meanwhile. Returns the evidence file of what was done."""
     done = directory / "done"
     await client.admin.create_topic(TOPIC, partitions=PARTITIONS)
     async with client.producer() as producer:

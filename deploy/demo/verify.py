@@ -1,4 +1,4 @@
-"""The demo's judge: a fresh process that believes nothing but the cluster, the journals and the files.
+"""The demo's judge: a fresh process that believes nothing but the cluster, the evidence and the source files.
 
     verify.py BOOTSTRAP ACKNOWLEDGED PROCESSED COMMITTED HEARTBEATS
 
@@ -23,7 +23,7 @@ from zlib import crc32
 import millpond
 import probe
 from corpus import TOPIC, Line, count, lines_of, names
-from journal import rows
+from evidence import rows
 
 Lines = dict[int, dict[int, bytes]]
 """Acknowledged lines by partition and offset, as they are in the topic."""
@@ -44,11 +44,11 @@ def acknowledged(path: Path) -> dict[int, Iterator[tuple[int, Line]]]:
     return {partition: expand(partition) for partition in runs}
 
 
-async def check_records(client: millpond.Client, journal: Path, lines: Lines) -> dict[str, int]:
+async def check_records(client: millpond.Client, evidence: Path, lines: Lines) -> dict[str, int]:
     """Hold the records against the acknowledged set; counts of what was found and what is wrong. Adds the
     acknowledged ones to `lines`.
     """
-    expected = acknowledged(journal)
+    expected = acknowledged(evidence)
     due = {partition: next(places, None) for partition, places in expected.items()}
     seen_lines: dict[str, int] = {}
     found = defaultdict(int, dict.fromkeys(("records", "acknowledged", "missing", "wrong", "unordered"), 0))
@@ -74,11 +74,11 @@ async def check_records(client: millpond.Client, journal: Path, lines: Lines) ->
     return {**found, "files": len(names()), "files_whole": whole, "lines": count()}
 
 
-def check_processed(journal: Path, lines: Lines) -> dict[str, int]:
+def check_processed(evidence: Path, lines: Lines) -> dict[str, int]:
     """How many of these lines the group has processed, with other bytes, and more than once."""
     left = {partition: set(texts) for partition, texts in lines.items()}
     wrong = again = 0
-    for _, partition, first, end, checksum, _ in rows(journal):
+    for _, partition, first, end, checksum, _ in rows(evidence):
         texts = lines[partition]
         offsets = [offset for offset in range(first, end) if offset in texts]
         wrong += crc32(b"".join(map(texts.__getitem__, offsets))) != checksum
@@ -88,11 +88,11 @@ def check_processed(journal: Path, lines: Lines) -> dict[str, int]:
     return {"processed": processed, "processed_wrong": wrong, "processed_again": again}
 
 
-async def check_commits(client: millpond.Client, topic: str, journal: Path) -> dict[str, int]:
+async def check_commits(client: millpond.Client, topic: str, evidence: Path) -> dict[str, int]:
     """How often a committed offset was below an earlier one, and how much of the topic is not committed."""
     found = {"commits": 0, "went_back": 0}
     last: dict[int, int] = {}
-    for partition, offset in rows(journal):
+    for partition, offset in rows(evidence):
         found["commits"] += 1
         found["went_back"] += offset < last.get(partition, 0)
         last[partition] = offset
@@ -100,9 +100,9 @@ async def check_commits(client: millpond.Client, topic: str, journal: Path) -> d
     return {**found, "uncommitted": sum(end - last.get(partition, 0) for (_, partition), end in ends.items())}
 
 
-async def check_heartbeats(client: millpond.Client, journal: Path) -> dict[str, int]:
+async def check_heartbeats(client: millpond.Client, evidence: Path) -> dict[str, int]:
     """How many were acknowledged, and how many of those are not where they were said to be."""
-    wanted = {(partition, offset): value for partition, offset, value in rows(journal)}
+    wanted = {(partition, offset): value for partition, offset, value in rows(evidence)}
     found = {"heartbeats": len(wanted)}
     async with client.consumer(probe.TOPIC, stop="end") as consumer:
         async for record in consumer:

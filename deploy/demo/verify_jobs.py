@@ -1,4 +1,5 @@
-"""The judge of the demo's second act: a fresh process that believes nothing but the cluster and the journal.
+"""The judge of the demo's second act: a fresh process that believes nothing but the cluster and the evidence
+file.
 
     verify_jobs.py BOOTSTRAP DONE
 
@@ -16,8 +17,8 @@ from collections import Counter
 from pathlib import Path
 
 import millpond
+from evidence import rows
 from jobs import TOPIC, Kind, checksum, jobs
-from journal import rows
 
 
 async def dead_letters(bootstrap: str) -> list[tuple[int, str]]:

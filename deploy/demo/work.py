@@ -2,7 +2,7 @@
 
     work.py BOOTSTRAP NAME DONE
 
-Each job that it has done becomes a row [name, number of the job, checksum] of the journal DONE, and is
+Each job that it has done becomes a row [name, number of the job, checksum] of the evidence file DONE, and is
 acknowledged after that. One of the jobs kills it.
 """
 
@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 import millpond
+from evidence import EvidenceFile
 from jobs import GROUP, NO_SUCH_FILE, RETRIES_SECONDS, TOPIC, Job, Kind, checksum
-from journal import Journal
 from read import until_input_ends
 
 CONCURRENCY: Final = 20
@@ -29,7 +29,7 @@ WAIT_SECONDS: Final = 0.1
 
 async def main(bootstrap: str, name: str, done: Path) -> None:
     """Do jobs until cancelled."""
-    with Journal(done) as journal:
+    with EvidenceFile(done) as evidence:
 
         async def handle(message: millpond.Message[bytes, bytes]) -> None:
             job = Job(*json.loads(message.value))
@@ -41,7 +41,7 @@ async def main(bootstrap: str, name: str, done: Path) -> None:
             elif job.kind is Kind.FAILS_ONCE and message.attempt == 1:
                 raise ConnectionError("the service is busy")
             else:
-                journal.write([[name, job.number, checksum(job.file)]])
+                evidence.write([[name, job.number, checksum(job.file)]])
 
         async with (
             millpond.connect(bootstrap, client_id=name) as client,

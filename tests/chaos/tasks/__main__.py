@@ -1,7 +1,7 @@
 """Tasks under kills of their workers, callers and brokers: `make task-kills MINUTES=n SEED=n`.
 
 `app.py` has the tasks, `caller.py` enqueues them, `run.py` kills, and `judge.py` reads the file of
-`journal.py` in the end. A run that fails keeps that file and the logs.
+`evidence.py` in the end. A run that fails keeps that file and the logs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="task-kills-"))
     wrong, counts = prove(directory, given.minutes * 60, given.seed)
     if wrong:
-        print(*wrong[:20], f"{len(wrong)} faults; the journal and the logs are in {directory}", sep="\n")
+        print(*wrong[:20], f"{len(wrong)} faults; the evidence and the logs are in {directory}", sep="\n")
     else:
         shutil.rmtree(directory)
     facts = ", ".join(f"{count} {what}" for what, count in counts.items())

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from millpond.tasks import App, Fail, current
-from tests.chaos.tasks.journal import note
+from tests.chaos.tasks.evidence import note
 
 app = App("kills")
 RETRIES = [0.1] * 100

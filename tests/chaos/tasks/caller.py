@@ -18,7 +18,7 @@ from typing import Final
 from millpond.errors import MillpondError, PartialDelivery
 from millpond.tasks import Job, JobFailed, UnknownJob
 from tests.chaos.tasks import app as tasks
-from tests.chaos.tasks.journal import note
+from tests.chaos.tasks.evidence import note
 
 THREADS: Final = 6
 KEYS: Final = ("ann", "bob", "eve")

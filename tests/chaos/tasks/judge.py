@@ -1,4 +1,4 @@
-"""What the journal of a run has to show. It asks the product nothing."""
+"""What the evidence file of a run has to show. It asks the product nothing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.chaos.tasks.app import EVERY_SECONDS
 from tests.chaos.tasks.caller import MEMBERS
-from tests.chaos.tasks.journal import Event
+from tests.chaos.tasks.evidence import Event
 
 FINAL: Final = ("done", "failed", "cancelled", "expired")
 

@@ -20,7 +20,7 @@ from typing import Final
 from unittest.mock import patch
 
 from millpond.errors import MillpondError
-from tests.chaos.tasks import caller, journal
+from tests.chaos.tasks import caller, evidence
 from tests.chaos.tasks.app import EVERY_SECONDS, app, planned
 from tests.chaos.tasks.judge import Judge
 from tests.support.awake import awake
@@ -43,19 +43,21 @@ SLOW_SECONDS: Final = 6.0
 
 
 class Run:
-    """The processes of one run. Its journal and their logs are in `directory`."""
+    """The processes of one run. Its evidence file and their logs are in `directory`."""
 
     def __init__(self, cluster: CloudCluster, directory: Path, seed: int, pause_s_max: float) -> None:
         self._pause_s_max = pause_s_max
         self._cluster = cluster
         self._directory = directory
         self._random = Random(seed)
-        self._journal = journal.Reader(directory / "journal")
+        self._evidence = evidence.Reader(directory / "evidence")
         self._processes: dict[tuple[str, int], subprocess.Popen[bytes]] = {}
         self._release = "old"
         self._kills = Counter[str]()
         self._at_rest: Judge | None = None
-        """The journal at a moment when all its jobs were final. A job of a killed caller may begin later."""
+        """The evidence file at a moment when all its jobs were final. A job of a killed caller may begin
+        later.
+        """
 
     def run(self, seconds: float) -> tuple[list[str], Counter[str]]:
         """Strike for so long, and at least once in each way. Return what is wrong, and what has happened."""
@@ -85,14 +87,14 @@ class Run:
         return judge.wrong() + stuck, self._kills + judge.counts()
 
     def _judge(self) -> Judge:
-        return Judge(self._journal.events())
+        return Judge(self._evidence.events())
 
     def _start(self, kind: str, number: int) -> None:
         commands = {
             "worker": "millpond tasks run tests.chaos.tasks.app:app --processes 1",
             "caller": f"tests.chaos.tasks.caller {self._random.getrandbits(32)} {self._pause_s_max}",
         }
-        started_at = len(self._journal.events())
+        started_at = len(self._evidence.events())
         with (self._directory / f"{kind}-{number}.log").open("ab") as log:
             process = self._processes[kind, number] = subprocess.Popen(
                 (sys.executable, "-m", *commands[kind].split()),
@@ -103,24 +105,24 @@ class Run:
                 env=os.environ | {"RELEASE": self._release if kind == "worker" else "old"},
                 process_group=0,
             )
-        journal.note("started", kind=kind, started=process.pid, after=started_at)
+        evidence.note("started", kind=kind, started=process.pid, after=started_at)
 
     def _kill(self, kind: str, number: int) -> None:
         """End a process with its pool, as the loss of its machine would."""
         process = self._processes.pop((kind, number))
         if process.poll() is not None:
-            journal.note("error", text=f"a {kind} that ended by itself, with status {process.returncode}")
+            evidence.note("error", text=f"a {kind} that ended by itself, with status {process.returncode}")
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        journal.note("killed", kind=kind, pid=process.pid)
+        evidence.note("killed", kind=kind, pid=process.pid)
 
     def _strike(self, victims: tuple[str, ...]) -> None:
         self._kills.update(f"kills of {kind}s" for kind in victims)
         if "broker" in victims:
             lose = self._cluster.kill if self._kills["kills of brokers"] % 2 else self._cluster.vanish
             lose(broker := self._random.randrange(3))
-            journal.note("killed", kind="broker", number=broker)
+            evidence.note("killed", kind="broker", number=broker)
         for kind in [kind for kind in victims if kind != "broker"]:
             self._kill(kind, number := self._random.randrange(2))
             self._start(kind, number)
@@ -136,7 +138,7 @@ class Run:
         since = time.time()
         self._strike(("caller", "broker"))
         self._replace_workers("old")
-        journal.note("rolled back", since=since, until=time.time())
+        evidence.note("rolled back", since=since, until=time.time())
         # A worker that could not say that it leaves counts for two more minutes.
         block_until(lambda: not self._judge().missed_runs(), "no planned run is missed", seconds=180)
 
@@ -162,10 +164,10 @@ class Run:
 
     def _until_jobs_end(self) -> None:
         """A kill has to hit processes at work."""
-        first = len(self._journal.events())
+        first = len(self._evidence.events())
         block_until(
             lambda: (
-                sum(event["what"] == "ended" for event in self._journal.events()[first:])
+                sum(event["what"] == "ended" for event in self._evidence.events()[first:])
                 >= ENDED_BETWEEN_STRIKES
             ),
             "jobs end",
@@ -220,7 +222,7 @@ def prove(
 ) -> tuple[list[str], Counter[str]]:
     """What is wrong after a run, and what has happened in it. Callers pause up to `pause_s_max`."""
     with CloudCluster(3) as cluster:
-        variables = {"MILLPOND_BOOTSTRAP": cluster.bootstrap, journal.VARIABLE: str(directory / "journal")}
+        variables = {"MILLPOND_BOOTSTRAP": cluster.bootstrap, evidence.VARIABLE: str(directory / "evidence")}
         with patch.dict(os.environ, variables):
             try:
                 return Run(cluster, directory, seed, pause_s_max).run(seconds)

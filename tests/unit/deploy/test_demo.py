@@ -26,7 +26,7 @@ import gate  # noqa: E402 - see above
 import probe  # noqa: E402 - see above
 import produce  # noqa: E402 - see above
 import verify  # noqa: E402 - see above
-from journal import Journal, Tally, rows  # noqa: E402 - see above
+from evidence import EvidenceFile, Tally, rows  # noqa: E402 - see above
 
 FILES = ("this.py", "antigravity.py", "bisect.py")
 
@@ -50,13 +50,13 @@ def test_the_corpus_is_every_line_of_every_file_in_order_and_goes_on_after_any(
 
 
 def test_a_row_that_was_cut_short_is_none_and_each_is_counted_once(tmp_path: Path) -> None:
-    path = tmp_path / "journal"
+    path = tmp_path / "evidence"
     tally = Tally(path, lambda row: int(row[1]))
     assert (tally.count(), list(rows(path))) == (0, [])
-    with Journal(path) as journal:
-        journal.write([["a", 2], ["b", 3]])
+    with EvidenceFile(path) as evidence:
+        evidence.write([["a", 2], ["b", 3]])
         assert tally.count() == 5
-        journal.write([["c", 5]])
+        evidence.write([["c", 5]])
     with path.open("ab") as file:
         file.write(b'["d", 7')
     assert (tally.count(), tally.count()) == (10, 10)
@@ -79,12 +79,12 @@ import asyncio, sys
 sys.path.append({demo!r})
 from pathlib import Path
 from gate import Gate
-from journal import Journal
+from evidence import EvidenceFile
 async def main():
     gate = Gate(int(sys.argv[2]))
-    with Journal(Path(sys.argv[1])) as journal:
+    with EvidenceFile(Path(sys.argv[1])) as evidence:
         for done in range(1, 101):
-            journal.write([[1]])
+            evidence.write([[1]])
             await gate.pass_with(done)
     sys.exit({status})
 asyncio.run(main())
@@ -149,12 +149,12 @@ def demo_cluster() -> Iterator[LocalCluster]:
 
 
 class Proof:
-    """The corpus in a topic, and journals that are right until a test changes them."""
+    """The corpus in a topic, and evidence files that are right until a test changes them."""
 
     def __init__(self, cluster: LocalCluster, client: millpond.Client, where: Path) -> None:
         self.cluster = cluster
         self.client = client
-        self.journals = self.acknowledged, self.processed, self.committed, self.beats = [
+        self.evidence_files = self.acknowledged, self.processed, self.committed, self.beats = [
             where / name for name in "apcb"
         ]
 
@@ -182,12 +182,12 @@ class Proof:
     @staticmethod
     def write(path: Path, found: list[list[Any]]) -> None:
         path.unlink(missing_ok=True)
-        with Journal(path) as journal:
-            journal.write(found)
+        with EvidenceFile(path) as evidence:
+            evidence.write(found)
 
     async def verdict(self, capsys: pytest.CaptureFixture[str]) -> tuple[int, dict[str, int]]:
         """Exit status, and what is not as it should be."""
-        status = await verify.main(self.cluster.bootstrap, *self.journals)
+        status = await verify.main(self.cluster.bootstrap, *self.evidence_files)
         found = json.loads(capsys.readouterr().out)
         wrong = {kind: found[kind] for kind in (*verify.WRONG, "processed_again") if found[kind]}
         if found["records"] != found["acknowledged"]:

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 
-class Journal:
+class EvidenceFile:
     """An append-only file of rows."""
 
     def __init__(self, path: Path) -> None:
@@ -40,7 +40,7 @@ class Journal:
 
 
 class Tally:
-    """A running sum over the rows of a journal that another process writes; each row is read once."""
+    """A running sum over the rows of an evidence file that another process writes; each row is read once."""
 
     def __init__(self, path: Path, weight: Callable[[list[Any]], int]) -> None:
         self._path = path
@@ -61,7 +61,7 @@ class Tally:
 
 
 def rows(path: Path) -> Iterator[list[Any]]:
-    """The whole rows of a journal; none if it does not exist."""
+    """The whole rows of an evidence file; none if it does not exist."""
     if not path.exists():
         return
     with path.open("rb") as file:

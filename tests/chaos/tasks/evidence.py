@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-VARIABLE: Final = "JOURNAL"
+VARIABLE: Final = "EVIDENCE"
 Event = dict[str, Any]
 
 
