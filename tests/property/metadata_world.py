@@ -72,7 +72,7 @@ class Broker:
     """Version of the image that it has."""
     view: View | None = None
     progress: tuple[int, int, InSyncMember] | None = None
-    """What its leader knows of it: in which epoch, how long its log was there, and who stated that."""
+    """What its leader knows of it: in which epoch, how long its log was there, and who reported that."""
 
 
 class World:
@@ -225,8 +225,8 @@ class World:
             [len(leader.log), len(leader.log), self.random.randint(common, len(leader.log))]
         )
         follower.log[common:] = leader.log[common:end]
-        stated = InSyncMember(key, self.c.epoch(key), state.partition_epoch)
-        follower.progress = (state.leader_epoch, end, stated)
+        reported = InSyncMember(key, self.c.epoch(key), state.partition_epoch)
+        follower.progress = (state.leader_epoch, end, reported)
 
     def commit(self) -> None:
         """A leader acknowledges what its maximal ISR has in its epoch (rules 6 and 8)."""
@@ -261,15 +261,15 @@ class World:
             self.mail.append(view.asked[1])
             return
         known = len(self.acknowledged)
-        stated = {key: InSyncMember(key, self.c.epoch(key))}
+        reported = {key: InSyncMember(key, self.c.epoch(key))}
         for member, other in self.brokers.items():
             if other.progress is not None and other.progress[:1] == (view.leader_epoch,):
-                _, end, statement = other.progress
+                _, end, report = other.progress
                 if end >= max(known, view.begun_at):
-                    stated[member] = statement
-        wanted = {key, *(view.isr if self.random.random() < 0.6 else ()), *stated}
+                    reported[member] = report
+        wanted = {key, *(view.isr if self.random.random() < 0.6 else ()), *reported}
         wanted = {member for member in wanted if member == key or self.random.random() < 0.8}
-        isr = tuple(stated.get(member, InSyncMember(member, 0)) for member in sorted(wanted))
+        isr = tuple(reported.get(member, InSyncMember(member, 0)) for member in sorted(wanted))
         change = InSyncChange(ORDERS, 0, view.leader_epoch, view.partition_epoch, isr)
         command = AlterPartitions(key, self.c.epoch(key), (change,))
         view.asked = frozenset(wanted), command

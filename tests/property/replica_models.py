@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 from millpond_broker.core.replication.follower import Follower, FollowerEffects
 from millpond_broker.core.replication.isr import AlterOutcome, IsrEligibility, Member, WantedIsr
 from millpond_broker.core.replication.leader import Leader
-from millpond_broker.core.replication.messages import Acknowledgement, Answer, Position, Push, Statement
+from millpond_broker.core.replication.messages import Acknowledgement, Answer, Position, PositionReport, Push
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 T = TypeVar("T")
@@ -140,7 +140,7 @@ class Controller:
 
     def give_up(self, broker_id: int) -> None:
         """A replica has bad bytes, and leaves ISR and ELR, unless it is the last (rule 15). Nothing that it
-        has stated of the damaged log lets it join again.
+        has reported of the damaged log lets it join again.
         """
         if self.may_leave(broker_id):
             gone = frozenset({broker_id})
@@ -177,7 +177,7 @@ class Controller:
         *,
         floor: frozenset[int] = frozenset(),
     ) -> None:
-        """Rules 13 and 14. `floor`: who has to state a position anew before it may join."""
+        """Rules 13 and 14. `floor`: who has to report a position anew before it may join."""
         image = self.image
         elr: frozenset[int] = frozenset()
         if len(isr) < self._min_insync:
@@ -224,11 +224,11 @@ class Stream:
 
     follower: Member
     leader: Member
-    up: deque[Statement | Acknowledgement | None] = field(default_factory=deque)
+    up: deque[PositionReport | Acknowledgement | None] = field(default_factory=deque)
     """None: the end, as the leader hears of it."""
     down: deque[Answer | tuple[Push, list[Batch]]] = field(default_factory=deque)
     session: int = 0
-    """The last that was stated on it."""
+    """The last that was reported on it."""
 
 
 def disturb(random: Random, queue: deque[T]) -> None:

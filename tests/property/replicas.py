@@ -20,8 +20,8 @@ from millpond_broker.core.replication.leader import Acks, Leader, LeaderEffects,
 from millpond_broker.core.replication.messages import (
     Acknowledgement,
     Batches,
+    PositionReport,
     Push,
-    Statement,
 )
 from tests.property.replica_judge import Judge, Violation
 from tests.property.replica_models import (
@@ -433,9 +433,9 @@ class World:
         if broker.epoch != stream.leader.broker_epoch or broker.leader is None:
             return
         match message:
-            case Statement():
+            case PositionReport():
                 stream.session = message.session
-                answer, step = broker.leader.stated(message, broker.disk.epochs, self.now_ms)
+                answer, step = broker.leader.position_reported(message, broker.disk.epochs, self.now_ms)
                 stream.down.append(answer)
             case Acknowledgement():
                 step = broker.leader.acknowledged(stream.follower, message, self.now_ms)
@@ -529,7 +529,7 @@ class World:
             self._do(broker, broker.follower.trimmed(broker.disk.position))
         if broker.stream is not None:
             broker.stream.up.extend(
-                message for message in (turn.state, turn.acknowledge) if message is not None
+                message for message in (turn.report, turn.acknowledge) if message is not None
             )
 
     # --- the end --------------------------------------------------------------------------------------

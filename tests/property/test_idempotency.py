@@ -287,14 +287,14 @@ def test_the_last_batches_of_producers_move_with_the_only_replica(told_by_leader
 
     monkeypatch.setattr(producer_state, "LOAN_BATCHES_MAX", 2)
     if not told_by_leader:
-        monkeypatch.setattr(Partition, "stated", stated_without_producers)
+        monkeypatch.setattr(Partition, "position_reported", reported_without_producers)
         monkeypatch.setattr(ProducerLoans, "served", lambda *_told: None)
     play(story)
 
 
-def stated_without_producers(partition, statement, usual=Partition.stated):
+def reported_without_producers(partition, report, usual=Partition.position_reported):
     """What a leader hears if it, or its follower, is too old to know of borrowed producers."""
-    return usual(partition, replace(statement, lacks_producers=False))
+    return usual(partition, replace(report, lacks_producers=False))
 
 
 def test_a_replica_joins_only_with_the_producers_and_then_also_while_nothing_is_committed(monkeypatch):
@@ -334,7 +334,7 @@ def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_borro
         await client.admin.trim_topic("orders", before="end")
         await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=True, timeout=5)
 
-    monkeypatch.setattr(Partition, "stated", stated_without_producers)
+    monkeypatch.setattr(Partition, "position_reported", reported_without_producers)
     play(story)
 
 

@@ -189,7 +189,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     ),
     "who gave up its bytes joins by what it had (rule 15)": (
         [([replicas], "_check_position_not_stale", lambda old, member: None)],
-        test_isr_changes.test_a_replica_that_gave_up_its_log_joins_only_by_a_later_statement,
+        test_isr_changes.test_a_replica_that_gave_up_its_log_joins_only_by_a_later_position_report,
     ),
 }  # fmt: skip
 

@@ -21,9 +21,9 @@ from millpond_broker.core.replication.messages import (
     Acknowledgement,
     Answer,
     Diverging,
+    PositionReport,
     Push,
     Serving,
-    Statement,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from tests.property.replica_judge import Violation
@@ -35,7 +35,7 @@ SEEDS_MAX = 200
 
 _want = InSync.want
 _answered = InSync.answered
-_stated = Followers.stated
+_position_reported = Followers.position_reported
 _begin = Follower.begin
 _review = Leader._review_isr_candidate
 
@@ -102,26 +102,26 @@ def high_watermark_moves_below_min_insync(self: InSync) -> bool:
 
 
 def one_that_diverges_is_counted(
-    self: Followers, statement: Statement, epochs: LeaderEpochs, registered_epoch: int
+    self: Followers, report: PositionReport, epochs: LeaderEpochs, registered_epoch: int
 ) -> Answer:
     """Rule 3."""
-    answer = _stated(self, statement, epochs, registered_epoch)
+    answer = _position_reported(self, report, epochs, registered_epoch)
     if isinstance(answer, Diverging):
-        self._open_session(self._by_id[statement.follower], statement)
-        self._by_id[statement.follower].has_session = True
+        self._open_session(self._by_id[report.follower], report)
+        self._by_id[report.follower].has_session = True
     return answer
 
 
 def divergence_is_not_looked_for(
-    self: Followers, statement: Statement, epochs: LeaderEpochs, registered_epoch: int
+    self: Followers, report: PositionReport, epochs: LeaderEpochs, registered_epoch: int
 ) -> Answer:
     """Rule 3."""
-    answer = _stated(self, statement, epochs, registered_epoch)
-    if isinstance(answer, Diverging) and statement.fetch_offset <= self._ends.log_end:
-        self._open_session(self._by_id[statement.follower], statement)
+    answer = _position_reported(self, report, epochs, registered_epoch)
+    if isinstance(answer, Diverging) and report.fetch_offset <= self._ends.log_end:
+        self._open_session(self._by_id[report.follower], report)
         ends = self._ends
         return Serving(
-            answer.leader_epoch, answer.session, statement.fetch_offset, ends.high_watermark, ends.log_start
+            answer.leader_epoch, answer.session, report.fetch_offset, ends.high_watermark, ends.log_start
         )
     return answer
 
@@ -178,8 +178,8 @@ MUTANTS = [
     ),
     Mutant(Follower, "begin", cut_by_high_watermark, Plan()),
     Mutant(InSync, "has_enough", property(high_watermark_moves_below_min_insync), Plan()),  # type: ignore[arg-type]  # replaces one
-    Mutant(Followers, "stated", one_that_diverges_is_counted, Plan()),
-    Mutant(Followers, "stated", divergence_is_not_looked_for, Plan()),
+    Mutant(Followers, "position_reported", one_that_diverges_is_counted, Plan()),
+    Mutant(Followers, "position_reported", divergence_is_not_looked_for, Plan()),
     Mutant(Leader, "_review_isr_candidate", whoever_has_a_session_may_join, Plan()),
     Mutant(
         InSync,

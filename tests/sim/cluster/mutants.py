@@ -103,15 +103,15 @@ def _acknowledges_unsynced(self: Any) -> Acknowledgement | None:
     return Acknowledgement(self.leader_epoch, self.session, self.position.log_end, self.position.log_end)
 
 
-def _serves_whatever(self: Any, statement: Any, epochs: Any, registered_epoch: int) -> Any:
-    answer = _answer(self, statement, epochs, registered_epoch)
-    if type(answer).__name__ != "Diverging" or statement.fetch_offset > self._ends.log_end:
+def _serves_whatever(self: Any, report: Any, epochs: Any, registered_epoch: int) -> Any:
+    answer = _answer(self, report, epochs, registered_epoch)
+    if type(answer).__name__ != "Diverging" or report.fetch_offset > self._ends.log_end:
         return answer
     ends = self._ends
     return Serving(
-        statement.leader_epoch,
-        statement.session,
-        statement.fetch_offset,
+        report.leader_epoch,
+        report.session,
+        report.fetch_offset,
         ends.high_watermark,
         ends.log_start,
     )

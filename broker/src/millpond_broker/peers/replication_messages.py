@@ -1,7 +1,7 @@
 """The messages of replication streams, which carry all partitions between a follower broker and a leader
 broker.
 
-The follower opens the stream, identifies itself, and then states the position of each of its replicas that
+The follower opens the stream, identifies itself, and then reports the position of each of its replicas that
 follow this leader. The bytes of batches are passed on from the leader's disk to the follower's without being
 copied into messages.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from millpond_broker.core.replication.messages import Acknowledgement, Answer, Push, Statement
+from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +27,11 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Stated:
-    """A follower's log position in one partition. It opens a session if the leader accepts it."""
+    """A follower's position report for one partition. It opens a session if the leader accepts it."""
 
     topic_id: bytes
     partition: int
-    statement: Statement
+    report: PositionReport
 
 
 @dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
@@ -54,7 +54,7 @@ class CreditReturned:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """A leader's answer to a statement, or the end of a session."""
+    """A leader's answer to a position report, or the end of a session."""
 
     topic_id: bytes
     partition: int

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
-from millpond_broker.core.replication.messages import Acknowledgement, Answer, Push, Serving, Statement
+from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push, Serving
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.replication_messages import Acknowledged, Stated
 from millpond_broker.storage.log import Log
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from millpond_broker.replication.producer_loans import ProducerLoans
 
 FromLeader = TypeVar("FromLeader", Serving, Push)
-ToLeader = TypeVar("ToLeader", Statement, Acknowledgement)
+ToLeader = TypeVar("ToLeader", PositionReport, Acknowledgement)
 _log: Final = logging.getLogger(__name__)
 
 POSITION_BACKOFF: Final = Backoff.doubling(0.02, 0.5)
@@ -105,7 +105,7 @@ class Following:
 
     @property
     def session(self) -> int:
-        """The session of the latest statement."""
+        """The session of the latest position report."""
         return self._machine.session
 
     @property
@@ -144,7 +144,7 @@ class Following:
         self._partition.followed()  # wakes readers, whom this replica no longer serves
 
     def answered(self, answer: Answer) -> None:
-        """Handle the leader's answer to a statement, or the end of a session."""
+        """Handle the leader's answer to a position report, or the end of a session."""
         if (log := self._partition.log) is not None:
             if isinstance(answer, Serving):
                 answer = self._limit_deletion(answer, log)
@@ -217,7 +217,7 @@ class Following:
         return message if start == message.log_start else replace(message, log_start=start)
 
     def _ask_for_log_start(self) -> None:
-        """State the position again, since the leader tells its log start only once in a session."""
+        """Report the position again, since the leader tells its log start only once in a session."""
         if self._send is not None and self.state is FollowerState.FOLLOWING:
             self._interrupt_and_retry()
 
@@ -272,13 +272,13 @@ class Following:
     def saw(self, partition_epoch: int, floor: int, *, is_member: bool) -> None:
         """Pass on newer metadata of the same leader epoch, as `Follower.saw`."""
         turn = self._machine.saw(partition_epoch, floor, is_member=is_member)
-        if turn.state is not None and self._send is None:
-            self._machine.interrupted()  # the statement is sent once there is a stream
+        if turn.report is not None and self._send is None:
+            self._machine.interrupted()  # the report is sent once there is a stream
         else:
             self._apply_effects(turn)
 
     def check_leader(self, *, is_eligible: bool) -> None:
-        """State the position again when this replica enters the ELR. If the stream has silently stopped
+        """Report the position again when this replica enters the ELR. If the stream has silently stopped
         carrying anything, the missing answer shows that (rule 51).
         """
         if is_eligible and not self._was_eligible and self.state is FollowerState.FOLLOWING:
@@ -287,7 +287,7 @@ class Following:
 
     def lacks_less(self) -> None:
         """Tell the leader that this replica has borrowed producers or idempotency keys (rule 16)."""
-        if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
+        if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             self._interrupt_and_retry()
 
     # --- effects --------------------------------------------------------------------------------------
@@ -331,7 +331,7 @@ class Following:
                 self._handle_log_failure(log, error)
                 return
             turn = self._machine.trimmed(log.position())
-        if turn.acknowledge or turn.state:
+        if turn.acknowledge or turn.report:
             self._send_to_leader(turn)
         if turn.cut_to is not None:
             event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=turn.cut_to)
@@ -348,16 +348,16 @@ class Following:
         send, (topic_id, number) = self._send, self._partition.key
         if send is None:
             return
-        if turn.state is not None:
+        if turn.report is not None:
             cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
-            stated = replace(turn.state, write_error=self._write_error, cleaned_to=cleaned_to)
+            report = replace(turn.report, write_error=self._write_error, cleaned_to=cleaned_to)
             if log is not None and log.producers.lacks_any_below:
-                stated = replace(
-                    stated,
+                report = replace(
+                    report,
                     lacks_keys_below=log.producers.lacks_any_below,
                     lacks_producers=log.producers.lacks_below > 0,
                 )
-            send(Stated(topic_id, number, self._with_stored_start(stated)))
+            send(Stated(topic_id, number, self._with_stored_start(report)))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))
 

@@ -44,7 +44,8 @@ UNREACHED_SECONDS: Final = 3.0
 """After attempts to connect have failed for so long, the controller is told (rule 51). A broker that has died
 is fenced by then, and the leader of one that lives has not dropped its followers yet."""
 UNANSWERED_SECONDS: Final = 5.0
-"""Likewise if streams open, but nothing comes after a statement. A leader whose loop hangs is fenced by then.
+"""Likewise if streams open, but nothing comes after a position report. A leader whose loop hangs is fenced
+by then.
 """
 FORMER_LEADER_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause between attempts that only find out whether a former leader can be reached again."""
@@ -96,22 +97,22 @@ class StreamToLeader:
         # When the first of the failed attempts began; None if the last attempt succeeded.
         self._failing_since: float | None = None
         self._failed_at = 0.0
-        # When the first statement was sent since anything was heard.
-        self._stated_at: float | None = None
+        # When the first position report was sent since anything was heard.
+        self._reported_at: float | None = None
         self._now = asyncio.get_running_loop().time
 
     @property
     def is_unreached(self) -> bool:
-        """Whether attempts to connect keep failing, or statements get no answer. Attempts go on even if the
-        broker leads nothing.
+        """Whether attempts to connect keep failing, or position reports get no answer. Attempts go on even if
+        the broker leads nothing.
         """
-        if self._stated_at is not None and self._now() - self._stated_at >= UNANSWERED_SECONDS:
+        if self._reported_at is not None and self._now() - self._reported_at >= UNANSWERED_SECONDS:
             return True
         return self._failing_since is not None and self._failed_at - self._failing_since >= UNREACHED_SECONDS
 
     def leader_restarted(self) -> None:
         """Let nothing that has failed count against the broker's new start."""
-        self._stated_at = None
+        self._reported_at = None
         if self._failing_since is not None:
             self._failing_since = self._now()
 
@@ -148,7 +149,7 @@ class StreamToLeader:
         """Keep a stream to the leader open until cancelled."""
         retries = 0
         while True:
-            while not self._followings and self._failing_since is None and self._stated_at is None:
+            while not self._followings and self._failing_since is None and self._reported_at is None:
                 self._retry_now.clear()
                 await self._retry_now.wait()
             if await self._run_one_stream():
@@ -177,7 +178,7 @@ class StreamToLeader:
             return False
         self._failing_since = None
         if not self._followings:
-            self._stated_at = None  # no answer can come on this stream
+            self._reported_at = None  # no answer can come on this stream
         self._has_heard = False
         try:
             stream.send(Hello(me.broker_id, me.broker_epoch, self._next_number()))
@@ -198,7 +199,7 @@ class StreamToLeader:
         return self._has_heard
 
     def _dispatch_messages(self, messages: list[object]) -> None:
-        self._has_heard, self._stated_at = True, None
+        self._has_heard, self._reported_at = True, None
         for message in messages:
             match message:
                 case Pushed():
@@ -223,8 +224,8 @@ class StreamToLeader:
         """Send a message of a partition, together with the credit that is due."""
         if self._stream is not None:
             self._stream.send(message)
-            if message.__class__ is Stated and self._stated_at is None:
-                self._stated_at = self._now()
+            if message.__class__ is Stated and self._reported_at is None:
+                self._reported_at = self._now()
             if self._taken_bytes >= TAKEN_BYTES_MIN:
                 self._return_credit()
 

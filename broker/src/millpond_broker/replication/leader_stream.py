@@ -1,5 +1,5 @@
-"""The streams that followers open to this broker: it answers their statements and pushes the records they
-lack.
+"""The streams that followers open to this broker: it answers their position reports and pushes the records
+they lack.
 
 Of each follower broker, only the stream with the greatest number counts (rule 37). Partitions report which
 followers they have data for; these partitions take turns within the credit of the stream (rule 38). Answers,
@@ -170,7 +170,7 @@ class StreamToFollower:
                     if (partition := self._find((message.topic_id, message.partition))) is not None:
                         partition.acknowledged(self._member, message.acknowledgement)
                 case Stated():
-                    self._answer_statement(message)
+                    self._answer_report(message)
                 case CreditReturned(topic_id, number, size_bytes):
                     if not self._credit.returned((topic_id, number), size_bytes):
                         event(_log, logging.WARNING, "credit_refused", follower=self._member.broker_id)
@@ -181,21 +181,21 @@ class StreamToFollower:
                     event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
                     self._stream.close()
 
-    def _answer_statement(self, message: Stated) -> None:
-        key, statement = (message.topic_id, message.partition), message.statement
-        if (statement.follower, statement.broker_epoch) != self._member:
+    def _answer_report(self, message: Stated) -> None:
+        key, report = (message.topic_id, message.partition), message.report
+        if (report.follower, report.broker_epoch) != self._member:
             event(_log, logging.WARNING, "statement_refused", follower=self._member.broker_id)
             self._stream.close()
             return
         partition = self._find(key)
         self._sessions.pop(key, None)
         if partition is None:  # the metadata that place it here have not arrived yet, or it was deleted
-            unknown = UnknownLeaderEpoch(statement.leader_epoch, statement.session, current_epoch=0)
+            unknown = UnknownLeaderEpoch(report.leader_epoch, report.session, current_epoch=0)
             self._stream.send(Answered(*key, unknown))
             return
         # The answer is sent before any push, because pushes wait for a callback of their own.
-        self._sessions[key] = Session(statement.leader_epoch, statement.session)
-        answer = partition.stated(statement)
+        self._sessions[key] = Session(report.leader_epoch, report.session)
+        answer = partition.position_reported(report)
         if not isinstance(answer, Serving):
             del self._sessions[key]
         self._stream.send(Answered(*key, answer))

@@ -45,9 +45,9 @@ from millpond_broker.core.replication.messages import (
     Acknowledgement,
     FencedLeaderEpoch,
     OutOfRange,
+    PositionReport,
     Push,
     Serving,
-    Statement,
     UnknownLeaderEpoch,
 )
 from millpond_broker.core.replication.messages import (
@@ -641,23 +641,23 @@ class Partition:
         if self.leader is not None and not self.leader.is_quiet:
             self._apply_effects(self.leader.tick(self._monotonic_ms()))
 
-    def stated(self, statement: Statement) -> Answered:
-        """Handle a follower's statement of its position. The answer must be sent before any push."""
+    def position_reported(self, report: PositionReport) -> Answered:
+        """Handle a follower's position report. The answer must be sent before any push."""
         if self.leader is None or self.log is None:
-            refusal = FencedLeaderEpoch if statement.leader_epoch < self.last_epoch else UnknownLeaderEpoch
-            return refusal(statement.leader_epoch, statement.session, max(0, self.last_epoch))
+            refusal = FencedLeaderEpoch if report.leader_epoch < self.last_epoch else UnknownLeaderEpoch
+            return refusal(report.leader_epoch, report.session, max(0, self.last_epoch))
         producers = self.log.producers
-        has_keys = producers.keys.matter_below(statement.lacks_keys_below)
-        has_producers = statement.lacks_producers and producers.matter_below(statement.lacks_keys_below)
+        has_keys = producers.keys.matter_below(report.lacks_keys_below)
+        has_producers = report.lacks_producers and producers.matter_below(report.lacks_keys_below)
         must_borrow = (has_keys or has_producers) and self.log.options.postpones_files
-        if statement.lacks_keys_below:  # the leader waits only for what the follower can get
-            can_lend_all = not producers.lacks_below and statement.lacks_keys_below <= self.high_watermark
-            statement = replace(
-                statement,
-                lacks_keys_below=statement.lacks_keys_below if must_borrow else 0,
+        if report.lacks_keys_below:  # the leader waits only for what the follower can get
+            can_lend_all = not producers.lacks_below and report.lacks_keys_below <= self.high_watermark
+            report = replace(
+                report,
+                lacks_keys_below=report.lacks_keys_below if must_borrow else 0,
                 lacks_producers=must_borrow and has_producers and can_lend_all,
             )
-        answer, step = self.leader.stated(statement, self.log.epochs, self._monotonic_ms())
+        answer, step = self.leader.position_reported(report, self.log.epochs, self._monotonic_ms())
         self._apply_effects(step)
         if isinstance(answer, Serving) and (has_keys or has_producers):
             return replace(answer, has_keys=has_keys, has_producers=has_producers)

@@ -438,7 +438,7 @@ def test_the_last_epoch_is_the_last_batchs_and_not_the_caches(files: SimFiles) -
 
 @pytest.mark.parametrize("closes", [False, True])
 def test_a_follower_cuts_inside_a_batch_that_its_log_start_divides(files: SimFiles, closes: bool) -> None:
-    """Rules 4, 7 and 41: nothing that may be read is left of it, and no epoch is stated of what is gone."""
+    """Rules 4, 7 and 41: nothing that may be read is left of it, and no epoch is reported of what is gone."""
     log = open_log(files)
     log.append([batch(b"a", b"b", b"c", b"d")], EPOCH)
     sync(log)
@@ -455,7 +455,7 @@ def test_a_follower_cuts_inside_a_batch_that_its_log_start_divides(files: SimFil
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_a_log_that_was_trimmed_whole_states_the_same_epoch_after_a_restart(
+def test_a_log_that_was_trimmed_whole_reports_the_same_epoch_after_a_restart(
     files: SimFiles, closes: bool
 ) -> None:
     """Rule 4: None where no batch is left on disk; its batches were committed, every one."""

@@ -305,7 +305,7 @@ def test_a_cut_that_fails_half_way_takes_no_appends_until_it_is_finished(
 
 @pytest.mark.parametrize("seed", range(16))
 def test_a_cut_is_durable_when_it_returns(files: SimFiles, seed: int) -> None:
-    """Rule 41: before the next statement."""
+    """Rule 41: before the next position report."""
     log = filled(files)
     log.truncate(4)
     machine = files.clone(Random(seed))

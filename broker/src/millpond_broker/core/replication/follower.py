@@ -5,7 +5,7 @@ It is a state machine that never sees records. Its host carries out the `Followe
 resulting `Position`. Each leader epoch has a new machine, which starts with the same log and high watermark.
 
     IDLE       there is no stream, or the disk is not ready; `begin` continues
-    STATING    the position was sent to the leader, which has not answered yet
+    REPORTING  the position was sent to the leader, which has not answered yet
     FOLLOWING  a session is open: pushes are appended and acknowledged
     CUTTING    the log is being truncated or emptied; nothing is sent before that is durable (rule 41)
     LEAVING    the log is damaged, but the metadata still rely on it (rule 15)
@@ -29,9 +29,9 @@ from millpond_broker.core.replication.messages import (
     FencedLeaderEpoch,
     OutOfRange,
     Position,
+    PositionReport,
     Push,
     Serving,
-    Statement,
     UnknownLeaderEpoch,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
@@ -41,7 +41,7 @@ class FollowerState(enum.Enum):
     """The states of a follower. The module's docstring has a table of them."""
 
     IDLE = "idle"
-    STATING = "stating"
+    REPORTING = "reporting"
     FOLLOWING = "following"
     CUTTING = "cutting"
     LEAVING = "leaving"
@@ -49,8 +49,8 @@ class FollowerState(enum.Enum):
 
 
 _NEXT: Final[dict[FollowerState, frozenset[FollowerState]]] = {
-    FollowerState.IDLE: frozenset({FollowerState.STATING, FollowerState.LEAVING}),
-    FollowerState.STATING: frozenset(
+    FollowerState.IDLE: frozenset({FollowerState.REPORTING, FollowerState.LEAVING}),
+    FollowerState.REPORTING: frozenset(
         {
             FollowerState.IDLE,
             FollowerState.FOLLOWING,
@@ -107,7 +107,7 @@ class FollowerEffects:
     """Before either, copy the records that go: they are committed, or may be (rule 5)."""
     trim_to: int | None = None
     """Trim the log to this start, then call `trimmed`."""
-    state: Statement | None = None
+    report: PositionReport | None = None
     acknowledge: Acknowledgement | None = None
     begin_later: bool = False
     """Call `begin` after a pause, because the leader does not know this replica or epoch yet."""
@@ -137,15 +137,15 @@ class Follower:
         earlier machine of the same leader epoch.
         """
         self.state = FollowerState.IDLE
-        # The partition epoch of the current metadata, and the one at the last statement.
+        # The partition epoch of the current metadata, and the one at the last position report.
         self._partition_epoch = partition_epoch
-        self._stated_in = partition_epoch
+        self._reported_in = partition_epoch
         self.leader_epoch: Final = leader_epoch
         self.position = position
         # log_start <= high_watermark <= the counted end. It may decrease with a new leader (rule 7).
         self.high_watermark = high_watermark
-        # The session of the latest statement, which increases. Messages of other sessions are outdated (rule
-        # 37).
+        # The session of the latest position report, which increases. Messages of other sessions are outdated
+        # (rule 37).
         self.session = last_session
         self._me: Final = me
         self._waits_for_sync: Final = waits_for_sync
@@ -173,11 +173,11 @@ class Follower:
         """
         if self.state is not FollowerState.IDLE:
             return FollowerEffects()
-        return self._state_position()
+        return self._report_position()
 
     def interrupted(self) -> FollowerEffects:
         """Note that the stream was closed, or that the log cannot be written for now. `begin` resumes."""
-        if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
+        if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             self._enter(FollowerState.IDLE)
         return FollowerEffects()
 
@@ -186,7 +186,7 @@ class Follower:
 
         `begin` resumes, and the replica rejoins by rule 10.
         """
-        if self.state not in (FollowerState.STATING, FollowerState.FOLLOWING):
+        if self.state not in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             return FollowerEffects()
         self._enter(FollowerState.IDLE)
         log_start, log_end, durable_end, _ = self.position
@@ -197,33 +197,33 @@ class Follower:
         )
 
     def saw(self, partition_epoch: int, floor: int, *, is_member: bool) -> FollowerEffects:
-        """Apply newer metadata of the same leader epoch. Positions stated before the partition epoch `floor`
-        no longer allow this replica to join the ISR; 0 means no limit. `is_member` tells whether it is in the
-        ISR or the ELR.
+        """Apply newer metadata of the same leader epoch. Positions reported before the partition epoch
+        `floor` no longer allow this replica to join the ISR; 0 means no limit. `is_member` tells whether it
+        is in the ISR or the ELR.
         """
         self._partition_epoch = partition_epoch
-        if floor <= self._stated_in:
+        if floor <= self._reported_in:
             return FollowerEffects()
         match self.state:
             case FollowerState.LEAVING if not is_member:
-                # The ISR and the ELR no longer rely on the damaged log, nor on earlier statements (rule 15).
+                # The ISR and the ELR no longer rely on the damaged log, nor on earlier reports (rule 15).
                 offset = self._empties_at
                 return self._empty_log(self.position.log_start if offset is None else offset)
-            case FollowerState.STATING | FollowerState.FOLLOWING:
+            case FollowerState.REPORTING | FollowerState.FOLLOWING:
                 self._enter(FollowerState.IDLE)
-                return self._state_position()
+                return self._report_position()
         return FollowerEffects()
 
-    def _state_position(self) -> FollowerEffects:
-        self._enter(FollowerState.STATING)
+    def _report_position(self) -> FollowerEffects:
+        self._enter(FollowerState.REPORTING)
         self.session += 1
         self._roll_call = 0
         self._acknowledged = self._counted_end
         self._acknowledged_start = self.position.log_start
-        self._stated_in = self._partition_epoch
+        self._reported_in = self._partition_epoch
         position = self.position
         return FollowerEffects(
-            state=Statement(
+            report=PositionReport(
                 follower=self._me.broker_id,
                 broker_epoch=self._me.broker_epoch,
                 leader_epoch=self.leader_epoch,
@@ -231,7 +231,7 @@ class Follower:
                 fetch_offset=position.log_end,
                 last_epoch=position.last_epoch,
                 durable_end=position.durable_end,
-                stated_in=self._stated_in,
+                reported_in=self._reported_in,
                 log_start=position.log_start,
             )
         )
@@ -239,19 +239,19 @@ class Follower:
     # --- the leader -----------------------------------------------------------------------------------
 
     def answered(self, answer: Answer, epochs: LeaderEpochs) -> FollowerEffects:
-        """Handle the leader's answer to the stated position, or the end of a session. `epochs` are those of
+        """Handle the leader's answer to the position report, or the end of a session. `epochs` are those of
         this log.
         """
         if not self._is_of_current_session(answer):
             return FollowerEffects()
         match answer:
-            case OutOfRange() if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
+            case OutOfRange() if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
                 return self._on_out_of_range(answer)
-            case _ if self.state is not FollowerState.STATING:
+            case _ if self.state is not FollowerState.REPORTING:
                 return FollowerEffects()
             case FencedLeaderEpoch():
                 self._enter(FollowerState.IDLE)
-                # For another leader epoch, wait for the metadata. In this one, a newer statement has
+                # For another leader epoch, wait for the metadata. In this one, a newer report has
                 # overtaken this one.
                 return FollowerEffects(begin_later=answer.current_epoch <= self.leader_epoch)
             case UnknownLeaderEpoch():
@@ -297,7 +297,7 @@ class Follower:
             return self._empty_log(answer.starts_at, sets_aside=self._may_cut_committed)
         if answer.log_end >= position.log_end:
             self._enter(FollowerState.IDLE)
-            return self._state_position()  # one of the two logs has changed in the meantime
+            return self._report_position()  # one of the two logs has changed in the meantime
         if answer.log_end < position.log_start:
             return self._empty_log(answer.starts_at, sets_aside=True)
         return self._truncate_to(answer.log_end)
@@ -314,7 +314,7 @@ class Follower:
         position = self.position
         if push.from_offset != position.log_end or batches.base_offset < push.from_offset:
             self._enter(FollowerState.IDLE)
-            return self._state_position()  # a push is missing; a new session repeats it
+            return self._report_position()  # a push is missing; a new session repeats it
         if not (position.last_epoch or 0) <= batches.first_epoch <= batches.last_epoch <= self.leader_epoch:
             return self._stop(FollowerFault.CONTRADICTION)
         self._note_leaders_offsets(push.high_watermark, push.log_start)

@@ -20,9 +20,9 @@ from millpond_broker.core.replication.messages import (
     Diverging,
     FencedLeaderEpoch,
     OutOfRange,
+    PositionReport,
     Push,
     Serving,
-    Statement,
     UnknownLeaderEpoch,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
@@ -45,13 +45,13 @@ class Follower:
     """
 
     broker_id: int
-    # The broker epoch of the follower's last statement, or -1.
+    # The broker epoch of the follower's last position report, or -1.
     broker_epoch: int = -1
     # The last session that it has requested in that epoch; it increases (rule 37).
     session: int = -1
     has_session: bool = False
-    # The partition epoch that the follower knew at its latest statement.
-    stated_in: int = 0
+    # The partition epoch that the follower knew at its latest position report.
+    reported_in: int = 0
     # The end of the follower's log that counts toward commits: the durable end with flush=commit, the log end
     # with flush=interval. 0 before its first session. Increases within a session; a new one may begin at a
     # lower offset.
@@ -78,7 +78,7 @@ class Follower:
     # If the follower's log ends before this offset, it may hold records whose tombstones the leader has
     # already removed (rule 43).
     whole_from: int = 0
-    # Why the follower could not write, from its latest statement. Valid until `end` passes `stuck_at`.
+    # Why the follower could not write, from its latest report. Valid until `end` passes `stuck_at`.
     write_error: str = ""
     stuck_at: int = 0
     # The latest roll call that it was sent in this session, and the latest that it has answered (rule 49).
@@ -183,51 +183,53 @@ class Followers:
 
     # --- sessions -------------------------------------------------------------------------------------
 
-    def stated(self, statement: Statement, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
-        """Answer a follower's statement of its position, and open a session if the logs agree.
+    def position_reported(
+        self, report: PositionReport, epochs: LeaderEpochs, registered_epoch: int
+    ) -> Answer:
+        """Answer a follower's position report, and open a session if the logs agree.
         `registered_epoch` is its broker epoch according to the metadata.
         """
-        answer = self._answer(statement, epochs, registered_epoch)
+        answer = self._answer(report, epochs, registered_epoch)
         if not isinstance(answer, FencedLeaderEpoch | UnknownLeaderEpoch):
-            follower = self._by_id[statement.follower]
-            # A refused statement also ends the earlier session. The known progress still counts until the
+            follower = self._by_id[report.follower]
+            # A refused report also ends the earlier session. The known progress still counts until the
             # logs are known to agree (rule 3).
             follower.close()
-            follower.lacks_keys = statement.lacks_keys_below > 0
-            follower.is_owed_producers = statement.lacks_producers
-            if not follower.lacks_keys or follower.broker_epoch != statement.broker_epoch:
+            follower.lacks_keys = report.lacks_keys_below > 0
+            follower.is_owed_producers = report.lacks_producers
+            if not follower.lacks_keys or follower.broker_epoch != report.broker_epoch:
                 follower.held_since_ms = None
-            follower.broker_epoch, follower.session = statement.broker_epoch, statement.session
-            follower.stated_in = statement.stated_in
-            follower.write_error, follower.stuck_at = statement.write_error, statement.fetch_offset
+            follower.broker_epoch, follower.session = report.broker_epoch, report.session
+            follower.reported_in = report.reported_in
+            follower.write_error, follower.stuck_at = report.write_error, report.fetch_offset
             if isinstance(answer, Serving):
-                self._open_session(follower, statement)
+                self._open_session(follower, report)
         return answer
 
-    def _answer(self, statement: Statement, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
-        """Answer a statement according to rules 2, 3, 4 and 37."""
-        epoch, session, offset = statement.leader_epoch, statement.session, statement.fetch_offset
-        follower = self._by_id.get(statement.follower)
+    def _answer(self, report: PositionReport, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
+        """Answer a report according to rules 2, 3, 4 and 37."""
+        epoch, session, offset = report.leader_epoch, report.session, report.fetch_offset
+        follower = self._by_id.get(report.follower)
         ends = self._ends
         if epoch < self._leader_epoch:
             return FencedLeaderEpoch(epoch, session, self._leader_epoch)
         if epoch > self._leader_epoch or follower is None:
             return UnknownLeaderEpoch(epoch, session, self._leader_epoch)
-        if statement.broker_epoch < max(follower.broker_epoch, registered_epoch):
+        if report.broker_epoch < max(follower.broker_epoch, registered_epoch):
             return FencedLeaderEpoch(epoch, session, self._leader_epoch)
-        if statement.broker_epoch == follower.broker_epoch and session <= follower.session:
+        if report.broker_epoch == follower.broker_epoch and session <= follower.session:
             return FencedLeaderEpoch(epoch, session, self._leader_epoch)  # a newer session has overtaken it
-        is_empty = statement.last_epoch is None
+        is_empty = report.last_epoch is None
         # An empty log cannot begin in the middle of a batch.
         if offset not in (ends.first_offset, ends.log_end) if is_empty else offset < ends.log_start:
             return self._out_of_range(epoch, session)
-        if not is_empty and max(offset, statement.cleaned_to) < follower.whole_from:
+        if not is_empty and max(offset, report.cleaned_to) < follower.whole_from:
             return replace(self._out_of_range(epoch, session), log_start=follower.whole_from)
-        if statement.last_epoch is not None:
-            agreed = epochs.end_offset_for(statement.last_epoch, ends.log_end)
+        if report.last_epoch is not None:
+            agreed = epochs.end_offset_for(report.last_epoch, ends.log_end)
             if agreed is None:  # its last batch is older than all batches that are left here
-                agreed = statement.last_epoch, ends.log_end if epochs.start is None else epochs.start
-            if agreed[0] < statement.last_epoch or agreed[1] < offset:
+                agreed = report.last_epoch, ends.log_end if epochs.start is None else epochs.start
+            if agreed[0] < report.last_epoch or agreed[1] < offset:
                 return Diverging(epoch, session, *agreed)
         return Serving(epoch, session, offset, ends.high_watermark, ends.log_start)
 
@@ -235,19 +237,19 @@ class Followers:
         ends = self._ends
         return OutOfRange(epoch, session, ends.log_start, ends.log_end, ends.first_offset)
 
-    def _open_session(self, follower: Follower, statement: Statement) -> None:
+    def _open_session(self, follower: Follower, report: PositionReport) -> None:
         ends = self._ends
-        end = statement.fetch_offset
+        end = report.fetch_offset
         if self._waits_for_sync:
-            end = min(end, statement.durable_end)
+            end = min(end, report.durable_end)
         follower.went_back |= end < max(follower.end, ends.high_watermark)  # only matters in the ISR
         follower.has_session = True
         follower.is_leaving = False
-        follower.end, follower.log_start = end, statement.log_start
-        follower.next_offset = statement.fetch_offset
+        follower.end, follower.log_start = end, report.log_start
+        follower.next_offset = report.fetch_offset
         follower.told_roll_call = follower.answered_roll_call
         follower.told_high_watermark, follower.told_log_start = ends.high_watermark, ends.log_start
-        if statement.last_epoch is None:
+        if report.last_epoch is None:
             follower.whole_from = 0  # everything that the follower will hold comes from this log
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> None:
@@ -257,7 +259,7 @@ class Followers:
             return
         sent = follower.next_offset
         if acknowledgement.durable_end > sent or acknowledgement.log_end > sent:
-            follower.close()  # it acknowledges more than was sent, so it must state its position again
+            follower.close()  # it acknowledges more than was sent, so it must report its position again
             return
         end = acknowledgement.durable_end if self._waits_for_sync else acknowledgement.log_end
         follower.end = max(follower.end, end)

@@ -2,7 +2,7 @@
 acknowledged.
 
 It is a state machine that works on offsets and never sees records. It is informed about the ends of its own
-log, the statements and acknowledgements of its followers, and the metadata. Each event returns
+log, the position reports and acknowledgements of its followers, and the metadata. Each event returns
 `LeaderEffects`. End offsets are exclusive.
 
 The high watermark moves to the lowest end of the replicas that are, may be or are about to be in the ISR, and
@@ -27,7 +27,13 @@ from millpond.wire.errors import NotEnoughReplicas, NotEnoughReplicasAfterAppend
 from millpond_broker.core.metadata.commands import InSyncMember
 from millpond_broker.core.replication.follower_progress import AppendTimes, Ends, Follower, Followers
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, InSync, Member, WantedIsr
-from millpond_broker.core.replication.messages import Acknowledgement, Answer, OutOfRange, Push, Statement
+from millpond_broker.core.replication.messages import (
+    Acknowledgement,
+    Answer,
+    OutOfRange,
+    PositionReport,
+    Push,
+)
 from millpond_broker.core.replication.pending_acks import Waiters
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -330,15 +336,15 @@ class Leader(Generic[W]):
 
     # --- followers ------------------------------------------------------------------------------------
 
-    def stated(
-        self, statement: Statement, epochs: LeaderEpochs, now_ms: int
+    def position_reported(
+        self, report: PositionReport, epochs: LeaderEpochs, now_ms: int
     ) -> tuple[Answer, LeaderEffects[W]]:
-        """Handle the statement of a follower. Send the answer before any push. `epochs` are those of the
-        leader's log.
+        """Handle the position report of a follower. Send the answer before any push. `epochs` are those of
+        the leader's log.
         """
-        standing = self.in_sync.committed.brokers.get(statement.follower)
+        standing = self.in_sync.committed.brokers.get(report.follower)
         registered_epoch = -1 if standing is None else standing.broker_epoch
-        answer = self._followers.stated(statement, epochs, registered_epoch)
+        answer = self._followers.position_reported(report, epochs, registered_epoch)
         return answer, self._step(now_ms)
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> LeaderEffects[W]:
@@ -455,7 +461,7 @@ class Leader(Generic[W]):
         for follower in self._followers.all:
             broker_id = follower.broker_id
             if follower.is_joining:
-                joining.append(InSyncMember(broker_id, follower.broker_epoch, follower.stated_in))
+                joining.append(InSyncMember(broker_id, follower.broker_epoch, follower.reported_in))
             elif broker_id in self.in_sync.committed.isr:
                 if follower.went_back:
                     unseated.add(broker_id)

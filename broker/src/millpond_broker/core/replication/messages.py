@@ -1,8 +1,8 @@
 """The messages between the leader and a follower of a partition. End offsets are exclusive.
 
-The follower states its position. The leader answers, and from then on pushes what it appends; the follower
-acknowledges what it has. A statement opens a session for the partition and the leader epoch. All related
-messages repeat both numbers, by which outdated ones are recognized and dropped (rule 37).
+The follower reports its position. The leader answers, and from then on pushes what it appends; the follower
+acknowledges what it has. A position report opens a session for the partition and the leader epoch. All
+related messages repeat both numbers, by which outdated ones are recognized and dropped (rule 37).
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ class Position(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Statement:
-    """States the position of a follower, like a fetch request in Kafka (rule 2). Opens the session if it is
+class PositionReport:
+    """Reports the position of a follower, like a fetch request in Kafka (rule 2). Opens the session if it is
     accepted.
     """
 
@@ -36,8 +36,8 @@ class Statement:
     last_epoch: int | None
     """The leader epoch of the last batch in its log."""
     durable_end: int
-    """Counts only if the statement is accepted, which shows that the records below are the leader's own."""
-    stated_in: int = 0
+    """Counts only if the report is accepted, which shows that the records below are the leader's own."""
+    reported_in: int = 0
     """The partition epoch that the follower knew. It shows whether the follower knew that its log had been
     deleted, or that it was new (rule 15)."""
     log_start: int = 0
@@ -54,12 +54,12 @@ class Statement:
     """Producers are among what it lacks. Older followers borrow only keys, and do not say this."""
 
 
-# --- messages of the leader, with the leader epoch and the session of the statement -----------------------
+# --- messages of the leader, with the leader epoch and the session of the report --------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """The leader accepts a statement: the follower's log agrees with the leader's up to its end. Pushes
+    """The leader accepts a position report: the follower's log agrees with the leader's up to its end. Pushes
     follow from there.
     """
 
@@ -69,7 +69,7 @@ class Serving:
     high_watermark: int
     log_start: int
     has_keys: bool = False
-    """There are or were idempotency keys below `lacks_keys_below` of the statement."""
+    """There are or were idempotency keys below `lacks_keys_below` of the report."""
     has_producers: bool = False
     """Producers may still retry batches below that offset."""
 

@@ -19,9 +19,9 @@ from millpond_broker.core.replication.messages import (
     Diverging,
     FencedLeaderEpoch,
     OutOfRange,
+    PositionReport,
     Push,
     Serving,
-    Statement,
     UnknownLeaderEpoch,
 )
 from millpond_broker.peers.replication_messages import (
@@ -60,8 +60,8 @@ def _encode_session(m: Stated | Answered, leader_epoch: int, session: int) -> pb
     )
 
 
-def _encode_stated(m: Stated) -> pb.ReplicaStatement:
-    s = m.statement
+def _encode_position_report(m: Stated) -> pb.ReplicaStatement:
+    s = m.report
     return pb.ReplicaStatement(
         session=_encode_session(m, s.leader_epoch, s.session),
         follower=s.follower,
@@ -69,7 +69,7 @@ def _encode_stated(m: Stated) -> pb.ReplicaStatement:
         fetch_offset=s.fetch_offset,
         last_epoch=s.last_epoch,
         durable_end=s.durable_end,
-        stated_in=s.stated_in,
+        stated_in=s.reported_in,
         write_error=s.write_error,
         cleaned_to=s.cleaned_to,
         lacks_keys_below=s.lacks_keys_below,
@@ -78,8 +78,8 @@ def _encode_stated(m: Stated) -> pb.ReplicaStatement:
     )
 
 
-def _decode_stated(m: pb.ReplicaStatement) -> Stated:
-    statement = Statement(
+def _decode_position_report(m: pb.ReplicaStatement) -> Stated:
+    report = PositionReport(
         follower=m.follower,
         broker_epoch=m.broker_epoch,
         leader_epoch=m.session.leader_epoch,
@@ -87,14 +87,14 @@ def _decode_stated(m: pb.ReplicaStatement) -> Stated:
         fetch_offset=m.fetch_offset,
         last_epoch=m.last_epoch if m.HasField("last_epoch") else None,
         durable_end=m.durable_end,
-        stated_in=m.stated_in,
+        reported_in=m.stated_in,
         write_error=m.write_error,
         cleaned_to=m.cleaned_to,
         lacks_keys_below=m.lacks_keys_below,
         lacks_producers=m.lacks_producers,
         log_start=m.log_start,
     )
-    return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, statement)
+    return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, report)
 
 
 def _encode_acknowledged(m: Acknowledged, into: pb.ReplicaAcknowledgement) -> None:
@@ -152,7 +152,7 @@ ROWS: Final[dict[type, Row]] = {
         ),
         lambda m: Hello(m.broker_id, m.broker_epoch, m.number),
     ),
-    Stated: Row("stated", _copied(_encode_stated), _decode_stated),
+    Stated: Row("stated", _copied(_encode_position_report), _decode_position_report),
     Acknowledged: Row("acknowledged", _encode_acknowledged, _decode_acknowledged),
     CreditReturned: Row(
         "taken",

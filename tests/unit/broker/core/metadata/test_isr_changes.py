@@ -188,7 +188,7 @@ def test_a_replica_with_damaged_records_leaves_isr_and_elr() -> None:
     assert c.says == "leader 2 in 1, isr 2"
 
 
-def test_a_replica_that_gave_up_its_log_joins_only_by_a_later_statement() -> None:
+def test_a_replica_that_gave_up_its_log_joins_only_by_a_later_position_report() -> None:
     """Rule 15: a request that was made for the log it had may be under way, or be made by a leader that has
     not heard yet. Found by `metadata_world`.
     """
@@ -204,7 +204,7 @@ def test_a_replica_that_gave_up_its_log_joins_only_by_a_later_statement() -> Non
     assert c.partition("orders").floors == ()
 
 
-def test_a_replica_that_is_added_joins_only_by_what_it_stated_as_one() -> None:
+def test_a_replica_that_is_added_joins_only_by_what_it_reported_as_one() -> None:
     """It may have been one before, with a log that its leader remembers."""
     c = without_three()
     assert c.reassign(1, 2, 4) is None

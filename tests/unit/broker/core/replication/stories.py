@@ -20,9 +20,9 @@ from millpond_broker.core.replication.messages import (
     FencedLeaderEpoch,
     OutOfRange,
     Position,
+    PositionReport,
     Push,
     Serving,
-    Statement,
     UnknownLeaderEpoch,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
@@ -151,7 +151,7 @@ class LeaderStory(_Story):
     def _advance(self) -> None:
         self.step(self.leader.advance(self.log_start, self.log_end, self.durable_end, self.now_ms))
 
-    def do_state(
+    def do_report(
         self,
         who: str,
         at: str,
@@ -163,7 +163,7 @@ class LeaderStory(_Story):
         start: str | None = None,
         error: str = "",
     ) -> None:
-        statement = Statement(
+        report = PositionReport(
             follower=int(who),
             broker_epoch=int(start or 10 + int(who)),
             leader_epoch=int(epoch),
@@ -173,7 +173,7 @@ class LeaderStory(_Story):
             durable_end=int(durable or at),
             write_error=error,
         )
-        answer, step = self.leader.stated(statement, self.epochs, self.now_ms)
+        answer, step = self.leader.position_reported(report, self.epochs, self.now_ms)
         self.answer(answer)
         self.step(step)
 
@@ -350,9 +350,9 @@ class FollowerStory(_Story):
             self.say(f"trims to {turn.trim_to}")
             self.position = self.position._replace(log_start=turn.trim_to)
             self.turn(self.follower.trimmed(self.position))
-        if (said := turn.state) is not None:
+        if (said := turn.report) is not None:
             where = f"at {said.fetch_offset} after epoch {said.last_epoch}, durable {said.durable_end}"
-            self.say(f"states {where}, session {said.session}")
+            self.say(f"reports {where}, session {said.session}")
         if (ack := turn.acknowledge) is not None:
             more = f", start {ack.log_start}" * (ack.log_start > 0) + ", leaves" * ack.leaves
             self.say(f"acknowledges {ack.log_end}, durable {ack.durable_end}, session {ack.session}{more}")

@@ -10,13 +10,13 @@ from millpond_broker.core.replication.messages import Position
 from tests.unit.broker.core.replication.stories import follower_story
 
 
-def test_a_follower_states_where_it_is_and_acknowledges_what_is_durable() -> None:
+def test_a_follower_reports_where_it_is_and_acknowledges_what_is_durable() -> None:
     """Rules 2, 6, 7 and 37."""
     follower_story(
         """
         > follow 10
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10 hw=8
         > look
             high watermark 8, following
@@ -39,7 +39,7 @@ def test_with_flush_interval_a_follower_acknowledges_appended_records() -> None:
         """
         > follow 10 flush=interval
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10
         > push 10 15 hw=12
             appends
@@ -50,13 +50,13 @@ def test_with_flush_interval_a_follower_acknowledges_appended_records() -> None:
     )
 
 
-def test_records_synced_during_a_statement_are_acknowledged() -> None:
-    """Rule 37: the statement told of less."""
+def test_records_synced_during_a_position_report_are_acknowledged() -> None:
+    """Rule 37: the report told of less."""
     follower_story(
         """
         > follow 10 durable=6
         > begin
-            states at 10 after epoch 0, durable 6, session 1
+            reports at 10 after epoch 0, durable 6, session 1
         > sync
         > serve 10
             acknowledges 10, durable 10, session 1
@@ -70,19 +70,19 @@ def test_a_follower_truncates_to_where_both_logs_had_the_last_common_epoch() -> 
         """
         > follow 30 epoch=9 last=5 epochs=0:0,3:10,5:20
         > begin
-            states at 30 after epoch 5, durable 30, session 1
+            reports at 30 after epoch 5, durable 30, session 1
         > diverge 4 25
             cuts to 20
         > lose
         > begin
         > cut 20 last=3
         > begin
-            states at 20 after epoch 3, durable 20, session 2
+            reports at 20 after epoch 3, durable 20, session 2
         > diverge 3 15 session=2
             cuts to 15
         > cut 15 last=3
         > begin
-            states at 15 after epoch 3, durable 15, session 3
+            reports at 15 after epoch 3, durable 15, session 3
         > serve 15 session=3 epoch=9
         """
     )
@@ -94,7 +94,7 @@ def test_the_high_watermark_is_no_reason_to_cut() -> None:
         """
         > follow 10 hw=4
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10 hw=6
         > look
             high watermark 6, following
@@ -108,7 +108,7 @@ def test_a_cut_below_its_high_watermark_sets_the_records_aside() -> None:
         """
         > follow 10 hw=8
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > diverge 0 7
             sets aside
             cuts to 7
@@ -122,7 +122,7 @@ def test_after_an_election_that_may_have_lost_records_a_follower_lowers_its_high
         """
         > follow 10 hw=8 recovering=yes
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > diverge 0 7
             sets aside
             cuts to 7
@@ -130,7 +130,7 @@ def test_after_an_election_that_may_have_lost_records_a_follower_lowers_its_high
         > look
             high watermark 7, idle
         > begin
-            states at 7 after epoch 0, durable 7, session 2
+            reports at 7 after epoch 0, durable 7, session 2
         > serve 7 hw=5 session=2
         > look
             high watermark 5, following
@@ -144,14 +144,14 @@ def test_a_log_that_ends_before_the_leaders_begins_starts_over() -> None:
         """
         > follow 10 hw=8
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > range 20 30
             starts over at 20
         > cut 20 start=20 last=-
         > look
             high watermark 20, idle
         > begin
-            states at 20 after epoch None, durable 20, session 2
+            reports at 20 after epoch None, durable 20, session 2
         """
     )
 
@@ -164,7 +164,7 @@ def test_a_trimmed_log_that_has_to_begin_earlier_leaves_before_it_does() -> None
         """
         > follow 38 start=38 hw=38 last=-
         > begin
-            states at 38 after epoch None, durable 38, session 1
+            reports at 38 after epoch None, durable 38, session 1
         > range 0 41
             its log has to begin before what is committed
             is leaving
@@ -174,7 +174,7 @@ def test_a_trimmed_log_that_has_to_begin_earlier_leaves_before_it_does() -> None
             starts over at 0
         > cut 0 start=0 last=-
         > begin
-            states at 0 after epoch None, durable 0, session 2
+            reports at 0 after epoch None, durable 0, session 2
         > serve 0 hw=38 session=2
         > look
             high watermark 0, following
@@ -188,14 +188,14 @@ def test_out_of_range_past_the_leaders_end_is_cut_to_it() -> None:
         """
         > follow 10 hw=8
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > range 0 9
             cuts to 9
         > cut 9
         > begin
-            states at 9 after epoch 0, durable 9, session 2
+            reports at 9 after epoch 0, durable 9, session 2
         > range 0 9 session=2
-            states at 9 after epoch 0, durable 9, session 3
+            reports at 9 after epoch 0, durable 9, session 3
         > range 0 7 session=3
             sets aside
             cuts to 7
@@ -209,13 +209,13 @@ def test_a_leader_whose_log_start_overtook_the_session_is_followed_from_there() 
         """
         > follow 10 hw=8
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10
         > range 20 30
             starts over at 20
         > cut 20 start=20 last=-
         > begin
-            states at 20 after epoch None, durable 20, session 2
+            reports at 20 after epoch None, durable 20, session 2
         """
     )
 
@@ -227,11 +227,11 @@ def test_late_words_of_other_sessions_and_epochs_are_not_heard() -> None:
         > follow 10
         > push 10 12
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > push 10 12
         > lose
         > begin
-            states at 10 after epoch 0, durable 10, session 2
+            reports at 10 after epoch 0, durable 10, session 2
         > serve 10 session=1
         > diverge 0 5 session=1
         > serve 10 session=2 epoch=1
@@ -250,12 +250,12 @@ def test_a_gap_in_the_pushes_opens_a_new_session() -> None:
         """
         > follow 10
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10
         > push 10 15 base=13
             appends
         > push 16 18
-            states at 15 after epoch 2, durable 10, session 2
+            reports at 15 after epoch 2, durable 10, session 2
         > push 15 16
         """
     )
@@ -266,7 +266,7 @@ def test_batches_whose_epochs_go_back_are_not_taken() -> None:
         """
         > follow 10 last=2 epochs=0:0,2:5
         > begin
-            states at 10 after epoch 2, durable 10, session 1
+            reports at 10 after epoch 2, durable 10, session 1
         > serve 10
         > push 10 15 last=1
             the leader contradicts itself
@@ -281,7 +281,7 @@ def test_a_follower_adopts_the_leaders_log_start_as_far_as_its_log_is_durable() 
         """
         > follow 10 hw=2 durable=6
         > begin
-            states at 10 after epoch 0, durable 6, session 1
+            reports at 10 after epoch 0, durable 6, session 1
         > serve 10 hw=9 start=8
             trims to 6
             acknowledges 10, durable 6, session 1, start 6
@@ -297,21 +297,21 @@ def test_a_follower_adopts_the_leaders_log_start_as_far_as_its_log_is_durable() 
     )
 
 
-def test_a_follower_with_a_hanging_disk_leaves_the_isr_and_later_states_its_position_again() -> None:
+def test_a_follower_with_a_hanging_disk_leaves_the_isr_and_later_reports_its_position_again() -> None:
     """Rule 40: what comes meanwhile is of a session that is over (rule 37)."""
     follower_story(
         """
         > follow 10
         > withdraw
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > withdraw
             acknowledges 10, durable 10, session 1, leaves
         > serve 10 hw=9
         > look
             high watermark 0, idle
         > begin
-            states at 10 after epoch 0, durable 10, session 2
+            reports at 10 after epoch 0, durable 10, session 2
         > serve 10 hw=9 session=2
         > withdraw
             acknowledges 10, durable 10, session 2, leaves
@@ -328,27 +328,27 @@ def test_a_fenced_or_unknown_follower_waits() -> None:
         """
         > follow 10
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > fence 3
         > begin
-            states at 10 after epoch 0, durable 10, session 2
+            reports at 10 after epoch 0, durable 10, session 2
         > unknown 1 session=2
             begins later
         > begin
-            states at 10 after epoch 0, durable 10, session 3
+            reports at 10 after epoch 0, durable 10, session 3
         > fence 2 session=3
             begins later
         """
     )
 
 
-def test_a_failed_sync_is_followed_by_a_cut_and_a_new_statement() -> None:
+def test_a_failed_sync_is_followed_by_a_cut_and_a_new_position_report() -> None:
     """Rule 40."""
     follower_story(
         """
         > follow 10
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10
         > push 10 15 hw=10
             appends
@@ -357,18 +357,18 @@ def test_a_failed_sync_is_followed_by_a_cut_and_a_new_statement() -> None:
         > look
             high watermark 10, idle
         > begin
-            states at 10 after epoch 0, durable 10, session 2
+            reports at 10 after epoch 0, durable 10, session 2
         """
     )
 
 
 def test_a_damaged_log_is_emptied_once_the_replica_has_left_isr_and_elr() -> None:
-    """Rule 15. What it stated before lets it join no more, by the partition epoch in which it did."""
+    """Rule 15. What it reported before lets it join no more, by the partition epoch in which it did."""
     follower_story(
         """
         > follow 10
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > serve 10
         > corrupt
             bad bytes
@@ -383,22 +383,22 @@ def test_a_damaged_log_is_emptied_once_the_replica_has_left_isr_and_elr() -> Non
             starts over at 0
         > cut 0 start=0 last=-
         > begin
-            states at 0 after epoch None, durable 0, session 2
+            reports at 0 after epoch None, durable 0, session 2
         """
     )
 
 
-def test_a_follower_states_its_position_again_when_required() -> None:
-    """Rule 15: what it stated before the metadata heard of its bad bytes lets it join no more."""
+def test_a_follower_reports_its_position_again_when_required() -> None:
+    """Rule 15: what it reported before the metadata heard of its bad bytes lets it join no more."""
     follower_story(
         """
         > follow 10
         > begin
-            states at 10 after epoch 0, durable 10, session 1
+            reports at 10 after epoch 0, durable 10, session 1
         > see 1
         > serve 10
         > see 3 floor=2
-            states at 10 after epoch 0, durable 10, session 2
+            reports at 10 after epoch 0, durable 10, session 2
         > see 4 floor=2
         """
     )

@@ -14,9 +14,9 @@ def test_a_record_is_committed_once_every_member_of_the_isr_has_it_durable() -> 
     leader_story(
         """
         > lead isr=1,2,3
-        > state 2 0 last=-
+        > report 2 0 last=-
             serving from 0, high watermark 0, log start 0
-        > state 3 0 last=-
+        > report 3 0 last=-
             serving from 0, high watermark 0, log start 0
         > append 5
             something for 2,3
@@ -39,14 +39,14 @@ def test_a_record_is_committed_once_every_member_of_the_isr_has_it_durable() -> 
     )
 
 
-def test_a_follower_that_asked_to_leave_rejoins_after_a_new_statement() -> None:
+def test_a_follower_that_asked_to_leave_rejoins_after_a_new_position_report() -> None:
     """Rules 40 and 10. It counts until the metadata say that it left (rule 6)."""
     leader_story(
         """
         > lead isr=1,2,3
-        > state 2 0 last=-
+        > report 2 0 last=-
             serving from 0, high watermark 0, log start 0
-        > state 3 0 last=-
+        > report 3 0 last=-
             serving from 0, high watermark 0, log start 0
         > ack 3 0 session=2 leaves=yes
         > ack 3 0 leaves=yes
@@ -61,7 +61,7 @@ def test_a_follower_that_asked_to_leave_rejoins_after_a_new_statement() -> None:
             high watermark 5
             committed up to 5
         > tick 100
-        > state 3 0 last=- session=2
+        > report 3 0 last=- session=2
             serving from 0, high watermark 5, log start 0
             something for 3
         > push 3
@@ -77,7 +77,7 @@ def test_with_flush_interval_what_was_appended_counts() -> None:
     leader_story(
         """
         > lead isr=1,2 flush=interval
-        > state 2 0 last=-
+        > report 2 0 last=-
             serving from 0, high watermark 0, log start 0
         > append 5
             something for 2
@@ -97,10 +97,10 @@ def test_a_member_that_was_not_heard_of_holds_the_high_watermark_back() -> None:
         > lead isr=1,2,3 log=9 hw=4
         > append 10
         > sync
-        > state 2 9
+        > report 2 9
             serving from 9, high watermark 4, log start 0
             something for 2
-        > state 3 7
+        > report 3 7
             serving from 7, high watermark 4, log start 0
             high watermark 7
             something for 3
@@ -108,18 +108,18 @@ def test_a_member_that_was_not_heard_of_holds_the_high_watermark_back() -> None:
     )
 
 
-def test_a_statement_of_another_epoch_or_from_a_stranger_is_not_served() -> None:
+def test_a_position_report_of_another_epoch_or_from_a_stranger_is_not_served() -> None:
     """Rule 2."""
     leader_story(
         """
         > lead isr=1,2 epoch=5 replicas=1,2
-        > state 2 0 epoch=4
+        > report 2 0 epoch=4
             fenced: the epoch is 5
-        > state 2 0 epoch=6
+        > report 2 0 epoch=6
             unknown: the epoch is 5
-        > state 7 0 epoch=5
+        > report 7 0 epoch=5
             unknown: the epoch is 5
-        > state 2 0 epoch=5 start=11
+        > report 2 0 epoch=5 start=11
             fenced: the epoch is 5
         """
     )
@@ -130,14 +130,14 @@ def test_a_log_that_has_what_the_leader_lacks_is_told_where_to_cut_and_not_count
     leader_story(
         """
         > lead isr=1,2 epoch=5 log=20 epochs=0:0,3:10
-        > state 2 25 epoch=5 last=3
+        > report 2 25 epoch=5 last=3
             diverging: epoch 3 ends at 20
-        > state 2 15 epoch=5 last=2 session=2
+        > report 2 15 epoch=5 last=2 session=2
             diverging: epoch 0 ends at 10
-        > state 2 12 epoch=5 last=0 session=3
+        > report 2 12 epoch=5 last=0 session=3
             diverging: epoch 0 ends at 10
         > ack 2 20 epoch=5 session=3
-        > state 2 10 epoch=5 last=0 session=4
+        > report 2 10 epoch=5 last=0 session=4
             serving from 10, high watermark 0, log start 0
             high watermark 10
             something for 2
@@ -151,11 +151,11 @@ def test_a_log_older_than_all_that_the_leader_has_left_is_cut_to_where_that_begi
         """
         > lead isr=1 replicas=1,2 min_insync=1 epoch=5 log=20 hw=20 epochs=4:10
         > trim 10
-        > state 2 15 epoch=5 last=3
+        > report 2 15 epoch=5 last=3
             diverging: epoch 3 ends at 10
-        > state 2 5 epoch=5 last=3 session=2
+        > report 2 5 epoch=5 last=3 session=2
             out of range: 10 to 20
-        > state 2 25 epoch=5 last=- session=3
+        > report 2 25 epoch=5 last=- session=3
             out of range: 10 to 20
         """
     )
@@ -166,7 +166,7 @@ def test_a_log_start_that_overtakes_a_session_ends_it() -> None:
     leader_story(
         """
         > lead isr=1 replicas=1,2 min_insync=1 log=20 hw=20
-        > state 2 5
+        > report 2 5
             serving from 5, high watermark 20, log start 0
             something for 2
         > trim 10
@@ -184,13 +184,13 @@ def test_messages_of_other_sessions_are_ignored() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 5
+        > report 2 5
             serving from 5, high watermark 0, log start 0
             high watermark 5
             something for 2
         > push 2
             push from 5 to 20, high watermark 5
-        > state 2 6 session=2
+        > report 2 6 session=2
             serving from 6, high watermark 5, log start 0
             high watermark 6
             something for 2
@@ -199,7 +199,7 @@ def test_messages_of_other_sessions_are_ignored() -> None:
         > ack 2 20 session=1
         > ack 2 20 session=2 epoch=0
         > ack 2 20 session=2 start=11
-        > state 2 20 session=1
+        > report 2 20 session=1
             fenced: the epoch is 1
         > lose 2 session=1
         > ack 2 18 session=2
@@ -212,11 +212,11 @@ def test_messages_of_other_sessions_are_ignored() -> None:
     )
 
 
-def test_a_follower_that_acknowledges_unsent_records_must_state_its_position() -> None:
+def test_a_follower_that_acknowledges_unsent_records_must_report_its_position() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 5
+        > report 2 5
             serving from 5, high watermark 0, log start 0
             high watermark 5
             something for 2
@@ -232,13 +232,13 @@ def test_a_member_that_went_back_counts_at_its_new_end_and_is_asked_out_at_once(
     leader_story(
         """
         > lead isr=1,2,3 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2,3
-        > state 2 10 session=2
+        > report 2 10 session=2
             serving from 10, high watermark 20, log start 0
             asks for ISR 1,3 on 0, without a seat (2,)
             something for 2
@@ -263,10 +263,10 @@ def test_a_follower_that_caught_up_is_proposed_for_the_isr_and_counts_at_once() 
     leader_story(
         """
         > lead isr=1,2 log=20 hw=10
-        > state 3 9
+        > report 3 9
             serving from 9, high watermark 10, log start 0
             something for 3
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 10, log start 0
             high watermark 20
             something for 2
@@ -296,17 +296,17 @@ def test_a_fenced_or_restarted_follower_is_not_proposed_for_the_isr() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2
         > commit b3=fenced
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 20, log start 0
         > commit b3=14
-        > state 3 20 start=13 session=2
+        > report 3 20 start=13 session=2
             fenced: the epoch is 1
-        > state 3 20 start=14
+        > report 3 20 start=14
             serving from 20, high watermark 20, log start 0
             asks for ISR 1,2,3 on 0
         """
@@ -318,10 +318,10 @@ def test_isr_changes_are_requested_one_at_a_time_and_waiting_replicas_keep_up() 
     leader_story(
         """
         > lead isr=1 replicas=1,2,3 min_insync=1 log=20 hw=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 20, log start 0
             asks for ISR 1,2 on 0
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 20, log start 0
         > append 25
             something for 2,3
@@ -345,9 +345,9 @@ def test_a_shrink_counts_only_when_it_is_committed() -> None:
     leader_story(
         """
         > lead isr=1,2,3 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2,3
@@ -379,7 +379,7 @@ def test_a_new_leader_gives_every_member_the_whole_time() -> None:
         """
         > lead isr=1,2,3 log=20 epoch=7
         > tick 10000
-        > state 2 20 epoch=7
+        > report 2 20 epoch=7
             serving from 20, high watermark 0, log start 0
         > tick 1
             asks for ISR 1,2 on 0
@@ -392,7 +392,7 @@ def test_a_member_lags_from_the_append_of_the_first_record_that_it_lacks() -> No
     leader_story(
         """
         > lead isr=1,2
-        > state 2 0 last=-
+        > report 2 0 last=-
             serving from 0, high watermark 0, log start 0
         > append 5
             something for 2
@@ -413,11 +413,11 @@ def test_a_change_without_an_answer_is_asked_for_again() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 20, log start 0
             asks for ISR 1,2,3 on 0
         > altered unknown
@@ -439,11 +439,11 @@ def test_ineligible_ends_a_change_that_was_asked_for_once() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 20, log start 0
             asks for ISR 1,2,3 on 0
         > lose 3
@@ -455,7 +455,7 @@ def test_ineligible_ends_a_change_that_was_asked_for_once() -> None:
         > altered ineligible
             high watermark 21
             committed up to 21
-        > state 3 21 session=2 durable=21
+        > report 3 21 session=2 durable=21
             serving from 21, high watermark 21, log start 0
         > tick 999
         > tick 1
@@ -469,11 +469,11 @@ def test_an_ineligible_answer_does_not_end_an_earlier_isr_request() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2
-        > state 3 20
+        > report 3 20
             serving from 20, high watermark 20, log start 0
             asks for ISR 1,2,3 on 0
         > lose 3
@@ -498,7 +498,7 @@ def test_below_min_insync_nothing_is_committed_and_waiting_calls_fail() -> None:
     leader_story(
         """
         > lead isr=1,2 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2
@@ -523,7 +523,7 @@ def test_a_minimum_that_is_raised_counts_at_once() -> None:
     leader_story(
         """
         > lead isr=1,2 replicas=1,2 min_insync=1 log=20
-        > state 2 20
+        > report 2 20
             serving from 20, high watermark 0, log start 0
             high watermark 20
             something for 2
@@ -542,27 +542,29 @@ def test_without_the_lease_only_those_count_that_have_a_session() -> None:
     with pytest.raises(NotEnoughReplicas) as refused:
         story.leader.check_in_sync(has_lease=False)
     assert (refused.value.in_sync, refused.value.needed) == (1, 2)
-    story.tell("> state 2 0 last=-")
+    story.tell("> report 2 0 last=-")
     story.leader.check_in_sync(has_lease=False)
 
 
 def test_members_that_cannot_write_are_named_although_the_isr_keeps_them() -> None:
     story = LeaderStory()
-    story.tell("> lead isr=1,2,3 min_insync=2\n> state 2 0 last=- error=full\n> state 3 0 last=- error=full")
+    story.tell(
+        "> lead isr=1,2,3 min_insync=2\n> report 2 0 last=- error=full\n> report 3 0 last=- error=full"
+    )
     story.leader.check_in_sync()  # they lack nothing, so only a record can show whether they have room
     story.tell("> append 5")
     with pytest.raises(NotEnoughReplicas, match="broker 2 cannot write: full; broker 3"):
         story.leader.check_in_sync()
-    story.tell("> state 2 5 session=2 last=1")
+    story.tell("> report 2 5 session=2 last=1")
     story.leader.check_in_sync()
 
 
 def test_a_replica_that_is_none_any_more_is_forgotten() -> None:
     story = LeaderStory()
-    story.tell("> lead isr=1,2 min_insync=1\n> state 3 0 last=-")
+    story.tell("> lead isr=1,2 min_insync=1\n> report 3 0 last=-")
     story.replicas = frozenset({1, 2})
-    story.tell("> commit isr=1,2\n> append 5\n> state 3 0 last=- session=2")
-    assert story.said[-2:] == ["> state 3 0 last=- session=2", "    unknown: the epoch is 1"]
+    story.tell("> commit isr=1,2\n> append 5\n> report 3 0 last=- session=2")
+    assert story.said[-2:] == ["> report 3 0 last=- session=2", "    unknown: the epoch is 1"]
 
 
 def test_append_times_are_bounded_and_never_too_early() -> None:

@@ -10,14 +10,14 @@ def test_a_replica_that_still_has_deleted_records_does_not_join_the_isr() -> Non
     leader_story(
         """
         > lead isr=1,2 log=10 hw=10
-        > state 2 10
+        > report 2 10
             serving from 10, high watermark 10, log start 0
         > trim 5
             something for 2
         > ack 2 10 log_start=5
         > await 5
             they do
-        > state 3 10
+        > report 3 10
             serving from 10, high watermark 10, log start 5
         > ack 3 10 log_start=5
             asks for ISR 1,2,3 on 0
@@ -38,7 +38,7 @@ def test_a_log_start_is_told_once_all_in_sync_have_it() -> None:
         > lead isr=1,2 log=10 hw=10
         > await 0
             they do
-        > state 2 10
+        > report 2 10
             serving from 10, high watermark 10, log start 0
         > trim 5
             something for 2

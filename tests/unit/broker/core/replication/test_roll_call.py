@@ -12,7 +12,7 @@ from tests.unit.broker.core.replication.stories import LAG_MS_MAX, LeaderStory
 @pytest.fixture
 def story():
     told = LeaderStory()
-    told.tell("> lead isr=1,2,3\n> state 2 0 last=-\n> state 3 0 last=-")
+    told.tell("> lead isr=1,2,3\n> report 2 0 last=-\n> report 3 0 last=-")
     return told
 
 
@@ -45,7 +45,7 @@ def test_a_new_session_is_asked_again(story):
     leader.call_roll("read", 0)
     answer(leader, 2, push(leader, 2))
     lost = push(leader, 3)
-    story.tell("> state 3 0 last=- session=2")
+    story.tell("> report 3 0 last=- session=2")
     assert answer(leader, 3, lost) == []
     assert answer(leader, 3, push(leader, 3), session=2) == ["read"]
 

@@ -38,8 +38,8 @@ answers = st.one_of(
     st.builds(core.FencedLeaderEpoch, u32, u64, u32),
     st.builds(core.UnknownLeaderEpoch, u32, u64, u32),
 )
-statements = st.builds(
-    core.Statement,
+reports = st.builds(
+    core.PositionReport,
     u32,
     u64,
     u32,
@@ -53,7 +53,7 @@ statements = st.builds(
 )
 replications = st.one_of(
     st.builds(replication.Hello, u32, u64, u64),
-    st.builds(replication.Stated, ids, u32, statements),
+    st.builds(replication.Stated, ids, u32, reports),
     st.builds(
         replication.Acknowledged,
         ids,
