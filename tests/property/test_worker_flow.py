@@ -13,7 +13,7 @@ from millpond._transport.worker import streams
 from millpond.errors import CorruptBatch, InvalidConfig
 from millpond_broker.core.queues.placement import successors
 from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, RateShares
-from millpond_broker.queues.batches import Parcel
+from millpond_broker.queues.batches import LeasePayload
 from tests.sim.cluster.script import leaders, play, within
 
 
@@ -198,10 +198,10 @@ def test_what_waits_behind_keys_in_a_worker_does_not_grow_with_the_partitions(mo
 
 @pytest.mark.parametrize("fair", [None, "key"], ids=["batches share a lease", "leases share a batch"])
 def test_receipts_make_dead_letters_of_an_unreadable_batch_and_of_no_other(monkeypatch, fair):
-    decode, pack, packed = receiving.decode_batch, Parcel.pack, [b""]
+    decode, pack, packed = receiving.decode_batch, LeasePayload.pack, [b""]
 
-    def pack_once(parcel):  # a lease may come without batches if the last ones apply
-        packed.append(pack(parcel))
+    def pack_once(payload):  # a lease may come without batches if the last ones apply
+        packed.append(pack(payload))
         return b"" if packed[-1] == packed[-2] else packed[-1]
 
     def failing(batch):
@@ -221,6 +221,6 @@ def test_receipts_make_dead_letters_of_an_unreadable_batch_and_of_no_other(monke
         queue = await client.admin.describe_queue("jobs", "g")
         assert (queue.ready, queue.leased, queue.dead) == (0, 6, 3)
 
-    monkeypatch.setattr(Parcel, "pack", pack_once)
+    monkeypatch.setattr(LeasePayload, "pack", pack_once)
     monkeypatch.setattr(receiving, "decode_batch", failing)
     play(story, 1, 1)

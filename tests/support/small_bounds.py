@@ -40,7 +40,7 @@ OF_CLUSTERS = (
     (key_reader, "READ_BYTES", 2000),
     (key_reader, "WORK_MAX", 100),
     (batches, "LEASES_MAX", 5),
-    (batches, "PARCEL_BYTES", 3000),
+    (batches, "PAYLOAD_BYTES", 3000),
     (batches, "SMALL_BYTES", 1000),
     (batches, "RUN_BYTES_MAX", 3000),
     (unpacked, "BLOCK_BYTES", 2000),

@@ -1,7 +1,7 @@
 """The records that go with leases.
 
 A worker that goes through a log in order gets stored batches, and keeps them for its next leases
-(`SentBatches`). All other leases come with only their own records (`Parcel`).
+(`SentBatches`). All other leases come with only their own records (`LeasePayload`).
 
 Only batches whose transactions have ended are sent. Aborted batches are empty, and clients settle offsets
 that have no message on their own (rule 21).
@@ -30,9 +30,9 @@ from millpond_broker.replication.preloader import Wake
 from millpond_broker.storage.scan import StoredBatch
 
 LEASES_MAX: Final = 1000
-"""The most leases in one parcel."""
-PARCEL_BYTES: Final = 1 << 20
-"""A parcel is full with this many decoded bytes. Its last lease may exceed them."""
+"""The most leases in one payload."""
+PAYLOAD_BYTES: Final = 1 << 20
+"""A payload is full with this many decoded bytes. Its last lease may exceed them."""
 READ_BYTES_MAX: Final = 16 << 20
 """It is also full once this much was read for it, since the broker does nothing else meanwhile."""
 SMALL_BYTES: Final = 4 << 10
@@ -44,7 +44,7 @@ RUN_READ_BYTES: Final = 64 << 10
 
 
 def next_read(table: LeaseTable, now: float) -> tuple[int, int]:
-    """Return the offset and the size of the first read for a parcel."""
+    """Return the offset and the size of the first read for a payload."""
     first = table.first_due(now)
     return (table.next_offset, RUN_READ_BYTES) if first is None else (first, 1)
 
@@ -59,7 +59,7 @@ class SentBatches:
         self.kept = Range(0, 0)
         """The offsets of the batches that the worker has."""
         self.whole_from = 0
-        """Earlier batches were sent once already, or are too large to keep. Their messages go in parcels."""
+        """Earlier batches were sent once already, or are too large to keep. Their messages go in payloads."""
         self.sent_ms = 0
         """The timestamp of the first of the batches that the worker has."""
 
@@ -103,7 +103,7 @@ class SentBatches:
 
 @dataclass(slots=True)
 class _Piece:
-    """A batch that was read for a parcel, with the offsets that are wanted of it."""
+    """A batch that was read for a payload, with the offsets that are wanted of it."""
 
     start: int
     """The first offset for which it stands. Compaction may have left a gap before the batch."""
@@ -113,7 +113,7 @@ class _Piece:
     wanted: list[tuple[int, int]] = field(default_factory=list)
 
 
-class Parcel:
+class LeasePayload:
     """Gathers the records of leases from anywhere in a partition. Reading raises as `Partition.read`."""
 
     def __init__(
@@ -122,13 +122,13 @@ class Parcel:
         unpacked: UnpackedBatches,
         on_lost: Callable[[Range], None],
         now: float,
-        bytes_max: int = PARCEL_BYTES,
+        bytes_max: int = PAYLOAD_BYTES,
     ) -> None:
         self._partition = partition
         self._unpacked = unpacked
         self._on_lost = on_lost
         self._now = now
-        self._bytes_max = min(bytes_max, PARCEL_BYTES)
+        self._bytes_max = min(bytes_max, PAYLOAD_BYTES)
         self._ends: list[int] = []
         self._pieces: dict[int, _Piece] = {}
         """By the ends of their batches, which `_ends` has in order."""
@@ -142,7 +142,7 @@ class Parcel:
 
     @property
     def is_full(self) -> bool:
-        """Whether further leases have to wait for the next parcel."""
+        """Whether further leases have to wait for the next payload."""
         is_large = self.size_bytes >= self._bytes_max or self._read_bytes >= READ_BYTES_MAX
         return is_large or self._leases >= LEASES_MAX
 

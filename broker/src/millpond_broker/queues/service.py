@@ -48,7 +48,7 @@ from millpond_broker.peers.control_messages import Coordinate, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.backup import Restoring, Saving
-from millpond_broker.queues.batches import Parcel, next_read
+from millpond_broker.queues.batches import LeasePayload, next_read
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
@@ -362,12 +362,12 @@ class WorkQueues:
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
         now, now_ms = self._clock.monotonic(), self._clock.now_ms()
-        parcel = Parcel(found.partition, self._dispatchers.unpacked, found.note_lost, now)
+        payload = LeasePayload(found.partition, self._dispatchers.unpacked, found.note_lost, now)
         lease_s, leased = wanted.lease_s or table.lease_s, list[Leased]()
         answers = 0
         try:
-            while room > 0 and not parcel.is_full and table.available(now):
-                end = parcel.reach(table, next_read(table, now)[0], found.look if leased else None)
+            while room > 0 and not payload.is_full and table.available(now):
+                end = payload.reach(table, next_read(table, now)[0], found.look if leased else None)
                 if end is None:
                     break
                 count, end = (1, table.next_offset) if table.has_due(now) else (room, end)
@@ -388,9 +388,9 @@ class WorkQueues:
                 for at, lease in enumerate(leases, len(leased) - len(leases)):
                     room -= (messages := lease.records.end - lease.records.start)
                     found.charge_rate_limit(messages)
-                    found.counters.count_delivery(lease, now_ms - parcel.add(lease.records))
+                    found.counters.count_delivery(lease, now_ms - payload.add(lease.records))
                     # Each has its own batches: to older clients, an unreadable one makes all beside it fail.
-                    leased[at] = Leased(0, lease, parcel.pack())
+                    leased[at] = Leased(0, lease, payload.pack())
             if leased:
                 await call.answers(answers)
         except BaseException:  # the caller gets nothing: release the leases for other workers

@@ -18,7 +18,7 @@ from millpond_broker.access.quotas import Hold
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.observe.logs import event
-from millpond_broker.queues.batches import Parcel, SentBatches
+from millpond_broker.queues.batches import LeasePayload, SentBatches
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
 from millpond_broker.system import Clock
 
@@ -488,7 +488,7 @@ class WorkSession:
                 else self._lease_with_batches(work, table, room, now)
             )
             if found is None:
-                found = self._lease_with_parcel(work, table, room, now)
+                found = self._lease_with_payload(work, table, room, now)
         except MillpondError as error:
             self.credit = credit  # none of these messages is sent
             self._leave(work, error)
@@ -503,7 +503,7 @@ class WorkSession:
     def _lease_with_batches(
         self, work: PartitionWork, table: LeaseTable, room: int, now: float
     ) -> list[Leased] | None:
-        """Lease new messages in stored batches, which the worker keeps. None: they need a parcel."""
+        """Lease new messages in stored batches, which the worker keeps. None: they need a payload."""
         sent, first = work.sent, table.next_offset
         batches, size, end = list[Batch](), 0, sent.kept.end
         if not sent.kept.start <= first < end:
@@ -527,20 +527,20 @@ class WorkSession:
             found.append(self._charge(work, table, lease, data, sent.sent_ms))
         return found
 
-    def _lease_with_parcel(
+    def _lease_with_payload(
         self, work: PartitionWork, table: LeaseTable, room: int, now: float
     ) -> list[Leased]:
         """Lease messages from anywhere in the log. The first lease brings the records of all."""
         partition, unpacked = work.dispatcher.partition, self._dispatchers.unpacked
-        parcel = Parcel(partition, unpacked, work.dispatcher.note_lost, now, self._room_bytes)
+        payload = LeasePayload(partition, unpacked, work.dispatcher.note_lost, now, self._room_bytes)
         found: list[Leased] = []
         # An older worker fails on a lease without a record, if it has the batches of other leases.
         may_share = self.options.terms.follows_order
-        while room > 0 and not parcel.is_full:
+        while room > 0 and not payload.is_full:
             if (due := table.first_due(now)) is None and not table.available(now):
                 break
             if (
-                end := parcel.reach(table, table.next_offset if due is None else due, work.on_preloaded)
+                end := payload.reach(table, table.next_offset if due is None else due, work.on_preloaded)
             ) is None:
                 break
             if due is None:
@@ -552,13 +552,13 @@ class WorkSession:
                 break
             for lease in leases:
                 room -= lease.records.end - lease.records.start
-                sent_ms = parcel.add(lease.records)
-                found.append(self._charge(work, table, lease, b"" if may_share else parcel.pack(), sent_ms))
+                sent_ms = payload.add(lease.records)
+                found.append(self._charge(work, table, lease, b"" if may_share else payload.pack(), sent_ms))
         table.look_ahead(now)
         if found:
-            found[0] = found[0]._replace(batches=parcel.pack()) if may_share else found[0]
+            found[0] = found[0]._replace(batches=payload.pack()) if may_share else found[0]
             found[-1] = found[-1]._replace(is_spent=True)
-            self._used_bytes += parcel.size_bytes
+            self._used_bytes += payload.size_bytes
             work.sent.forget()
         return found
 
