@@ -15,7 +15,11 @@ _FACT_CHARACTERS_MAX: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The result of a refused command, which changed nothing: an error code and that error's fields."""
+    """The result of a refused command, which changed nothing: an error code and that error's fields.
+
+    Both are stored in the image, and so must be equal in every version. The error's `message` is not stored.
+    A new refusal therefore has only names and numbers as facts, and keeps its words in that message.
+    """
 
     code: ErrorCode
     facts: tuple[tuple[str, Fact], ...]

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from millpond.wire.errors import TopicExists
 from millpond_broker.core.metadata.apply import (
     EMPTY,
     RESULTS_REMEMBERED,
@@ -27,6 +28,7 @@ from millpond_broker.metadata.command_codec import decode_snapshot
 from tests.support.builders.metadata import (
     PROPOSER,
     Cluster,
+    cluster,
     id_of,
     registration,
     topic,
@@ -63,6 +65,23 @@ def test_a_snapshot_keeps_what_was_forgotten_of_a_proposer() -> None:
         c.do(Barrier())
     assert c.image.proposers[PROPOSER].forgotten_below > 0
     assert from_snapshot(to_snapshot(c.image)) == c.image
+
+
+def test_versions_that_word_an_error_differently_have_equal_digests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A refusal is replicated as its code and facts, and worded when it is shown."""
+
+    def refuse_with(message: str) -> tuple[str, bytes]:
+        monkeypatch.setattr(TopicExists, "message", message)
+        c = cluster(1)
+        c.must(topic("new", (1,)))
+        refused = c.refused(topic("new", (1,)))
+        assert (c.sequence, refused) in c.image.proposers[PROPOSER].results
+        return str(refused.error), digest(c.image)
+
+    one_text, one_digest = refuse_with("{topic} exists")
+    other_text, other_digest = refuse_with("{topic} is taken")
+    assert (one_text, other_text) == ("new exists", "new is taken")
+    assert one_digest == other_digest
 
 
 def test_images_that_differ_have_other_digests() -> None:
