@@ -17,6 +17,7 @@ from millpond_gateway.shared.pool import Pool
 GATEWAYS: Final = "kafka.gateways"
 CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
 RETRY_SECONDS: Final = 2.0
+"""The pause after the exchange of heartbeats failed."""
 WRITE_SECONDS: Final = 5.0
 SETTLE_SECONDS: Final = 5.0
 """How long a starting gateway waits for the heartbeats of those that it finds in the topic."""

@@ -27,6 +27,7 @@ WARM_UP_SECONDS: Final = 5.0
 OPEN_SECONDS: Final = 8.0
 """How long a client waits for its pool."""
 RESTART_SECONDS: Final = 1.0
+"""The pause before a session pool that has failed connects again."""
 PACKET_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 
 _log: Final = logging.getLogger("millpond")

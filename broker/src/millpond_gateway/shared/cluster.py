@@ -19,6 +19,7 @@ CONNECT_SECONDS: Final = 5.0
 OPEN_SECONDS: Final = 2.0
 """How long a request waits for the first connection."""
 RETRY_SECONDS: Final = 0.5
+"""The pause after a failed attempt to connect."""
 
 
 class Cluster:

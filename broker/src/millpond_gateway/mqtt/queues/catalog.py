@@ -26,6 +26,7 @@ TOPIC: Final = "mqtt.queues"
 FIRST_USE: Final = "+"
 """The key prefix for queues that were created on first use. No topic's name begins with it."""
 RETRY_SECONDS: Final = 1.0
+"""The pause after the topic could not be read or written."""
 READ_SECONDS: Final = 10.0
 """How long a request waits until the topic has been read."""
 KNOWN_MAX: Final = 1000

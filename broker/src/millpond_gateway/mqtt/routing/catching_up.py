@@ -24,6 +24,7 @@ PASSES_MAX: Final = 4
 SLICE_RECORDS: Final = 2000
 """After this many records other tasks get their turn."""
 RETRY_SECONDS: Final = 1.0
+"""The pause after a pass failed."""
 
 _log: Final = logging.getLogger("millpond")
 

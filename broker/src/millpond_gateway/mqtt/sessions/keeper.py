@@ -22,6 +22,7 @@ POLL_SECONDS: Final = 0.25
 RANK_DELAY_MS: Final = 2000
 """How long each pool waits for the one before it, which may have died a moment ago."""
 RETRY_MS: Final = 5000
+"""The pause after sessions could not be expired."""
 SLICE: Final = 1000
 
 _log: Final = logging.getLogger("millpond")

@@ -37,6 +37,7 @@ UPTIME: Final = b"u/"
 TAKE_SECONDS: Final = 2.0
 """How long another pool may take to hand over a session. Then it is taken as the cluster knows it."""
 RETRY_SECONDS: Final = 1.0
+"""The pause after a session could not be stored."""
 OBJECT_MS: Final = 4000
 """How long a pool that was wrongly taken for dead has to claim a client, before its will is sent."""
 SESSION_BYTES_MAX: Final = 900_000
