@@ -21,7 +21,7 @@ from bench.mqtt import memory_kb
 from bench.steps import seconds_of
 from millpond._core.tasks.asking import ask_all
 from millpond._core.tasks.call import Call, Pause
-from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.owner.commands import Delivery, Suspend
 from millpond._core.tasks.port import Port

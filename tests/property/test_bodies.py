@@ -23,7 +23,7 @@ BUGS = {
     ),
     "children go by position": (
         matching.Children.match,
-        "stored_digests(journal, name, waiting.index)",
+        "stored_digests(history, name, waiting.index)",
         "None",
     ),
     "a cancellation is not stored": (failures.Failures.bind, "self._rules.add(final_of(entry))", "pass"),

@@ -23,8 +23,8 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts
 from millpond._core.tasks.call import Call, Options, call_of, decode_call
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.listing import newest_in_catalogs
 from millpond._core.tasks.passes import Admission, Overtaken, Pass
 from millpond._core.tasks.selection import Position, Selection
@@ -196,7 +196,7 @@ class Clerk(_User):
         except Overtaken:
             return AttemptOutcome("snooze", seconds=0.5)
         if has_ended:
-            outcome = AttemptOutcome("done", bytes(steps.journal.steps["charge"].value))
+            outcome = AttemptOutcome("done", bytes(steps.history.steps["charge"].value))
         else:
             outcome = AttemptOutcome("snooze", pause=steps.pause(jobs.port.now_ms()))
         return outcome._replace(has_steps=True, entries=tuple(steps.unstored))
@@ -213,7 +213,7 @@ class Clerk(_User):
             value = Raw(b"%d" % self.random.getrandbits(40))
             steps.pending.append(Entry("charge", "done", jobs.port.now_ms(), value=value))
             await steps.flush(jobs)
-        self.book.charged(job, charge := bytes(steps.journal.steps["charge"].value))
+        self.book.charged(job, charge := bytes(steps.history.steps["charge"].value))
 
         child = self.new_call(jobs, "child", int(charge))
         waits = (

@@ -12,7 +12,7 @@ from functools import cache, partial
 from msgspec import Raw, json
 
 from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.journal import Entry, Journal, run_of
+from millpond._core.tasks.history import Entry, JobHistory, run_of
 from millpond._core.tasks.owner import steps as owner_steps
 from millpond._core.tasks.owner.records import load
 from millpond._core.tasks.passes import Overtaken, Pass
@@ -64,7 +64,7 @@ class Run:
         self.world, self.random, world.watch = world, world.random, self.watch
         self.workers, self.jobs, self.statuses = [], [], {}
         self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
-        self.journals = {}
+        self.histories = {}
         """What the owner has stored, by run."""
         self.released_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
         self.has_released = self.released_until_ms > world.clock.now_ms
@@ -84,15 +84,15 @@ class Run:
         process.errors = (OperationTimeout, Forbidden) if process.is_released else (OperationTimeout,)
         return process
 
-    def journal(self, call):
-        return self.journals.setdefault(run_of(call), Journal(call))
+    def history(self, call):
+        return self.histories.setdefault(run_of(call), JobHistory(call))
 
     def call(self, port, task, key=0):
         info = the_app().find_task(task).info
         rules = port.rules.call
         call = rules.call_of(info, b'{"key":%d}' % key, rules.Options(), port.new_id(), port.now_ms())
         if task != "child":
-            self.journal(call)
+            self.history(call)
         return call
 
     def watch(self, key, value):
@@ -110,20 +110,20 @@ class Run:
             }
 
     def _read_slots(self, job):
-        """Note the slots that the owner has added to a job's journal, in whichever form it stores that."""
+        """Note the slots that the owner has added to a job's history, in whichever form it stores that."""
         change = self.world.port.owner.change()
         if (status := load(change, job)) is None or (
-            journal := self.journals.get(run_of(status.call))
+            history := self.histories.get(run_of(status.call))
         ) is None:
             return
-        for slot in owner_steps.Steps.of(change, status).page(status, journal.slots).slots:
-            self._check_deadlines(journal, entries := json.decode(slot, type=list[Entry]))
-            journal.apply_slots([slot])
-            self.stored |= {(journal.run, it.name) for it in entries if it.state == "done"}
+        for slot in owner_steps.Steps.of(change, status).page(status, history.slots).slots:
+            self._check_deadlines(history, entries := json.decode(slot, type=list[Entry]))
+            history.apply_slots([slot])
+            self.stored |= {(history.run, it.name) for it in entries if it.state == "done"}
 
-    def _check_deadlines(self, journal, entries):
+    def _check_deadlines(self, history, entries):
         for entry in entries if not self.has_released else ():
-            wait = journal.steps.get(entry.name)
+            wait = history.steps.get(entry.name)
             if (
                 entry.state == "sent"
                 and wait is not None
@@ -208,6 +208,9 @@ class Run:
     def pause_of(self, rules, port):
         return rules.pause() if port.is_released else rules.pause(port.now_ms())
 
+    def history_of(self, rules, port):
+        return rules.journal if port.is_released else rules.history
+
     async def story(self, rules, patiently, lease, job):
         port, leases = lease.process, self.passing.setdefault(job.id, [])
         if any(it.is_valid for it in leases) and job.id not in self.lost:
@@ -220,7 +223,7 @@ class Run:
             return AttemptOutcome("snooze", pause=self.pause_of(rules, port))
         finally:
             leases.remove(lease)
-        signal = rules.journal.signals.get("approved")
+        signal = self.history_of(rules, port).signals.get("approved")
         return AttemptOutcome("done", b"null" if signal is None else bytes(signal.value))
 
     def check_unstored(self, rules, lease, name, *, is_stored):
@@ -243,8 +246,9 @@ class Run:
                 lease.end("nack", 0.0, "lost")
                 await Sleep(self.random.randrange(self.random.choice([900, 5000])))
             await patiently(rules.fence)
-            if name not in rules.journal.steps:
-                self.check_unstored(rules, lease, name, is_stored=(rules.journal.run, name) in self.stored)
+            history = self.history_of(rules, port)
+            if name not in history.steps:
+                self.check_unstored(rules, lease, name, is_stored=(history.run, name) in self.stored)
                 await port.pause(may_raise=False)
                 await Sleep(self.random.choice([10, 10, 3000]))
                 rules.pending.append(Entry(name, "done", port.now_ms(), value=Raw(b"1")))

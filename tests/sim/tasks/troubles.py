@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 from msgspec import Raw
 
 from millpond._core.tasks.attempts import AttemptOutcome
+from millpond._core.tasks.history import Entry, Raised
 from millpond._core.tasks.ids import id_of_named_batch
-from millpond._core.tasks.journal import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken
@@ -55,7 +55,7 @@ class Run(steps.Run):
                 return AttemptOutcome(kind, error=("Error", "", ""), started_ms=port.now_ms())
         if rules.waits or lease.is_cancelled:
             return AttemptOutcome("snooze", pause=None if lease.is_cancelled else rules.pause(port.now_ms()))
-        signal = rules.journal.signals.get("approved")
+        signal = rules.history.signals.get("approved")
         return AttemptOutcome("done", b"null" if signal is None else bytes(signal.value))
 
     async def compute(self, rules, patiently, lease, name, *, may_fail=True):
@@ -63,10 +63,10 @@ class Run(steps.Run):
         port = lease.process
         if (known := rules.begin(name, "step")) is None:
             await patiently(rules.fence)
-            known = rules.journal.steps.get(name)
+            known = rules.history.steps.get(name)
         if known is not None and (known.is_outcome or known.state == "held"):
             return known.error is None
-        stored = self.journal(rules._call).steps.get(name)
+        stored = self.history(rules._call).steps.get(name)
         self.check_unstored(rules, lease, name, is_stored=stored is not None and stored.is_outcome)
         await port.pause(may_raise=False)
         await Sleep(self.random.choice([10, 10, 3000]))
@@ -105,7 +105,7 @@ class Run(steps.Run):
         for job in self.jobs:
             with suppress(InvalidRequest):  # it is done, or a job of a caller that died has its key
                 await jobs.retry(job)
-                if "last" not in self.journal(self.statuses[job].call).signals:
+                if "last" not in self.history(self.statuses[job].call).signals:
                     await jobs.signal(job, name="last", value=b"0")
 
     # --- the verdict ------------------------------------------------------------------------------------
@@ -117,11 +117,11 @@ class Run(steps.Run):
     def check_waits(self):
         for job in self.jobs:
             status = self.statuses[job]
-            journal = self.journal(status.call)
+            history = self.history(status.call)
             if status.cancel_ms is not None and not status.is_final:
                 raise Broken(CANCELS, job)
-            for step in (it for it in journal.steps.values() if it.state == "waiting"):
-                if status.is_suspended and step.name in journal.signals:
+            for step in (it for it in history.steps.values() if it.state == "waiting"):
+                if status.is_suspended and step.name in history.signals:
                     raise Broken(WOKEN, job, step.name)
                 is_cancelled = status.phase == "cancelled" and step.batch
                 if is_cancelled and not all(it.is_final for it in self.children_of(step)):
@@ -130,7 +130,7 @@ class Run(steps.Run):
     def check_ends(self):
         for job in self.jobs:
             status = self.statuses[job]
-            journal = self.journal(status.call)
+            history = self.history(status.call)
             has_rival = any(
                 it.call.key == status.call.key and not it.is_final for it in self.statuses.values()
             )
@@ -138,11 +138,11 @@ class Run(steps.Run):
                 if status.is_final and status.call.key and has_rival:
                     continue
                 raise Broken(ENDS, job, status)
-            for value in () if journal.generation else (b"1", b"2"):
+            for value in () if history.generation else (b"1", b"2"):
                 if self.verdicts[job, "approved", value] and bytes(status.result) != value:
                     raise Broken(SIGNALS, job)
         children = sum(it.call.task == "child" for it in self.statuses.values())
-        if children > 2 * sum(1 + it.generation for it in self.journals.values() if it.slots):
+        if children > 2 * sum(1 + it.generation for it in self.histories.values() if it.slots):
             raise Broken(CHILDREN, children)
 
     def play(self):

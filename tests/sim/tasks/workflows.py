@@ -12,10 +12,10 @@ from contextlib import closing, suppress
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import read_journal
+from millpond._core.tasks.asking import read_history
 from millpond._core.tasks.attempts import AttemptOutcome, NextRun
 from millpond._core.tasks.call import encode
-from millpond._core.tasks.journal import Entry, Raised
+from millpond._core.tasks.history import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
@@ -165,7 +165,7 @@ class Run(steps.Run):
     async def check(self):
         for job in self.jobs:
             status = self.statuses[job]
-            journal = await read_journal(self.world.port, status.call)
+            history = await read_history(self.world.port, status.call)
             is_waiting_for_signal = status.call.pause is not None and status.call.pause.kind == "signal"
             require(not is_waiting_for_signal, KEPT, job)
             heard = json.decode(status.result if status.phase == "done" else status.call.arguments)
@@ -173,9 +173,9 @@ class Run(steps.Run):
             require(heard == [*range(len(heard))], MESSAGES, job, heard)
             may_lack_result = job in self.cancelled or self._has_lost_its_key(job)
             require(status.phase == "done" or (may_lack_result and status.is_final), ENDS, job, status)
-            has_charged = "charge" in journal.steps or journal.generation > 0
+            has_charged = "charge" in history.steps or history.generation > 0
             if status.phase == "cancelled" and has_charged:
-                require("refund" in journal.steps, UNDONE, job)
+                require("refund" in history.steps, UNDONE, job)
         old_ms = self.world.clock.now_ms - 60_000
         children = [it for it in self.statuses.values() if it.call.task == "child"]
         require(all(it.is_final for it in children if it.call.enqueued_ms < old_ms), ORPHANS)

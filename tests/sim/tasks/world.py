@@ -49,8 +49,8 @@ class World:
         self._due, self._numbers = [], count()
         self.port.new_id = self.new_id
         self.port.owner = Owners(self)
-        self._small_journals = patch.object(steps, "SMALL_BYTES", self.random.choice([0, 600, 4096]))
-        self._small_journals.start()
+        self._small_histories = patch.object(steps, "SMALL_BYTES", self.random.choice([0, 600, 4096]))
+        self._small_histories.start()
 
     def new_id(self):
         return f"1{self.random.getrandbits(124):031x}"
@@ -102,7 +102,7 @@ class World:
         self.clock.now_ms = until_ms
 
     def close(self):
-        self._small_journals.stop()
+        self._small_histories.stop()
         for _, _, work, _ in self._due:
             work.close()
 

@@ -54,7 +54,7 @@ class PartitionJobs:
             keys.index,
             keys.read_log,
             home=name_of_id(keys.partition.topic_id),
-            packs_journals=lambda: feature_level() >= CATALOG_LEVEL,
+            packs_histories=lambda: feature_level() >= CATALOG_LEVEL,
             log_start=lambda: keys.partition.leading()[0].log_start,
             is_cached=keys.partition.is_cached,
             is_local=self.is_local,

@@ -45,7 +45,7 @@ class JobRecords:
         read: Read,
         *,
         home: str = "",
-        packs_journals: Callable[[], bool] = lambda: True,
+        packs_histories: Callable[[], bool] = lambda: True,
         log_start: Callable[[], int],
         is_cached: IsCached,
         is_local: Callable[[str], bool],
@@ -56,7 +56,7 @@ class JobRecords:
         self.keys: Final = keys
         self.index: Final = keys.jobs
         self.home: Final = home
-        self.packs_journals: Final = packs_journals
+        self.packs_histories: Final = packs_histories
         self.is_local: Final = is_local
         self.check_space: Final = check_space
         self._read = read

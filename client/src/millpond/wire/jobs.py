@@ -11,7 +11,7 @@ JOBS_LEVEL: Final = 15
 """The feature level from which the leaders of an app's state topic own its jobs."""
 
 CATALOG_LEVEL: Final = 16
-"""The feature level from which owners list and count jobs, and read a journal whose head has its parts."""
+"""The feature level from which owners list and count jobs, and read a history whose head has its parts."""
 
 STEPS_LEVEL: Final = 17
 """The feature level that today's commands need. An earlier owner would drop parts of the steps it stores."""

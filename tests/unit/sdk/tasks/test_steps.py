@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from millpond._core.tasks.asking import read_journal
+from millpond._core.tasks.asking import read_history
 from millpond._core.tasks.owner import running
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
@@ -28,7 +28,7 @@ def app(millpond_tasks):
     return App("shop")
 
 
-def journal_keys(app):
+def history_keys(app):
     port = app.session.port
     kinds = ("steps:", "slot:", "signals:", "group:")
     return [key for key in port.owner.keys.names() if key.startswith(kinds) and port.stored(key).value]
@@ -69,7 +69,7 @@ def test_the_clock_skips_sleeps_and_timeouts_and_the_steps_go_with_the_job(app, 
 
 
 @pytest.mark.parametrize(("size", "has_keys"), [(100, False), (5000, True)])
-def test_only_a_large_journal_has_keys_while_its_job_waits_and_they_go_with_the_job(
+def test_only_a_large_history_has_keys_while_its_job_waits_and_they_go_with_the_job(
     app, millpond_tasks, size, has_keys
 ):
     @app.task
@@ -80,14 +80,14 @@ def test_only_a_large_journal_has_keys_while_its_job_waits_and_they_go_with_the_
 
     job = order.enqueue()
     millpond_tasks.drain()
-    assert bool(journal_keys(app)) == has_keys
+    assert bool(history_keys(app)) == has_keys
     job.signal("go")
     assert job.result() == size
     assert [step.name for step in job.info().steps] == ["load", "go"]
-    assert bool(journal_keys(app)) == has_keys
+    assert bool(history_keys(app)) == has_keys
     millpond_tasks.advance(days=31)
     millpond_tasks.drain()
-    assert not journal_keys(app)
+    assert not history_keys(app)
 
 
 def test_a_failure_that_was_compensated_is_raised_again_in_later_passes(app):
@@ -392,7 +392,7 @@ def test_of_two_retries_from_a_step_at_once_the_second_is_refused(app):
         job.retry(from_step="broken")
 
 
-def test_a_step_that_snoozes_does_not_fill_the_journal(app, millpond_tasks):
+def test_a_step_that_snoozes_does_not_fill_the_history(app, millpond_tasks):
     began = millpond_tasks.now
 
     def poll() -> None:
@@ -403,8 +403,8 @@ def test_a_step_that_snoozes_does_not_fill_the_journal(app, millpond_tasks):
     polls = []
     job = app.task(lambda: current().step("poll", poll)).enqueue()
     job.result()
-    journal = app.session.call(lambda jobs: read_journal(jobs.port, jobs.port.statuses()[0].call))
-    assert (polls, 0 < journal.slots < 25) == (list(range(0, 200, 2)), True)
+    history = app.session.call(lambda jobs: read_history(jobs.port, jobs.port.statuses()[0].call))
+    assert (polls, 0 < history.slots < 25) == (list(range(0, 200, 2)), True)
 
 
 def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpond_tasks):

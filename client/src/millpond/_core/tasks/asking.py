@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Answer, OfClient, Page, ReadSteps, Refused, decode_answer
 from millpond._core.tasks.port import Found, Port
 from millpond._core.tasks.status import JOB, Status, status_in
@@ -40,15 +40,15 @@ async def read_status(port: Port, job: str) -> Status | None:
     return status_in((await port.get([JOB + job]))[0])
 
 
-async def read_journal(port: Port, call: Call, value_bytes_max: int | None = None) -> Journal:
+async def read_history(port: Port, call: Call, value_bytes_max: int | None = None) -> JobHistory:
     """Return what the owner has stored of a job's steps. `value_bytes_max`: as for `ReadSteps`."""
-    journal = Journal(call)
-    while isinstance(page := await ask(port, ReadSteps(call.id, journal.slots, value_bytes_max)), Page):
-        journal.unread_messages = page.unread
-        journal.apply_slots(page.slots)
-        if journal.slots >= page.length:
+    history = JobHistory(call)
+    while isinstance(page := await ask(port, ReadSteps(call.id, history.slots, value_bytes_max)), Page):
+        history.unread_messages = page.unread
+        history.apply_slots(page.slots)
+        if history.slots >= page.length:
             break
-    return journal
+    return history
 
 
 def call_in(found: Found) -> Call | None:

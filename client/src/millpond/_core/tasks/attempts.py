@@ -22,8 +22,8 @@ from millpond._core.tasks.asking import ask, ask_each
 from millpond._core.tasks.batches import keep_batch
 from millpond._core.tasks.call import NULL, Call, Pause, TaskInfo
 from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.outcomes import Kind, ReportedOutcome, after_attempt
 from millpond._core.tasks.owner.commands import (
     Admitted,
@@ -56,7 +56,7 @@ UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
 """The least and the most time between two tries of a job that waits for a release, or of a tick."""
 
 _NO_SLOTS: Final = 1 << 30
-"""A slot that no journal has. A read from there returns only the journal's figures."""
+"""A slot that no history has. A read from there returns only the history's figures."""
 
 
 class NextRun(NamedTuple):

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from millpond._core.tasks.asking import TOGETHER
 from millpond._core.tasks.batches import members_of
 from millpond._core.tasks.call import Call, Member, encode
+from millpond._core.tasks.history import Entry, JobHistory, Raised
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, Journal, Raised
 from millpond._core.tasks.owner.commands import Enqueue
 from millpond._core.tasks.ownership import Watcher
 from millpond._core.tasks.status import JOB, Status, status_in
@@ -35,11 +35,11 @@ def entries_of_calls(name: str, digests: Sequence[str]) -> list[Entry]:
     ]
 
 
-def stored_digests(journal: Journal, name: str, size: int) -> list[str] | None:
+def stored_digests(history: JobHistory, name: str, size: int) -> list[str] | None:
     """Return the digest of each child's call. None: a released SDK has enqueued them, and stored none."""
-    if name not in journal.calls:
+    if name not in history.calls:
         return None
-    chunks = (value for _, value in sorted(journal.calls[name].items()))
+    chunks = (value for _, value in sorted(history.calls[name].items()))
     return [digest for chunk in chunks for digest in json.decode(chunk)][:size]
 
 
@@ -53,9 +53,9 @@ def indexes_of(stored: Sequence[str], calls: Sequence[Sequence[str]]) -> list[in
     return [next((children[it].popleft() for it in digests if children[it]), None) for digests in calls]
 
 
-def unfinished(journal: Journal, entry: Entry) -> list[int]:
-    """Return the indexes of the children whose ends the journal does not have."""
-    ended = journal.children.get(entry.name, {})
+def unfinished(history: JobHistory, entry: Entry) -> list[int]:
+    """Return the indexes of the children whose ends the history does not have."""
+    ended = history.children.get(entry.name, {})
     return [at for at in range(entry.index) if at not in ended]
 
 

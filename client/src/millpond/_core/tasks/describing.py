@@ -8,15 +8,15 @@ from typing import Final
 
 from msgspec import json
 
-from millpond._core.tasks.asking import ask, ask_all, read_journal
+from millpond._core.tasks.asking import ask, ask_all, read_history
 from millpond._core.tasks.call import Call
-from millpond._core.tasks.journal import Journal
+from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Members, ReadMembers
 from millpond._core.tasks.owner.steps import CHUNK
 from millpond._core.tasks.port import Port
 from millpond._core.tasks.reasons import Reason, own_reason, queue_reason
 from millpond._core.tasks.released import members as released_members
-from millpond._core.tasks.released.journals import entries_of_released, import_journal
+from millpond._core.tasks.released.histories import entries_of_released, import_history
 from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, Progress, Status, View, info_of, time_of
 from millpond._core.tasks.step_infos import steps_of
@@ -70,25 +70,25 @@ async def with_steps(port: Port, view: View, *, all_results: bool = False) -> Jo
     """Describe one job with its steps."""
     (info,) = await described(port, [view])
     if view.status.has_steps or (info.attempts and info.state != "done"):
-        journal = await whole_journal(port, view.status, all_results=all_results)
-        return dataclasses.replace(info, steps=steps_of(journal), unread_messages=journal.unread_messages)
+        history = await whole_history(port, view.status, all_results=all_results)
+        return dataclasses.replace(info, steps=steps_of(history), unread_messages=history.unread_messages)
     return info
 
 
-async def whole_journal(
+async def whole_history(
     port: Port, status: Status, *, imports: bool = False, all_results: bool = False
-) -> Journal:
-    """Return a job's journal, with what a released SDK has stored. With `imports`, the owner gets it."""
+) -> JobHistory:
+    """Return a job's history, with what a released SDK has stored. With `imports`, the owner gets it."""
     call, owned = status.call, status.owned
     is_released = owned is None or owned.has_released_steps or status.has_released_message
     if is_released and imports:
-        await import_journal(port, call, is_last=True)
-    journal = Journal(call)
+        await import_history(port, call, is_last=True)
+    history = JobHistory(call)
     if owned is not None or imports:
-        journal = await read_journal(port, call, None if all_results else SHOWN_BYTES_MAX)
+        history = await read_history(port, call, None if all_results else SHOWN_BYTES_MAX)
     for entry in await entries_of_released(port, call) if is_released and not imports else ():
-        journal.apply(entry)
-    return journal
+        history.apply(entry)
+    return history
 
 
 async def described(port: Port, views: Sequence[View]) -> list[JobInfo]:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from millpond._core.tasks import describing
 from millpond._core.tasks.asking import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, encode, is_id
-from millpond._core.tasks.journal import Entry, late_signal
+from millpond._core.tasks.history import Entry, late_signal
 from millpond._core.tasks.owner.commands import (
     Accepted,
     Answer,
@@ -38,7 +38,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import Request, Watcher, trace_fields
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
-from millpond._core.tasks.released.journals import close_signal, copy_signal, import_journal
+from millpond._core.tasks.released.histories import close_signal, copy_signal, import_history
 from millpond._core.tasks.released.notes import after_released_edit, found_by_released, note_waiting_edit
 from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
@@ -258,7 +258,7 @@ class Jobs:
             command = replace(command, call=await self._plain_call(command.job, lane))
             answer = await ask(self.port, command)
         if isinstance(answer, Unconverted) and (status := await self.read(command.job)) is not None:
-            await import_journal(self.port, status.call, is_last=False)
+            await import_history(self.port, status.call, is_last=False)
             answer = await ask(self.port, replace(command, has_imported=True))
         if isinstance(answer, Unknown | Unconverted):
             raise UnknownJob(id=command.job)
@@ -336,11 +336,11 @@ class Jobs:
         if view.state not in ("failed", "cancelled", "expired"):
             reason = f"job {call.id} is {view.state}; only a failed, cancelled or expired one can go back"
             raise InvalidRequest(reason=reason)
-        journal = await describing.whole_journal(self.port, view.status, imports=True)
-        if step not in (*journal.steps, *journal.signals, journal.dropped):
+        history = await describing.whole_history(self.port, view.status, imports=True)
+        if step not in (*history.steps, *history.signals, history.dropped):
             raise InvalidRequest(reason=f"job {call.id} has no step {step!r}")
-        entry = Entry(step, "drop", self.port.now_ms(), index=journal.generation)
-        return Drop(entry, tuple(journal.names_from(step)), journal.slots)
+        entry = Entry(step, "drop", self.port.now_ms(), index=history.generation)
+        return Drop(entry, tuple(history.names_from(step)), history.slots)
 
     async def signal(
         self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: Call | None = None
@@ -395,7 +395,7 @@ class Jobs:
         status = await self.read(job)
         if status is None or await close_signal(self.port, status.call, name) is None:
             return False
-        await import_journal(self.port, status.call, is_last=False)
+        await import_history(self.port, status.call, is_last=False)
         return True
 
     async def _share_with_released(self, answer: Signalled, name: str, value: bytes, sent_ms: int) -> bool:
@@ -410,4 +410,4 @@ class Jobs:
             await copy_signal(self.port, call, name, value, sent_ms)
         if answer.is_new and not may_have_released:
             return False
-        return await import_journal(self.port, call, is_last=False)
+        return await import_history(self.port, call, is_last=False)

@@ -8,7 +8,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL
-from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled
 
 Kind: TypeAlias = Literal["done", "error", "fail", "snooze", "cancelled", "unfit", "lost"]

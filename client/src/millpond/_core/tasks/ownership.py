@@ -144,4 +144,6 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     for that purpose.
     """
     journal: Raw = NULL
-    """The small journal of a job that sleeps or has ended, unless that has a key (see `owner.steps`)."""
+    """The job's history, if that is small and the job sleeps or has ended. A history with a key of its own
+    takes precedence (see `owner.steps`).
+    """

@@ -1,7 +1,7 @@
 """One pass of a body through its steps: which have outcomes, what is stored, and what it waits for.
 
 `tasks._steps` calls this for each call of the body. A rule for a wait only says how that wait has ended. The
-caller stores the outcome when it hands it to the body, so that the journal has the body's order (rule J11).
+caller stores the outcome when it hands it to the body, so that the history has the body's order (rule J11).
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from millpond._core.tasks import children
 from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import RENEWED_MS
 from millpond._core.tasks.call import NULL, Call, Pause, check_name, encode
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import (
+from millpond._core.tasks.history import (
     STEPS_MAX,
     Entry,
-    Journal,
+    JobHistory,
     Kind,
     digest_of,
     final_of,
     first_slot_of,
-    journal_too_large,
+    history_too_large,
     result_of,
 )
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
-from millpond._core.tasks.released.journals import close_signal, fence_released_pass, import_journal
+from millpond._core.tasks.released.histories import close_signal, fence_released_pass, import_history
 from millpond._core.tasks.status import Status
 from millpond.wire.clocks import is_ahead, shortest_by_start
 from millpond.wire.errors import InvalidArguments, InvalidRequest
@@ -48,7 +48,7 @@ class Overtaken(Exception):
 
 
 class Heard(NamedTuple):
-    """A page of the journal, and the times between which the owner has made it."""
+    """A page of the history, and the times between which the owner has made it."""
 
     page: Page
     asked_ms: int
@@ -79,7 +79,7 @@ class Pass:
         self._is_graceful = is_graceful
         self._delivery = admission.delivery
         self._call = call = admission.delivery.call
-        self.journal = Journal(call)
+        self.history = JobHistory(call)
         self.is_loaded = False
         self.failures: dict[str, Entry] = {}
         """The failures that are not final, also those of earlier passes."""
@@ -129,13 +129,13 @@ class Pass:
         page, self._heard_ms, answered_ms = heard
         self._page = page
         self.skew_ms = page.now_ms - min(max(page.now_ms, self._heard_ms), answered_ms)
-        if page.length and not self.journal.slots:
+        if page.length and not self.history.slots:
             self._leave_out_arguments()
-        self.journal.apply_slots(page.slots)
+        self.history.apply_slots(page.slots)
 
     @property
     def _has_all_slots(self) -> bool:
-        return self._page is not None and self.journal.slots >= self._page.length
+        return self._page is not None and self.history.slots >= self._page.length
 
     @property
     def _may_have_released_steps(self) -> bool:
@@ -150,20 +150,20 @@ class Pass:
 
     @property
     def _latest(self) -> Page:
-        assert self._page is not None, "the journal is loaded"
+        assert self._page is not None, "the history is loaded"
         return self._page
 
     async def _store(
         self, jobs: Jobs, entries: Sequence[Entry] = (), *, takes_over: bool = False, cancels: str = ""
     ) -> None:
-        """Store entries, and catch up with the journal."""
+        """Store entries, and catch up with the history."""
         port = jobs.port
         while True:
             asked_ms = port.now_ms()
             command = Store(
                 self._call.id,
                 self._delivery,
-                self.journal.slots,
+                self.history.slots,
                 tuple(entries),
                 self._attempt,
                 takes_over,
@@ -198,16 +198,16 @@ class Pass:
             # A released worker can store further steps until the job has an owned message.
             is_last = self._page.has_released_steps and self._call.is_owned
             wakes = self._page.wakes
-            if await import_journal(jobs.port, self._call, self.journal, is_last=is_last, wakes=wakes):
+            if await import_history(jobs.port, self._call, self.history, is_last=is_last, wakes=wakes):
                 await self._store(jobs)
 
     def _note_loaded(self) -> None:
-        steps = self.journal.steps
+        steps = self.history.steps
         self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
         self._stored_names = len(steps)
         final_errors = (it.error for it in steps.values() if it.state == "failed" and it.error is not None)
         self._has_undone_steps = any(_JOB_CANCELLED in error.classes for error in final_errors)
-        expiries = self.journal.expiries.values()
+        expiries = self.history.expiries.values()
         self._latest_expiry = max((it.index for entries in expiries for it in entries), default=0)
         self.is_loaded = True
 
@@ -236,13 +236,13 @@ class Pass:
             raise InvalidRequest(reason=f"the step {name!r} comes twice; {advice}")
         self._begun[name] = after
 
-        known = self.journal.steps.get(name)
+        known = self.history.steps.get(name)
         self._new += known is None
         if self._stored_names + self._new > STEPS_MAX:
             raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on with `continue_as`")
         if known is not None and (known.state == "tried" or self._runs_children_again(known)):
             self.failures.pop(name, None)
-            known = self.journal.waits.get(name)
+            known = self.history.waits.get(name)
         if known is not None and known.kind != kind:
             reason = f"its step {name!r} was stored as {known.kind!r}, and is now {kind!r}"
             raise InvalidArguments(task=self._call.task, reason=reason)
@@ -252,7 +252,7 @@ class Pass:
         return known.kind == "jobs" and known.state == "held" and known.tries < self._latest.retries
 
     def step_id(self, name: str) -> str:
-        return digest_of(self.journal.run, self.journal.generation, name)
+        return digest_of(self.history.run, self.history.generation, name)
 
     def add(self, entry: Entry) -> None:
         """Let the next write store an outcome, or a failure that is held."""
@@ -271,7 +271,7 @@ class Pass:
 
     def has_left_path(self, expired: Entry) -> bool:
         """Whether the body has not made a call that an earlier pass has made after this expiry."""
-        later = {name for name, entry in self.journal.steps.items() if entry.turn > expired.after}
+        later = {name for name, entry in self.history.steps.items() if entry.turn > expired.after}
         if expired.expiry is not None:
             later.add(expired.expiry.next_step)
         return not later.issubset(self._begun)
@@ -323,9 +323,9 @@ class Pass:
     @property
     def unused_signals(self) -> tuple[Entry, ...]:
         """The signals that no step has taken."""
-        steps = self.journal.steps | {entry.name: entry for entry in self.unstored}
+        steps = self.history.steps | {entry.name: entry for entry in self.unstored}
         taken = {name for name, entry in steps.items() if entry.state == "done" and entry.kind == "signal"}
-        return tuple(entry for name, entry in self.journal.signals.items() if name not in taken)
+        return tuple(entry for name, entry in self.history.signals.items() if name not in taken)
 
     @property
     def seen_signals(self) -> int:
@@ -349,15 +349,15 @@ class Pass:
 
     def waits_for_children(self, name: str) -> bool:
         """Let a step wait if any step still has unfinished children, and return whether it does."""
-        open_steps = (it for it in list(self.journal.steps.values()) if it.state == "waiting")
+        open_steps = (it for it in list(self.history.steps.values()) if it.state == "waiting")
         wakes = self._latest.wakes  # another thread may learn of their end meanwhile
-        found = any(it.kind == "jobs" and children.unfinished(self.journal, it) for it in open_steps)
+        found = any(it.kind == "jobs" and children.unfinished(self.history, it) for it in open_steps)
         if found:
             self.waits[name] = Pause("jobs", name, None, 0, wakes, "")
         return found
 
     def has_begun_wait(self, name: str) -> bool:
-        return name in self._waiting or name in self.journal.waits
+        return name in self._waiting or name in self.history.waits
 
     def may_be_over(self, name: str, now_ms: int) -> bool:
         """Whether a wait is worth another look."""
@@ -375,7 +375,7 @@ class Pass:
     def _begin_wait(self, entry: Entry) -> Entry:
         """Note the start of a wait, unless it has begun before. Returns the entry that counts."""
         name = entry.name
-        known = self._waiting.get(name) or self.journal.waits.get(name)
+        known = self._waiting.get(name) or self.history.waits.get(name)
         if known is None or entry.tries > known.tries:
             known = replace(entry, after=self._begun[name])
             self.pending.append(known)
@@ -424,12 +424,12 @@ class Pass:
 
     async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
         """The rule of a signal. A timeout counts only after `time_out`."""
-        signals = self.journal.signals
+        signals = self.history.signals
         if name not in signals and self.may_have_rival(jobs.port.now_ms()):
             await self._store(jobs)  # a signal that came during the pass then needs no further one
         now_ms = self._now_ms(jobs)
         entry = Entry(name, "waiting", now_ms, "signal", now_ms, until_ms)
-        if name not in signals or name in self.journal.waits or name in self._waiting:
+        if name not in signals or name in self.history.waits or name in self._waiting:
             entry = self._begin_wait(entry)
         if name in signals:
             return self._ended(entry, signals[name].at_ms)
@@ -443,16 +443,16 @@ class Pass:
         unless it is the timeout. A released caller stores its signal elsewhere (rule J9).
         """
         earlier = await close_signal(jobs.port, self._call, timeout.name)
-        if earlier is not None and earlier.at_ms >= self.journal.dropped_ms:
+        if earlier is not None and earlier.at_ms >= self.history.dropped_ms:
             self.pending.append(earlier)
         self.pending.append(timeout)
         await self.flush(jobs)
-        return replace(timeout, state="done") if timeout.name in self.journal.signals else timeout
+        return replace(timeout, state="done") if timeout.name in self.history.signals else timeout
 
     async def receive(self, jobs: Jobs, name: str, channel: str, until_ms: int | None) -> Entry | None:
         """The rule of a message. It is taken when its outcome is added, and only if `is_unread` then."""
         now_ms = self._now_ms(jobs)
-        known = self._waiting.get(name) or self.journal.waits.get(name)
+        known = self._waiting.get(name) or self.history.waits.get(name)
         entry = known or Entry(name, "waiting", now_ms, "message", now_ms, until_ms, channel=channel)
         peeked = await ask(jobs.port, Peek(self._call.id, channel, self._taken.get(channel, 0)))
         assert isinstance(peeked, Peeked), "any other answer is a refusal"
@@ -482,7 +482,7 @@ class Pass:
         """The rule of children, which are enqueued once (rule J6). It is over when all have ended, and a
         timeout cancels them. If some have no result, the outcome is a failure that is held.
         """
-        entry = self._waiting.get(name) or self.journal.waits.get(name)
+        entry = self._waiting.get(name) or self.history.waits.get(name)
         is_new = entry is None
         if entry is None:
             self.pending += children.entries_of_calls(name, digests)
@@ -491,22 +491,22 @@ class Pass:
         else:
             entry = self._begin_wait(replace(entry, at_ms=self._now_ms(jobs)))  # for rule S5
         self._waiting[name] = entry
-        if entry.index and self.journal.takes(entry):  # before any child, so that a cancellation finds all
+        if entry.index and self.history.takes(entry):  # before any child, so that a cancellation finds all
             await self.flush(jobs)
 
         is_overdue = entry.until_ms is not None and self._now_ms(jobs) >= entry.until_ms
-        if is_overdue and children.unfinished(self.journal, entry):
+        if is_overdue and children.unfinished(self.history, entry):
             await self.cancel_children(jobs, name)
         is_retried = entry.tries < self._latest.retries
-        left = children.unfinished(self.journal, entry)
+        left = children.unfinished(self.history, entry)
         if left:  # also after the timeout, so that no fallback runs beside a child
             if self._latest.is_overfull:
-                raise journal_too_large()
+                raise history_too_large()
             await children.enqueue(jobs, self._call.id, entry, calls, left, is_new=is_new)
             self._wait(replace(entry, until_ms=None) if is_overdue else entry)
             return None
 
-        ended = self.journal.children.get(name, {})
+        ended = self.history.children.get(name, {})
         if is_retried and (failed := [at for at, child in ended.items() if child.error is not None]):
             self._begin_round(jobs, replace(entry, again=children.to_run_again(name, failed)), timeout_ms)
             return await self.call(jobs, name, calls, digests, timeout_ms)

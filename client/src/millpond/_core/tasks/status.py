@@ -111,7 +111,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
     end the job, and so free its key or id for another.
     """
     has_steps: bool = False
-    """Whether the job is known to have a journal."""
+    """Whether the job is known to have a history."""
     unbegun_attempts: int = 0
     """The attempts that the queue has counted for workers that died before they began the job."""
     withdraw_ms: int | None = None

@@ -6,24 +6,24 @@ from typing import Any, Final
 
 from msgspec import json
 
-from millpond._core.tasks.journal import Entry, Journal, Raised
+from millpond._core.tasks.history import Entry, JobHistory, Raised
 from millpond._core.tasks.owner.commands import CUT
 from millpond._core.tasks.status import StepInfo, StepTry, time_of
 
 _STATES: Final = {"held": "failed", "tried": "failed", "sent": "received"}
 
 
-def steps_of(journal: Journal) -> tuple[StepInfo, ...]:
+def steps_of(history: JobHistory) -> tuple[StepInfo, ...]:
     """Return the stored steps in their order, and then the signals that no step has taken yet."""
-    early = [entry for name, entry in journal.signals.items() if name not in journal.steps]
-    return tuple(_info_of(journal, entry) for entry in (*journal.steps.values(), *early))
+    early = [entry for name, entry in history.signals.items() if name not in history.steps]
+    return tuple(_info_of(history, entry) for entry in (*history.steps.values(), *early))
 
 
-def _info_of(journal: Journal, entry: Entry) -> StepInfo:
-    result, result_bytes = _result_of(journal, entry)
+def _info_of(history: JobHistory, entry: Entry) -> StepInfo:
+    result, result_bytes = _result_of(history, entry)
     is_waiting = entry.state == "waiting"
     # The latest try is the step itself, unless the step waits for the next one.
-    tries = [it for it in journal.failed_tries.get(entry.name, ()) if is_waiting or it is not entry]
+    tries = [it for it in history.failed_tries.get(entry.name, ()) if is_waiting or it is not entry]
     return StepInfo(
         name=entry.name,
         kind=entry.kind,
@@ -32,21 +32,21 @@ def _info_of(journal: Journal, entry: Entry) -> StepInfo:
         finished_at=None if is_waiting else time_of(entry.at_ms),
         until=None if entry.until_ms is None else time_of(entry.until_ms),
         result=result,
-        error=_what_is_missing(journal, entry) if entry.error is None else _text_of(entry.error),
-        batch=entry.batch or journal.waits.get(entry.name, entry).batch or None,
+        error=_what_is_missing(history, entry) if entry.error is None else _text_of(entry.error),
+        batch=entry.batch or history.waits.get(entry.name, entry).batch or None,
         channel=entry.channel or None,
         result_bytes=result_bytes,
         failed_tries=tuple(_try_of(it) for it in tries),
     )
 
 
-def _result_of(journal: Journal, entry: Entry) -> tuple[Any, int | None]:
+def _result_of(history: JobHistory, entry: Entry) -> tuple[Any, int | None]:
     """Return a step's result, or else the size of one that was not read."""
     parts = [entry]
-    if entry.kind == "signal" and entry.name in journal.signals:
-        parts = [journal.signals[entry.name]]
+    if entry.kind == "signal" and entry.name in history.signals:
+        parts = [history.signals[entry.name]]
     elif entry.kind == "jobs" and entry.state == "done":
-        parts = [child for _, child in sorted(journal.children.get(entry.name, {}).items())]
+        parts = [child for _, child in sorted(history.children.get(entry.name, {}).items())]
     elif entry.state != "done":
         return None, None
 
@@ -56,10 +56,10 @@ def _result_of(journal: Journal, entry: Entry) -> tuple[Any, int | None]:
     return values if entry.kind == "jobs" else values[0], None
 
 
-def _what_is_missing(journal: Journal, entry: Entry) -> str | None:
+def _what_is_missing(history: JobHistory, entry: Entry) -> str | None:
     """Say why a step that has not failed lacks its result, or those of some children."""
     if entry.kind == "jobs" and entry.state == "done":
-        children = journal.children.get(entry.name, {})
+        children = history.children.get(entry.name, {})
         errors = [child.error for _, child in sorted(children.items()) if child.error is not None]
         if errors:
             return f"{len(errors)} of {len(children)} jobs have no result; the first: {_text_of(errors[0])}"

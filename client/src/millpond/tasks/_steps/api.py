@@ -26,8 +26,8 @@ from msgspec.structs import replace
 from millpond._core.durations import Duration, Retries, delay_ms, in_seconds, is_number
 from millpond._core.tasks.attempts import NextRun
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, checked_ms, encode
+from millpond._core.tasks.history import Entry, Kind
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, Kind
 from millpond._core.timestamps import milliseconds
 from millpond.tasks._raised import running_step
 from millpond.tasks._steps import results

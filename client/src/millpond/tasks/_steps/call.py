@@ -21,8 +21,8 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import VALUE_BYTES_MAX, encode
+from millpond._core.tasks.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Cancellation, Entry, Kind, Raised, result_of
 from millpond._core.typed_json import Json
 from millpond._runner.variables import free_variables
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze, has_cancellation
@@ -166,7 +166,7 @@ class StepCall:
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], check: Callable[[], None] | None = None
     ) -> Outcome:
         """Return the step's stored outcome, or else the one that `anew` gets, given the start of its wait.
-        `check` compares the call with the loaded journal.
+        `check` compares the call with the loaded history.
         """
         stepper, branch = self.stepper, self.branch
         with stepper.activity.calling(), self._noting_branch(), branch.watching_timeouts(self.name):
@@ -181,7 +181,7 @@ class StepCall:
                 await branch.repeat_timeouts(self.name)
                 if known is not None and _is_repeated(known):
                     return await self._repeat(known)
-                return await self._get_anew(anew, self._rules.journal.waits.get(self.name), caught)
+                return await self._get_anew(anew, self._rules.history.waits.get(self.name), caught)
             finally:
                 stepper.order.skip(self._turn)
                 self._rules.waits.pop(self.name, None)
@@ -322,11 +322,11 @@ class StepCall:
         return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
 
     async def before_new_run(self) -> Outcome | None:
-        """Load the journal for `continue_as`. Returns its JobCancelled, unless its branch undoes steps."""
+        """Load the history for `continue_as`. Returns its JobCancelled, unless its branch undoes steps."""
         if not self._rules.is_loaded:
             await self.branch.ask(self._rules.load)
             self.branch.raise_cancellation()
-        known = self._rules.journal.steps.get(self.name)
+        known = self._rules.history.steps.get(self.name)
         was_refused = known is not None and _is_repeated(known)
         if self.undoes_steps or not (self.stepper.is_job_cancelled or was_refused):
             return None
@@ -392,7 +392,7 @@ class StepCall:
             await self._prepare()
             if self._must_raise_job_cancelled:
                 return await self._raise_job_cancelled()
-            if (known := self._rules.journal.steps.get(self.name)) is not None and known.is_outcome:
+            if (known := self._rules.history.steps.get(self.name)) is not None and known.is_outcome:
                 return await self._repeat(known)  # an earlier delivery has stored it meanwhile
 
             self._started_ms = self.stepper.now_ms()
@@ -457,7 +457,7 @@ class StepCall:
             self.branch.raise_cancellation()
         entry = await self._store_result(stored)
         self.branch.raise_cancellation()
-        first = self._rules.journal.steps[self.name]  # an earlier delivery may have been quicker
+        first = self._rules.history.steps[self.name]  # an earlier delivery may have been quicker
         return await self._deliver(Outcome(replace(first, turn=entry.turn, overlaps=entry.overlaps)))
 
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.children import indexes_of, stored_digests
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.digests import digests_of
 from millpond.tasks.task import Task
@@ -38,10 +38,10 @@ class Children:
     def match(self) -> None:
         """Find the child of each call. It ends the pass if an earlier one had other calls."""
         stepper, name = self._call.stepper, self._call.name
-        journal = stepper.rules.journal
-        if (waiting := journal.waits.get(name)) is None:
+        history = stepper.rules.history
+        if (waiting := history.waits.get(name)) is None:
             return
-        if (stored := stored_digests(journal, name, waiting.index)) is None:
+        if (stored := stored_digests(history, name, waiting.index)) is None:
             self._indexes = range(waiting.index)
             return
         if len(stored) != len(self._calls):
@@ -73,7 +73,7 @@ class Children:
 
     def ends(self) -> list[Entry]:
         """Return the end of each call's child, once all have ended."""
-        ended = self._call.stepper.rules.journal.children.get(self._call.name, {})
+        ended = self._call.stepper.rules.history.children.get(self._call.name, {})
         return [ended[index] for index in self._indexes]
 
 

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct, json
 
 from millpond._core.tasks.call import Call, encode
-from millpond._core.tasks.journal import digest_of
+from millpond._core.tasks.history import digest_of
 from millpond._core.typed_json import is_pydantic
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments

@@ -17,7 +17,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, encode
-from millpond._core.tasks.journal import Raised
+from millpond._core.tasks.history import Raised
 from millpond._core.worker.messages import safe_text
 from millpond.tasks._raised import described, leaves_of
 from millpond.tasks._steps.stand_ins import Refuse, stand_in

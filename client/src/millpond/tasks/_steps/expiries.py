@@ -26,7 +26,7 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.journal import Entry, Expiry
+from millpond._core.tasks.history import Entry, Expiry
 from millpond.tasks._steps import timers
 from millpond.tasks._steps.branches import has_unseen_error
 from millpond.tasks._steps.order import rank_of
@@ -61,7 +61,7 @@ class _Watched:
     is_near: bool = False
     """Whether it was running just before its deadline."""
     is_explained: bool = False
-    """Whether the journal already tells that it has expired."""
+    """Whether the history already tells that it has expired."""
 
 
 class _Seen(NamedTuple):
@@ -131,7 +131,7 @@ class Expiries:
         finally:
             if is_branch:
                 self._watch(step, timers.above(task, self._body_task))
-            if step in self._stepper.rules.journal.expiries:
+            if step in self._stepper.rules.history.expiries:
                 self._watch_sleeps(step)
             self._raced.pop(step, None)
             self._calls.pop(step, None)  # a body may have used the name twice
@@ -190,7 +190,7 @@ class Expiries:
                 self._plan_look(watched, deadline)
                 self._set_alarm()
             watched.names.setdefault(step, name)
-            if step in self._stepper.rules.journal.expiries:
+            if step in self._stepper.rules.history.expiries:
                 self._by_name[step, name] = watched
 
     def _note_change(self) -> None:
@@ -273,14 +273,14 @@ class Expiries:
         """Return whether a step has stored expiries. Its call then has to let the loop turn, so that the
         timeouts around it are found.
         """
-        entries = self._stepper.rules.journal.expiries.get(step, ())
+        entries = self._stepper.rules.history.expiries.get(step, ())
         for entry in entries:
             self._stepper.order.claim(rank_of(entry))
             self._stepper.unrepeated[entry.index] = entry
             self.repeats.add(repeat := self._start(self._repeat(entry)))
             repeat.add_done_callback(self.repeats.discard)
         if entries:
-            self._search_soon(step)  # the first search may have come before the journal
+            self._search_soon(step)  # the first search may have come before the history
         return bool(entries)
 
     async def _repeat(self, entry: Entry) -> None:

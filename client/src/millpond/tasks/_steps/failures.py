@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.journal import Entry, final_of
+from millpond._core.tasks.history import Entry, final_of
 from millpond._core.tasks.passes import Pass
 from millpond._runner.variables import free_variables
 from millpond.tasks._raised import leaves_of

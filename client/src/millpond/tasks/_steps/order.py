@@ -6,7 +6,7 @@ import math
 import threading
 from heapq import heapify, heappop, heappush
 
-from millpond._core.tasks.journal import Entry, Journal
+from millpond._core.tasks.history import Entry, JobHistory
 
 
 def rank_of(expiry: Entry) -> float:
@@ -17,11 +17,11 @@ def rank_of(expiry: Entry) -> float:
 class Order:
     """The turns of one pass. It can be used in any thread."""
 
-    def __init__(self, journal: Journal) -> None:
-        entries = journal.steps.values()
+    def __init__(self, history: JobHistory) -> None:
+        entries = history.steps.values()
         self._lock = threading.Lock()
         self._undelivered: set[float] = {entry.turn for entry in entries if entry.turn}
-        self._undelivered.update(rank_of(it) for expiries in journal.expiries.values() for it in expiries)
+        self._undelivered.update(rank_of(it) for expiries in history.expiries.values() for it in expiries)
         self._lowest = list(self._undelivered)
         """A heap of the undelivered turns, and of some that were delivered since."""
         heapify(self._lowest)
@@ -35,7 +35,7 @@ class Order:
         """A place behind all stored outcomes and expiries, and before all new outcomes."""
         self.delivered = 0
         """The latest turn that the body has got."""
-        self.confirmed = max((entry.after for entry in (*entries, *journal.waits.values())), default=0)
+        self.confirmed = max((entry.after for entry in (*entries, *history.waits.values())), default=0)
         """An earlier pass has gone on from the outcomes up to this turn."""
 
     def claim_next(self) -> int:

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.journal import Entry
+from millpond._core.tasks.history import Entry
 from millpond._core.typed_json import Json
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
@@ -98,7 +98,7 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
         converter = converter_of(kind)
     except TypeError as error:
         call.stepper.end(Stop("fail", TypeError(f"the result of step {call.name!r}: {error}")))
-    sent = call.stepper.rules.journal.signals[call.name] if entry.kind == "signal" else entry
+    sent = call.stepper.rules.history.signals[call.name] if entry.kind == "signal" else entry
     return _decoded(call, lambda: converter.decode(bytes(sent.value)))
 
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.attempts import NextRun
 from millpond._core.tasks.call import Pause
+from millpond._core.tasks.history import Entry, Kind
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, Kind
 from millpond._core.tasks.passes import Admission, Overtaken, Pass
 from millpond.tasks._raised import JobCancelled, Snooze, Suspended, leaves_of
 from millpond.tasks._steps.activity import Activity
@@ -122,9 +122,9 @@ class Stepper:
 
     @property
     def order(self) -> Order:
-        """It exists once the journal is loaded."""
+        """It exists once the history is loaded."""
         with self._lock:
-            self._order = self._order or Order(self.rules.journal)
+            self._order = self._order or Order(self.rules.history)
             return self._order
 
     @property
@@ -318,7 +318,7 @@ class Stepper:
 
     @property
     def _waited_ms(self) -> int:
-        waits = [it for it in self.rules.journal.steps.values() if it.state == "waiting"]
+        waits = [it for it in self.rules.history.steps.values() if it.state == "waiting"]
         return self.now_ms() - max((it.at_ms for it in waits), default=self.now_ms())
 
     @property

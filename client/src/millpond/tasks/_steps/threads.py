@@ -13,8 +13,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final, TypeVar
 
+from millpond._core.tasks.history import Cancellation, Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps.call import Function, Ran
 from millpond.tasks._steps.stepper import Stepper

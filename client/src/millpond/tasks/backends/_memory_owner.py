@@ -95,7 +95,7 @@ class MemoryKeys:
             [(it.version, it.value) for it in found if it.value is not None], self.version, is_last=True
         )
 
-    def packs_journals(self) -> bool:
+    def packs_histories(self) -> bool:
         return True
 
     def is_local(self, _key: str) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask, read_journal
+from millpond._core.tasks.asking import ask, read_history
 from millpond._core.tasks.batches import change_record, enqueue_batch, plan, read_record
 from millpond._core.tasks.call import Member, Options, TaskInfo, call_of, encode
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.owner import steps
 from millpond._core.tasks.owner.batches import SILENT_MS
 from millpond._core.tasks.owner.commands import Begin, Delivery, Hold, Sighting, Unknown, Watch
@@ -18,7 +18,7 @@ from millpond._core.tasks.owner.machine import Performed, Searched
 from millpond._core.tasks.owner.unique import UniqueKey
 from millpond._core.tasks.ownership import Watcher
 from millpond._core.tasks.port import Put
-from millpond._core.tasks.released import journals
+from millpond._core.tasks.released import histories
 from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.status import JOB, Status, put_of
 from millpond.errors import InvalidRequest, TooManyKeys
@@ -104,8 +104,8 @@ async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(
 
 
 async def store_released(jobs, call, *entries):
-    """Append a slot to a job's journal, as a released SDK does."""
-    await journals._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a released pass"})
+    """Append a slot to a job's history, as a released SDK does."""
+    await histories._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a released pass"})
 
 
 async def test_a_signal_is_too_late_after_a_timeout_that_a_released_pass_has_stored(jobs):
@@ -114,7 +114,7 @@ async def test_a_signal_is_too_late_after_a_timeout_that_a_released_pass_has_sto
     await store_released(jobs, call, Entry("veto", "timed_out", 1, "signal"))
     with pytest.raises(InvalidRequest, match="too late"):
         await jobs.signal("job", name="veto", value=b"1")
-    assert not (await read_journal(jobs.port, call)).signals
+    assert not (await read_history(jobs.port, call)).signals
 
 
 async def test_a_signal_counts_again_after_a_released_caller_has_retried_from_it(jobs):
@@ -124,7 +124,7 @@ async def test_a_signal_counts_again_after_a_released_caller_has_retried_from_it
     assert not await jobs.signal("job", name="go", value=b"2")
     await store_released(jobs, call, Entry("go", "drop", 1))
     assert await jobs.signal("job", name="go", value=b"2")
-    assert bytes((await read_journal(jobs.port, call)).signals["go"].value) == b"2"
+    assert bytes((await read_history(jobs.port, call)).signals["go"].value) == b"2"
 
 
 async def test_a_retry_keeps_the_steps_that_a_released_worker_has_stored_for_a_signalled_job(jobs):

@@ -13,8 +13,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import Member
+from millpond._core.tasks.history import HISTORY_BYTES_MAX
 from millpond._core.tasks.ids import id_of_member
-from millpond._core.tasks.journal import JOURNAL_BYTES_MAX
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
     Answer,
@@ -124,7 +124,7 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
     wakes = steps.head.wakes
     if (entry := command.entry) is None:
         steps.count("", watcher.member.index, command.ended)
-    elif steps.head.size_bytes + len(entry.value) <= JOURNAL_BYTES_MAX:
+    elif steps.head.size_bytes + len(entry.value) <= HISTORY_BYTES_MAX:
         steps.append([entry])
     elif not steps.head.is_overfull:  # the next pass fails the job
         steps.head.is_overfull = True

@@ -64,8 +64,8 @@ class Partition(Protocol):
     def home(self) -> str:
         """A name of the state topic that a restore changes."""
 
-    def packs_journals(self) -> bool:
-        """Whether every broker that may lead the partition can read the forms of a small journal."""
+    def packs_histories(self) -> bool:
+        """Whether every broker that may lead the partition can read the forms of a small history."""
 
     def read(self, key: str) -> Kept | None:
         """Raises Cold."""

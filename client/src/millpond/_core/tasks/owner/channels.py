@@ -1,6 +1,6 @@
 """The unread messages of a job, and the idempotency keys of those that it has got (rule J12).
 
-Both are parts of the job's journal, but lie outside its slots. So a pass reads only the messages that it
+Both are parts of the job's history, but lie outside its slots. So a pass reads only the messages that it
 takes, and a new run of the job keeps the rest.
 """
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.journal import Entry, digest_of
+from millpond._core.tasks.history import Entry, digest_of
 from millpond._core.tasks.owner.commands import Delivered, Message
 from millpond.wire.errors import InvalidRequest
 
@@ -52,7 +52,7 @@ _decode_keys: Final = json.Decoder(dict[str, _Sent]).decode
 
 
 class Channels:
-    """The channels of one job, within one command. Save the journal after changing them."""
+    """The channels of one job, within one command. Save the history after changing them."""
 
     def __init__(self, steps: Steps) -> None:
         self._steps = steps

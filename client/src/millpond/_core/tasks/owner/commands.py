@@ -12,8 +12,8 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import Raw, Struct, json
 
 from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.history import Entry
 from millpond._core.tasks.ids import UNIQUE
-from millpond._core.tasks.journal import Entry
 from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.ownership import MessageName, Request, Watcher
 from millpond._core.tasks.port import Place
@@ -128,7 +128,7 @@ class Withdrawn(_Command, frozen=True):
 
 
 class Drop(Struct, frozen=True):
-    """Drops steps at a retry, if the journal still has this many slots."""
+    """Drops steps at a retry, if the history still has this many slots."""
 
     entry: Entry
     names: tuple[str, ...]
@@ -155,11 +155,11 @@ class Keep(_Command, frozen=True):
 
 
 class ReadSteps(_Command, frozen=True):
-    """Read the journal from a slot on."""
+    """Read the history from a slot on."""
 
     start: int = 0
     value_bytes_max: int | None = None
-    """A large journal leaves out larger values. Their entries have that size as `value`, and the shape `CUT`.
+    """A large history leaves out larger values. Their entries have that size as `value`, and the shape `CUT`.
     """
 
 
@@ -213,7 +213,7 @@ class Begin(_Command, frozen=True):
 
 
 class Store(_Command, frozen=True):
-    """Add entries to the journal. The answer has the slots from `seen` on."""
+    """Add entries to the history. The answer has the slots from `seen` on."""
 
     delivery: Delivery
     seen: int
@@ -260,18 +260,18 @@ class Finish(_Command, frozen=True):
 
 
 class Import(_Command, frozen=True):
-    """Add entries of a released journal. After the `last` ones, nobody looks there again."""
+    """Add entries of a released history. After the `last` ones, nobody looks there again."""
 
     entries: tuple[Entry, ...]
     is_last: bool = False
     call: Call | None = None
     generation: int = 0
-    """That of the released journal. Its entries do not count after a later retry from a step."""
+    """That of the released history. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
     """With the entry of a retry from a step: the steps that it drops."""
     wakes: int | None = None
-    """With `is_last`: the job's `Page.wakes` before the released journal was read. If the job has more now,
-    a released caller may have added a signal since, and the journal has to be read again.
+    """With `is_last`: the job's `Page.wakes` before the released history was read. If the job has more now,
+    a released caller may have added a signal since, and the history has to be read again.
     """
 
 
@@ -430,7 +430,7 @@ class Signalled(_Answer, frozen=True):
 
 
 class Page(_Answer, frozen=True):
-    """Some slots of a journal, which has `length` of them."""
+    """Some slots of a history, which has `length` of them."""
 
     now_ms: int
     slots: tuple[Raw, ...] = ()

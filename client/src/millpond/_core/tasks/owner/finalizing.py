@@ -53,7 +53,7 @@ def is_void(change: Change, job: str, watcher: Watcher) -> bool:
 
 
 def end(change: Change, status: Status) -> Status:
-    """Store a status that has just become final. Its journal will go with it, and its children are cancelled
+    """Store a status that has just become final. Its history will go with it, and its children are cancelled
     with it. The effects of the new record free its key and tell its watchers.
     """
     status = replace(status, withdraw_ms=None)

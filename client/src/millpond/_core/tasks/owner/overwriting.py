@@ -64,7 +64,7 @@ def _is_confirmation(stored: Status, written: Status) -> bool:
 
 
 def _take_released_signal(change: Change, status: Status) -> None:
-    """Give a job a pass that imports the released journal. Raises Forbidden."""
+    """Give a job a pass that imports the released history. Raises Forbidden."""
     steps = Steps.of(change, status)
     # The caller is about to report that its signal counts, but has not seen the owner's signals. A released
     # worker that has lost its lease to another makes the same write, and must not be held up.

@@ -7,7 +7,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call
-from millpond._core.tasks.journal import run_of
+from millpond._core.tasks.history import run_of
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Described
 from millpond._core.tasks.owner.effects import effects_of, message_name, owed_effects
@@ -16,7 +16,7 @@ from millpond._core.tasks.status import JOB, Status, decode_status, put_of
 from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
 
 HEAD: Final = "steps:"
-"""The prefix of the keys of the heads of journals."""
+"""The prefix of the keys of the heads of histories."""
 RELEASED_GRANT: Final = "released"
 """Stands for the grant of a job that took its unique key with a released SDK."""
 WATCHERS_MAX: Final = 100
@@ -42,7 +42,7 @@ def is_closed(status: Status) -> bool:
 
 def save(change: Change, status: Status) -> Status:
     """Write a status with its mark. It does not expire while something is still to be done for it."""
-    if _has_outdated_journal(change, status):
+    if _has_outdated_history(change, status):
         status = with_owned(status, journal=NULL)
     if status.owned is not None and status.phase in ("held", "open"):
         # A released SDK takes a conflicting write for done if the fields that it knows are as it wants them.
@@ -60,8 +60,8 @@ def save(change: Change, status: Status) -> Status:
     return status
 
 
-def _has_outdated_journal(change: Change, status: Status) -> bool:
-    """Whether the journal in a job's record has become a key of its own again."""
+def _has_outdated_history(change: Change, status: Status) -> bool:
+    """Whether the history in a job's record has become a key of its own again."""
     return (
         status.owned is not None and status.owned.journal != NULL and change.has(HEAD + run_of(status.call))
     )

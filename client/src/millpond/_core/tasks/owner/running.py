@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, Pause, check_call, is_id
-from millpond._core.tasks.journal import (
-    JOURNAL_BYTES_MAX,
+from millpond._core.tasks.history import (
+    HISTORY_BYTES_MAX,
     STEPS_MAX,
     Entry,
     digest_of,
-    journal_too_large,
+    history_too_large,
     late_signal,
 )
 from millpond._core.tasks.outcomes import after_attempt
@@ -103,7 +103,7 @@ def _held_by(status: Status, delivery: Delivery) -> Status:
 
 
 def _with_steps(status: Status, trace: tuple[str, str] | None, baggage: str = "") -> Status:
-    """Return the status of a job that gets a journal, and so an owner."""
+    """Return the status of a job that gets a history, and so an owner."""
     owned = owned_of(status)
     if not owned.trace:
         owned = replace(owned, trace=trace, baggage=baggage)
@@ -182,7 +182,7 @@ def _without_unbegun_attempts(change: Change, status: Status, command: Begin) ->
 
 
 def store(change: Change, command: Store) -> Answer:
-    """Add to the journal for the delivery that has the job. Without entries, only check that it has."""
+    """Add to the history for the delivery that has the job. Without entries, only check that it has."""
     delivery, entries = command.delivery, command.entries
     stored, status = _status_for(change, delivery)
     if status is None or status.phase != "open":
@@ -200,8 +200,8 @@ def store(change: Change, command: Store) -> Answer:
         size_bytes = sum(len(entry.value) for entry in entries)
         change.partition.check_room()
         change.partition.check_space(size_bytes, "results")
-        if steps.head.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
-            raise journal_too_large()
+        if steps.head.size_bytes + size_bytes > HISTORY_BYTES_MAX:
+            raise history_too_large()
         steps.head.last_store = f"{delivery.id}:{command.number or command.seen}"
         steps.append(entries, command.attempt)
         steps.save()
@@ -218,7 +218,7 @@ def _is_repeat(steps: Steps, command: Store) -> bool:
 
 
 def read_steps(change: Change, command: ReadSteps) -> Answer:
-    """Return a page of a job's journal."""
+    """Return a page of a job's history."""
     status = load(change, command.job)
     if status is None:
         return Unknown()
@@ -226,7 +226,7 @@ def read_steps(change: Change, command: ReadSteps) -> Answer:
 
 
 def import_steps(change: Change, command: Import) -> Answer:
-    """Add what a released SDK has stored to a job's journal."""
+    """Add what a released SDK has stored to a job's history."""
     status = load(change, command.job) or _plain(command.call)
     if status is None:
         return Unknown()
@@ -430,7 +430,7 @@ def signal(change: Change, command: Signal) -> Answer:
         if status.is_final:
             return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
         return Refused.of(late_signal(name))
-    if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > JOURNAL_BYTES_MAX:
+    if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > HISTORY_BYTES_MAX:
         raise InvalidRequest(reason=f"job {command.job} has as many signals, or bytes of steps, as it may")
     change.partition.check_room()
     change.partition.check_space(len(value), "follow-ups")

@@ -1,15 +1,15 @@
-"""The owner's side of a job's journal: its slots, its signals, and the groups of jobs that it waits for.
+"""The owner's side of a job's history: its slots, its signals, and the groups of jobs that it waits for.
 
-A journal is a *head* and its *parts*. The owner never replays it. Besides the slots, it keeps only what it
+A history is a *head* and its *parts*. The owner never replays it. Besides the slots, it keeps only what it
 needs to decide a race: the state of each signal, and which members of each group have ended.
 
-Each key costs its leader memory, so a journal takes as few as it can. It has one of three forms:
+Each key costs its leader memory, so a history takes as few as it can. It has one of three forms:
 
-- A small journal of a job that runs is one key: the head, with its parts inside. A step then does not rewrite
+- A small history of a job that runs is one key: the head, with its parts inside. A step then does not rewrite
   the job's record, for which callers wait.
-- A small journal of a job that sleeps or has ended lies in the job's record. The next change makes it a key
+- A small history of a job that sleeps or has ended lies in the job's record. The next change makes it a key
   again, and that key counts from then on.
-- A large journal has a key for each part, so that a step writes no more than its own slot and the head.
+- A large history has a key for each part, so that a step writes no more than its own slot and the head.
 
 All keys lie in the partition of the job's record, and are named by the job's run.
 """
@@ -24,8 +24,8 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, encode
+from millpond._core.tasks.history import Entry, decode_slot, digest_of, run_of
 from millpond._core.tasks.ids import id_of_named_batch
-from millpond._core.tasks.journal import Entry, decode_slot, digest_of, run_of
 from millpond._core.tasks.owner.change import Change, Cold
 from millpond._core.tasks.owner.channels import Channels
 from millpond._core.tasks.owner.commands import CUT, Page
@@ -47,20 +47,20 @@ PAGE_SLOTS: Final = 500
 PAGE_BYTES: Final = 256 << 10
 """A page of slots ends when it has this many, or this size."""
 WHOLE_BYTES: Final = 1 << 20
-"""Up to this size, a journal gives all its values also to a reader who needs only the small ones."""
+"""Up to this size, a history gives all its values also to a reader who needs only the small ones."""
 READ_BYTES: Final = 2 << 20
 """A page also ends when this much was read for it, although its large values are left out."""
 REMOVED_TOGETHER: Final = 500
 """How many slots of a forgotten job are deleted in one change."""
 LOOK_AGAIN_MS: Final = 3_600_000
-"""How long a journal stays if its job is still stored when it was to go."""
+"""How long a history stays if its job is still stored when it was to go."""
 
 _SLOT: Final = "slot:"
 _PROTECTED: Final = Mark(is_protected=True)
 
 
 class Head(Struct, omit_defaults=True):
-    """What the owner knows about one journal."""
+    """What the owner knows about one history."""
 
     job: str
     slots: int = 0
@@ -72,7 +72,7 @@ class Head(Struct, omit_defaults=True):
     size_bytes: int = 0
     signals: int = 0
     has_unshared_signal: bool = False
-    """Whether the job has a signal that released callers may not find in their journal (rule J9)."""
+    """Whether the job has a signal that released callers may not find in their history (rule J9)."""
     wakes: int = 0
     advanced_at: int = 0
     generation: int = 0
@@ -89,7 +89,7 @@ class Head(Struct, omit_defaults=True):
     remove_ms: int = NEVER_MS
     """When the job may be forgotten."""
     parts: dict[str, Raw] | None = None
-    """The parts of a small journal by name. None: each part has its own key."""
+    """The parts of a small history by name. None: each part has its own key."""
 
 
 class SignalState(Struct, frozen=True, omit_defaults=True):
@@ -124,7 +124,7 @@ _decode_chunk: Final = json.Decoder(dict[int, str]).decode
 
 
 class Steps:
-    """The journal of one run, within one command. Call `save` after changing it."""
+    """The history of one run, within one command. Call `save` after changing it."""
 
     def __init__(self, change: Change, job: str, run: str, in_record: Raw = NULL) -> None:
         """`in_record`: the head that the job's record has."""
@@ -137,7 +137,7 @@ class Steps:
         if self._stored is not None:
             self.head = _decode_head(self._stored)
         else:
-            self.head = Head(job, parts={} if change.partition.packs_journals() else None)
+            self.head = Head(job, parts={} if change.partition.packs_histories() else None)
 
     @classmethod
     def of(cls, change: Change, status: Status) -> Steps:
@@ -159,7 +159,7 @@ class Steps:
             self._stored = value
 
     def moved_into(self, status: Status) -> Status:
-        """Return the job's status with the saved journal inside, if that is small. The caller saves it."""
+        """Return the job's status with the saved history inside, if that is small. The caller saves it."""
         if self._stored is None or self.head.parts is None:
             return status
         self._change.delete(HEAD + self._run)
@@ -397,7 +397,7 @@ class Steps:
             self.delete(f"signals:{number}")
 
     def remove_some(self) -> None:
-        """Delete a part of the journal. The head goes last."""
+        """Delete a part of the history. The head goes last."""
         head = self.head
         for _ in range(min(head.slots, REMOVED_TOGETHER)):
             head.slots -= 1
@@ -413,7 +413,7 @@ class Steps:
         self._change.delete(HEAD + self._run)
 
     def handle_timer(self) -> None:
-        """Delete the slots of earlier runs, and the whole journal once the record of its job has gone."""
+        """Delete the slots of earlier runs, and the whole history once the record of its job has gone."""
         change, head = self._change, self.head
         if head.removed_slots < head.first_slot:
             self._remove_earlier_slots()

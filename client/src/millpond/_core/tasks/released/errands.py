@@ -13,13 +13,13 @@ from msgspec import Struct, json
 
 from millpond._core.tasks.asking import ask
 from millpond._core.tasks.call import Call, encode
-from millpond._core.tasks.describing import whole_journal
+from millpond._core.tasks.describing import whole_history
 from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.history import Entry, run_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.journal import Entry, run_of
 from millpond._core.tasks.owner.commands import Enqueue, Wake
 from millpond._core.tasks.port import update
-from millpond._core.tasks.released.journals import import_journal
+from millpond._core.tasks.released.histories import import_history
 from millpond._core.tasks.released.notes import LatestEdit, decode_latest_edit, latest_edit_key
 from millpond._core.tasks.status import FAILED_MS, JOB, status_in
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownJob
@@ -90,13 +90,13 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
 
     # The sender of a cancellation or a signal got Forbidden if the owner has refused its next write. The
     # errand must then have no effect. Any write that the owner has taken is seen here: as `cancel_ms`, or as
-    # a released journal that is still to be imported.
+    # a released history that is still to be imported.
     is_unchanged = status.owned is None and stored.version == wanted.cancels
     has_released_steps = status.owned is None or status.owned.has_released_steps
     with suppress(UnknownJob):
         if status.is_final:
             if status.phase == "cancelled" and has_released_steps:  # the owner then cancels its children
-                await import_journal(port, status.call, is_last=True)
+                await import_history(port, status.call, is_last=True)
         elif is_unchanged or status.cancel_ms is not None:
             await jobs.cancel(wanted.job, wanted.lane)
         elif entry is not None and entry.state != "sent":  # its children have ended
@@ -104,7 +104,7 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
                 return False  # a released worker may be about to suspend it, and not know of that
             await ask(port, Wake(wanted.job))
         elif entry is not None and has_released_steps:
-            if entry.index == (await whole_journal(port, status)).generation:
+            if entry.index == (await whole_history(port, status)).generation:
                 with suppress(InvalidRequest):  # its wait has timed out
                     await jobs.signal(wanted.job, wanted.lane, name=entry.name, value=bytes(entry.value))
             await ask(port, Wake(wanted.job))

@@ -1,6 +1,6 @@
-"""Reads the journal that a released SDK has stored, and gives it to the job's owner.
+"""Reads the history that a released SDK has stored, and gives it to the job's owner.
 
-That journal is a row of keys, each with some entries, which stay until they expire.
+That history is a row of keys, each with some entries, which stay until they expire.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import Final
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask, read_journal
+from millpond._core.tasks.asking import ask, read_history
 from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.history import Entry, JobHistory, first_slot_of, run_of
 from millpond._core.tasks.ids import STATE_PARTITIONS, placed
-from millpond._core.tasks.journal import Entry, Journal, first_slot_of, run_of
 from millpond._core.tasks.owner.commands import Import
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, too_many_conflicts
 from millpond._core.tasks.status import FAILED_MS
@@ -36,45 +36,45 @@ def _slot_key(run: str, number: int) -> str:
     return placed(f"step:{run}:{number}:", int(run[:8], 16) % STATE_PARTITIONS, prefix="")
 
 
-async def _read(port: Port, call: Call) -> Journal:
-    journal, run, count = Journal(call), run_of(call), READ_SLOTS[0]
+async def _read(port: Port, call: Call) -> JobHistory:
+    history, run, count = JobHistory(call), run_of(call), READ_SLOTS[0]
     while True:
-        for stored in await port.get([_slot_key(run, journal.slots + at) for at in range(count)]):
+        for stored in await port.get([_slot_key(run, history.slots + at) for at in range(count)]):
             if stored.value is None:
-                return journal
-            journal.slots += 1
+                return history
+            history.slots += 1
             slot = _decode(stored.value)
             for entry in slot.entries:
-                if not _counts(journal, entry):
+                if not _counts(history, entry):
                     continue
                 is_released_timeout = entry.state == "timed_out" and bool(slot.writer)
-                journal.apply(replace(entry, is_released=is_released_timeout))
+                history.apply(replace(entry, is_released=is_released_timeout))
         count = min(4 * count, READ_SLOTS[1])
 
 
-def _counts(journal: Journal, entry: Entry) -> bool:
+def _counts(history: JobHistory, entry: Entry) -> bool:
     """No owner has kept out what came too late, so signals and drops name their generation."""
     if entry.state == "timed_out":
-        return entry.name not in journal.signals
+        return entry.name not in history.signals
     if entry.state == "drop":
-        is_known = entry.name in journal.steps or entry.name in journal.signals
-        return is_known and entry.index == journal.generation
-    return entry.state != "ended" and (entry.state != "sent" or entry.index == journal.generation)
+        is_known = entry.name in history.steps or entry.name in history.signals
+        return is_known and entry.index == history.generation
+    return entry.state != "ended" and (entry.state != "sent" or entry.index == history.generation)
 
 
-def _drop_of(journal: Journal) -> Entry:
-    return Entry(journal.dropped, "drop", 0, index=journal.generation - 1)
+def _drop_of(history: JobHistory) -> Entry:
+    return Entry(history.dropped, "drop", 0, index=history.generation - 1)
 
 
-def _entries_of(journal: Journal) -> Iterator[Entry]:
-    """Yield entries that give an empty journal the same state."""
-    if journal.generation:
-        yield _drop_of(journal)
-    yield from journal.signals.values()
-    for name, entry in journal.steps.items():
+def _entries_of(history: JobHistory) -> Iterator[Entry]:
+    """Yield entries that give an empty history the same state."""
+    if history.generation:
+        yield _drop_of(history)
+    yield from history.signals.values()
+    for name, entry in history.steps.items():
         if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
             yield replace(entry, state="waiting", error=None)
-            yield from journal.children.get(name, {}).values()
+            yield from history.children.get(name, {}).values()
         if entry.state != "timed_out" or entry.is_released:  # today's passes store their own timeouts
             yield entry
 
@@ -94,9 +94,9 @@ async def copy_signal(port: Port, call: Call, name: str, value: bytes, sent_ms: 
     that, so that a late copy does not bring back a signal that a retry from a step has dropped.
     """
 
-    def slot_for(journal: Journal) -> dict[str, object] | None:
-        entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=journal.generation)
-        return {"entries": [entry]} if journal.takes(entry) else None
+    def slot_for(history: JobHistory) -> dict[str, object] | None:
+        entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=history.generation)
+        return {"entries": [entry]} if history.takes(entry) else None
 
     await _append(port, call, slot_for)
 
@@ -104,35 +104,37 @@ async def copy_signal(port: Port, call: Call, name: str, value: bytes, sent_ms: 
 async def close_signal(port: Port, call: Call, name: str) -> Entry | None:
     """Store a timeout where released callers look for it. Returns a signal that was there before it.
 
-    A released caller reports that its signal counts if this journal has taken it. So a wait times out only
+    A released caller reports that its signal counts if this history has taken it. So a wait times out only
     after this call.
     """
 
-    def slot_for(journal: Journal) -> dict[str, object] | None:
+    def slot_for(history: JobHistory) -> dict[str, object] | None:
         entry = Entry(name, "timed_out", port.now_ms(), "signal")
-        return {"entries": [entry]} if journal.takes(entry) else None
+        return {"entries": [entry]} if history.takes(entry) else None
 
     return (await _append(port, call, slot_for)).signals.get(name)
 
 
-async def _append(port: Port, call: Call, slot_for: Callable[[Journal], dict[str, object] | None]) -> Journal:
-    """Write the next slot, if there is one to write. Returns the journal as it was before that slot."""
+async def _append(
+    port: Port, call: Call, slot_for: Callable[[JobHistory], dict[str, object] | None]
+) -> JobHistory:
+    """Write the next slot, if there is one to write. Returns the history as it was before that slot."""
     for _ in range(ROUNDS_MAX):
-        journal = await _read(port, call)
-        if (slot := slot_for(journal)) is None:
-            return journal
+        history = await _read(port, call)
+        if (slot := slot_for(history)) is None:
+            return history
         until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
         value = encode(slot | {"until_ms": until_ms})
         (stored,) = await port.put(
-            [Put(_slot_key(journal.run, journal.slots), value, 0, until_ms - port.now_ms())]
+            [Put(_slot_key(history.run, history.slots), value, 0, until_ms - port.now_ms())]
         )
         if stored.value == value:
-            return journal
+            return history
     raise too_many_conflicts()
 
 
-async def import_journal(
-    port: Port, call: Call, known: Journal | None = None, *, is_last: bool, wakes: int | None = None
+async def import_history(
+    port: Port, call: Call, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
 ) -> bool:
     """Give the owner the entries that it lacks, and return whether there were any. `known`: what it has.
     `is_last`: no released worker can store further ones. `wakes`: see `Import`.
@@ -142,11 +144,11 @@ async def import_journal(
     entries: list[Entry] = []
     has_dropped = False
     if released.slots:
-        known = known or await read_journal(port, call)
+        known = known or await read_history(port, call)
         if has_dropped := released.generation > known.generation:  # a released caller has retried from a step
             drop, names = _drop_of(released), tuple(known.names_from(released.dropped))
             await ask(port, Import(call.id, (drop,), call=plain, generation=drop.index, dropped=names))
-            known = await read_journal(port, call)
+            known = await read_history(port, call)
         if released.generation >= known.generation:  # otherwise today's SDK has, and dropped some of these
             entries = [entry for entry in _entries_of(released) if known.takes(entry)]
 

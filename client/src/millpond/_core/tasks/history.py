@@ -1,4 +1,4 @@
-"""The journal of a job with steps: their outcomes, and the signals that the job has got.
+"""The history of a job with steps: their outcomes, and the signals that the job has got.
 
 The job's owner stores it as a row of slots, each with some entries. Applying the entries in that order gives
 every reader the same state (rule J11).
@@ -19,9 +19,9 @@ from millpond.wire.errors import InvalidRequest
 
 STEPS_MAX: Final = 10_000
 """The most steps of a job, and the most signals."""
-JOURNAL_BYTES_MAX: Final = 64 << 20
+HISTORY_BYTES_MAX: Final = 64 << 20
 FAILED_TRIES_MAX: Final = 10
-"""A journal remembers this many of a step's failed tries for people to see, the latest ones."""
+"""A history remembers this many of a step's failed tries for people to see, the latest ones."""
 
 Kind: TypeAlias = Literal["step", "sleep", "signal", "message", "jobs"]
 EntryState: TypeAlias = Literal[
@@ -154,10 +154,10 @@ def result_of(held: Entry) -> Entry:
     return replace(held, state="done", error=None, cancellation=None, has_result=False)
 
 
-def journal_too_large() -> InvalidRequest:
+def history_too_large() -> InvalidRequest:
     """Return the error of a job whose steps have reached their bound."""
     return InvalidRequest(
-        reason=f"the steps of a job can store {JOURNAL_BYTES_MAX >> 20} MiB in all; store references"
+        reason=f"the steps of a job can store {HISTORY_BYTES_MAX >> 20} MiB in all; store references"
     )
 
 
@@ -186,8 +186,8 @@ def first_slot_of(entries: Sequence[Entry]) -> Sequence[Entry]:
     return entries
 
 
-class Journal:
-    """What this process knows of one job's journal."""
+class JobHistory:
+    """What this process knows of one job's history."""
 
     def __init__(self, call: Call) -> None:
         self.run = run_of(call)
@@ -208,7 +208,7 @@ class Journal:
         """The step from which the job was last retried."""
         self.dropped_ms = 0
         self.unread_messages = 0
-        """Only `read_journal` sets it."""
+        """Only `read_history` sets it."""
         self.slots = 0
         """How many slots are applied."""
 
