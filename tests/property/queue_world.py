@@ -341,7 +341,7 @@ class World:
             return
         progress = self.machine._stored[KEY].progress
         for before in range(progress.head, offset):
-            is_dead = before in progress.again and progress.again[before].is_dead
+            is_dead = before in progress.redeliveries and progress.redeliveries[before].is_dead
             if before not in self.handled and progress.is_open(before) and not is_dead:
                 raise Violation(f"record {offset} was worked on before {before}")
 

@@ -74,5 +74,5 @@ def _differences(world: World) -> Iterator[Anomaly]:
 
 
 def _essence(progress: Progress) -> tuple[object, ...]:
-    attempts = {offset: (entry.failures, entry.deaths) for offset, entry in progress.again.items()}
+    attempts = {offset: (entry.failures, entry.deaths) for offset, entry in progress.redeliveries.items()}
     return progress.head, [*progress.passed], attempts, progress.slots, [*progress.deferred.rows()]

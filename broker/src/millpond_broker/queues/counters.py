@@ -70,5 +70,5 @@ class QueueCounters:
         """Count a change that has been stored, without the records that a filter has rejected."""
         self.settled += sum(end - start for start, end in change.settled) - rejected
         self.redelivered += sum(
-            each.failures > 0 and not (each.is_dead or each.is_out) for _, each in change.again
+            each.failures > 0 and not (each.is_dead or each.is_out) for _, each in change.redeliveries
         )

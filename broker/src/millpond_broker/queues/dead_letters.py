@@ -64,14 +64,14 @@ class DeadLetters:
         """
         await source.preloader.wait_for_each(offset for offset, _ in letters)
         messages = _MessageReader(source)
-        found = [(messages.find(offset), again) for offset, again in letters]
+        found = [(messages.find(offset), redelivery) for offset, redelivery in letters]
         if len(found) == 1 and found[0][0] is None:
             return  # retention has removed the message
         # The batch may already be stored, so it keeps its size: a message that was removed meanwhile gets a
         # dead letter without a value.
         whole = [
-            (messages.placeholder(offset) if message is None else message, again)
-            for (offset, _), (message, again) in zip(letters, found, strict=True)
+            (messages.placeholder(offset) if message is None else message, redelivery)
+            for (offset, _), (message, redelivery) in zip(letters, found, strict=True)
         ]
         batch = encode_dead_letters(whole, group, posting, self._clock.now_ms())
         await self._poster.post(await self._ensure_dead_letter_topic(source), 0, bytes(batch.data))
@@ -79,12 +79,12 @@ class DeadLetters:
     def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
         """Return how many of these dead letters fit in one batch, up to the first cold one."""
         messages, size = _MessageReader(source), 0
-        for number, (offset, again) in enumerate(letters):
+        for number, (offset, redelivery) in enumerate(letters):
             if not messages.is_cached(offset):
                 return number
             message = messages.find(offset)
             if message is not None:
-                size += len(message.key or b"") + len(message.value or b"") + len(again.reason)
+                size += len(message.key or b"") + len(message.value or b"") + len(redelivery.reason)
                 size += sum(len(name) + len(value) for name, value in message.headers.multi_items())
             if size > TOGETHER_BYTES or messages.read_bytes > READ_BYTES:
                 return number

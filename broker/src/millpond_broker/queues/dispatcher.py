@@ -293,7 +293,12 @@ class Dispatcher:
     def _store_soon(self, table: LeaseTable) -> None:
         self._has_changes.set()
         pending = table.changes.pending
-        if table.is_urgent or pending.again or pending.moves or (pending.has_claims and table.parked.count):
+        if (
+            table.is_urgent
+            or pending.redeliveries
+            or pending.moves
+            or (pending.has_claims and table.parked.count)
+        ):
             self.flush_timer.hurry(AWAITED_MS)
         elif table.is_in_order or table.is_full or pending.leased_to or pending.posting is not None:
             self.flush_timer.hurry(NEEDED_MS)

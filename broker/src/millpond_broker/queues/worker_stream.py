@@ -546,8 +546,8 @@ class WorkSession:
             if due is None:
                 leases = table.take(work.worker, room, now, end)
             else:  # redriven dead letters go one by one
-                again = table.take_due(work.worker, 1 if table.is_closed else room, now, end)
-                leases = [] if again is None else [again]
+                due_lease = table.take_due(work.worker, 1 if table.is_closed else room, now, end)
+                leases = [] if due_lease is None else [due_lease]
             if not leases:
                 break
             for lease in leases:

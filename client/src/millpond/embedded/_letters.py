@@ -334,13 +334,13 @@ def _fitting(
 ) -> Iterator[tuple[RawRecord, Redelivery]]:
     """Yield the messages of the first letters, as far as they exist and fit in one batch."""
     size_bytes = 0
-    for count, (offset, again) in enumerate(letters):
+    for count, (offset, redelivery) in enumerate(letters):
         if (message := read(offset)) is None:
             return
-        size_bytes += size_of([message]) + len(again.reason)
+        size_bytes += size_of([message]) + len(redelivery.reason)
         if count and size_bytes > _TOGETHER_BYTES:
             return
-        yield message, again
+        yield message, redelivery
 
 
 def _facts_of(record: RawRecord) -> DeadLetter:

@@ -762,8 +762,11 @@ class _LeaseHolder:
 
 def _is_attempt_unsettled(progress: Progress, begun: Begun) -> bool:
     """Whether the stored progress has no outcome for this attempt."""
-    again = progress.again.get(begun.offset)
-    return progress.is_open(begun.offset) and (0 if again is None else again.failures) == begun.failures
+    redelivery = progress.redeliveries.get(begun.offset)
+    return (
+        progress.is_open(begun.offset)
+        and (0 if redelivery is None else redelivery.failures) == begun.failures
+    )
 
 
 def _no_time_limit_check(_now: float) -> None:

@@ -181,7 +181,7 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
 
 @pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting", "depth"])
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
-    pending = SimpleNamespace(moves=[], has_claims=False, again={}, leased_to=0, posting=None)
+    pending = SimpleNamespace(moves=[], has_claims=False, redeliveries={}, leased_to=0, posting=None)
     state = SimpleNamespace(
         parked=SimpleNamespace(count=0), is_urgent=False, is_in_order=False, is_full=False
     )
@@ -356,7 +356,7 @@ async def test_dead_letters_that_a_leader_could_not_post_do_not_wait_for_a_worke
     loaded = await broker.dispatchers._ask(LoadProgress(key, ((1, 0),), 10))
     assert await broker.dispatchers.view("g", TOPIC, 0) is not None
     assert not broker.dispatchers._running
-    dead = Change(again=((3, Redelivery(5, reason="no", is_dead=True)),), leased_to=10)
+    dead = Change(redeliveries=((3, Redelivery(5, reason="no", is_dead=True)),), leased_to=10)
     await broker.dispatchers._ask(StoreProgress(key, loaded.load, 1, dead))
     await broker.dispatchers.view("g", TOPIC, 0)
     assert list(broker.dispatchers._running) == [key]

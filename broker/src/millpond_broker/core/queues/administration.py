@@ -440,11 +440,11 @@ def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     """Records that wait for their next attempt."""
     known = {
         offset: entry
-        for offset, entry in table.changes.progress.again.items()
+        for offset, entry in table.changes.progress.redeliveries.items()
         if offset in table.waiting or offset in table.doubtful
     }
     for step in table.changes.unstored_steps():
-        known |= step.again
+        known |= step.redeliveries
     return sorted(
         offset
         for offset, entry in known.items()
@@ -462,11 +462,11 @@ def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
 
 
 def _count_reasons(progress: Progress) -> dict[str, int]:
-    found, again = Counter(progress.dead), progress.again.values()
+    found, redeliveries = Counter(progress.dead), progress.redeliveries.values()
     for page in progress.deferred.pages.values():
         found.update(page.reasons)
     found.update(
-        entry.reason[:REASON_CHARACTERS_MAX] for entry in again if entry.failures and not entry.is_out
+        entry.reason[:REASON_CHARACTERS_MAX] for entry in redeliveries if entry.failures and not entry.is_out
     )
     reasons = dict(found.most_common(REASONS_MAX))
     if others := found.total() - sum(reasons.values()):
@@ -492,7 +492,7 @@ def _list_in_state(
             offsets = _closed_letters(table, max(start, table.log_start))
         case State.READY if has_failed:  # failed records are a few among millions
             busy = _offsets_not_ready(table, held, waiting, letters)
-            offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
+            offsets = (at for at in sorted(progress.redeliveries) if at not in busy and progress.is_open(at))
         case State.READY:
             busy = _offsets_not_ready(table, held, waiting, letters)
             parts = _accepted_parts(table, max(start, progress.head), _unsettled_end(table))

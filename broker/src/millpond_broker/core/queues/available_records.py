@@ -147,7 +147,7 @@ class AvailableRecords:
         """Give reopened records new tickets before they are leased, which voids their earlier tickets."""
         room = min(REOPENED_MAX, OPEN_MAX - self.unsettled)
         if len(self.waiting) >= REOPENED_MAX or any(
-            self._opened_last in step.again for step in self.changes.unstored_steps()
+            self._opened_last in step.redeliveries for step in self.changes.unstored_steps()
         ):
             return
         for start, end in self._progress.reopened:
@@ -249,7 +249,7 @@ class AvailableRecords:
             return admitted
         may_pass = self._new_turns > 0 and not self.is_in_order
         if may_pass and first[0] in self._progress.slots:
-            may_pass = self._progress.again[first[0]].has_rate
+            may_pass = self._progress.redeliveries[first[0]].has_rate
         if may_pass and (admitted is not None or self._count_leasable_new_records(self._stable_end)):
             return admitted
         return first[0]
@@ -258,10 +258,10 @@ class AvailableRecords:
         """Roughly how many records can be leased now."""
         if self.settings.is_paused or self._choice.is_pending:
             return 0
-        again = len(self.waiting) if self.waiting.next_at <= now else 0
+        due = len(self.waiting) if self.waiting.next_at <= now else 0
         if self.placement.source:
-            return again + (0 if self.placement.first_admitted() is None else len(self.placement.admitted))
-        return again + self._count_leasable_new_records(self.high_watermark)
+            return due + (0 if self.placement.first_admitted() is None else len(self.placement.admitted))
+        return due + self._count_leasable_new_records(self.high_watermark)
 
     def is_preparing(self, end: int, now_ms: int) -> bool:
         """Whether records may become `available` through the leader's own work: a step that it stores, or
@@ -270,7 +270,7 @@ class AvailableRecords:
         if self._choice.is_pending or self.doubtful or self.places.waking:
             return True
         for step in self.changes.unstored_steps():
-            if step.moves or any(_is_due(entry, now_ms) for entry in step.again.values()):
+            if step.moves or any(_is_due(entry, now_ms) for entry in step.redeliveries.values()):
                 return True
         if self.unsettled >= OPEN_MAX:
             return False
@@ -313,19 +313,19 @@ class AvailableRecords:
     def _pick_due(self, records_max: int, now: float, end: int) -> Picked | None:
         if (start := self.first_due(now)) is None:
             return None
-        end, again = max(start + 1, min(end, start + records_max)), self._progress.again
+        end, redeliveries = max(start + 1, min(end, start + records_max)), self._progress.redeliveries
         if start not in self.waiting:
             if self.waiting.next_at <= now:
                 end = min(end, start + self._new_turns)
             records = self.placement.take_admitted(end)
             self._new_turns -= records.end - start
             return records, NEVER_LEASED, 0.0
-        (_, due_at), entry, at = self.waiting.pop(), again.get(start, NEVER_LEASED), start + 1
+        (_, due_at), entry, at = self.waiting.pop(), redeliveries.get(start, NEVER_LEASED), start + 1
         if entry is NEVER_LEASED:
             end = next((part.start for part in self._progress.passed.within(start, end)), end)
             if not self._progress.head <= start < end:  # it was settled while it was being reopened
                 return None
-            while at < end and at not in again and self.waiting.pop_if_next(at, now):
+            while at < end and at not in redeliveries and self.waiting.pop_if_next(at, now):
                 at += 1
         elif entry.has_rate:
             self.parked.note_leased(start)

@@ -24,7 +24,7 @@ def cancel(table: LeaseTable, offset: int, now_ms: int, *, may_be_held: bool = T
     if (may_be_held and is_held(table, offset)) or offset in table.doubtful:
         if offset not in changes.cancelled:
             changes.cancelled.add(*records)
-            changes.pending.again[offset] = (entry or NEVER_LEASED)._replace(is_cancelled=True)
+            changes.pending.redeliveries[offset] = (entry or NEVER_LEASED)._replace(is_cancelled=True)
         return True
     if table.is_unleased(offset) if entry is None else entry.is_fresh:
         changes.note_never_ran(offset)
@@ -60,10 +60,10 @@ def is_held(table: LeaseTable, offset: int) -> bool:
 
 def to_be_stopped(table: LeaseTable) -> Iterator[tuple[str, int, int]]:
     """Yield the worker, ticket and offset of each leased record whose cancellation is stored."""
-    cancelled, again = table.changes.cancelled, table.changes.progress.again
+    cancelled, redeliveries = table.changes.cancelled, table.changes.progress.redeliveries
     for name, worker in table.workers.items():
         for ticket, held in worker.held.items():
             for part in (each for left in held.left for each in cancelled.within(*left)):
                 for offset in range(*part):
-                    if again.get(offset, NEVER_LEASED).is_cancelled:
+                    if redeliveries.get(offset, NEVER_LEASED).is_cancelled:
                         yield name, ticket, offset

@@ -23,19 +23,19 @@ def encode_dead_letters(
         [message.value for message, _ in letters],
         now_ms,
         keys=None if all(key is None for key in keys) else keys,
-        headers=[_dead_letter_headers(message, group, again) for message, again in letters],
+        headers=[_dead_letter_headers(message, group, redelivery) for message, redelivery in letters],
         producer=Producer(posting.producer_id, 0, posting.sequence),
     )
 
 
-def _dead_letter_headers(message: Message, group: str, again: Redelivery) -> Headers:
+def _dead_letter_headers(message: Message, group: str, redelivery: Redelivery) -> Headers:
     why = {
         "group": group,
         "topic": message.topic,
         "partition": str(message.partition),
         "offset": str(message.offset),
-        "attempts": str(again.failures),
-        "reason": again.reason[:REASON_CHARACTERS_MAX],
+        "attempts": str(redelivery.failures),
+        "reason": redelivery.reason[:REASON_CHARACTERS_MAX],
     }
     more = [(f"millpond-dead-{name}", value.encode(errors="replace")) for name, value in why.items()]
     return Headers([*message.headers.multi_items(), *more])

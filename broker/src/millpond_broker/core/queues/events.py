@@ -45,7 +45,7 @@ class ProgressChanged(NamedTuple):
     leased_to: int = 0
     settled_starts: tuple[int, ...] = ()
     settled_ends: tuple[int, ...] = ()
-    again: tuple[int, ...] = ()
+    redeliveries: tuple[int, ...] = ()
     """Offsets of records that are to be leased again, with the fields of `progress.Redelivery`."""
     tickets: tuple[int, ...] = ()
     due_ms: tuple[int, ...] = ()
@@ -74,7 +74,7 @@ class ProgressExtended(NamedTuple):
     dead_counts: tuple[int, ...] = ()
     is_closed: bool = False
     are_out: tuple[int, ...] = ()
-    """The offsets in `ProgressChanged.again` that were handed out with receipts."""
+    """The offsets in `ProgressChanged.redeliveries` that were handed out with receipts."""
     joined: tuple[int, ...] = ()
     """The offsets among `are_out` that are part of a transaction."""
     producer_ids: tuple[int, ...] = ()

@@ -122,7 +122,7 @@ class LeaseTable(AvailableRecords):
     def _settle_at_once(self, records: OffsetSet) -> None:
         """Cancel redeliveries. Ordered workers must reconnect: their messages may wait for one of these."""
         self.parked.discard(records)
-        if any(offset in self._progress.again for offset in self.waiting.discard(records)):
+        if any(offset in self._progress.redeliveries for offset in self.waiting.discard(records)):
             self._interrupt_ordered_workers()
         for offset in among(self.places.waking, records):
             del self.places.waking[offset]
@@ -158,7 +158,7 @@ class LeaseTable(AvailableRecords):
             self.filter_verdicts = None
         elif self.filter_verdicts is None or self.filter_verdicts.text != text:
             unknown = self.doubtful.copy()
-            for offset in self._progress.again:
+            for offset in self._progress.redeliveries:
                 unknown.discard(offset, offset + 1)
             self.filter_verdicts = FilterVerdicts(text, parse_filter(text), self._next, unknown)
 
@@ -292,7 +292,7 @@ class LeaseTable(AvailableRecords):
         end = min(records.end, void_from(self._truncations, ticket // TICKETS_OF_LOAD))
         for part in list(self.doubtful.within(records.start, max(records.start, end))):
             for offset in range(*part):
-                before = self._progress.again.get(offset)
+                before = self._progress.redeliveries.get(offset)
                 if before is not None and before.ticket > ticket:
                     continue  # leased to another worker since
                 self.doubtful.discard(offset, offset + 1)
@@ -396,7 +396,7 @@ class LeaseTable(AvailableRecords):
 
     @property
     def _has_unstored_redeliveries(self) -> bool:
-        return any(step.again for step in self.changes.unstored_steps())
+        return any(step.redeliveries for step in self.changes.unstored_steps())
 
     def _ordered_capacity(self, name: str, worker: Worker, now: float) -> int:
         """Return how many records a worker can get in ordered delivery. It becomes the owner if it may."""
@@ -541,7 +541,7 @@ class LeaseTable(AvailableRecords):
             self._pass_over(OffsetSet(part for each in unwanted for part in self.doubtful.within(*each)))
             for part in self.doubtful:
                 for offset in range(*part):
-                    before = self._progress.again.get(offset, NEVER_LEASED)
+                    before = self._progress.redeliveries.get(offset, NEVER_LEASED)
                     entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
                     if entry.has_rate:  # or all that were running would begin again at once
                         entry = entry._replace(has_slot=False)
@@ -559,7 +559,7 @@ class LeaseTable(AvailableRecords):
         """Let each wait keep the time that it has left. The coordinator moves its own copy (rule S5)."""
         self._progress.set_clock_back(wrong_ms, right_ms)
         for step in self.changes.unstored_steps():
-            move_waits(step.again, wrong_ms, right_ms)
+            move_waits(step.redeliveries, wrong_ms, right_ms)
         self.placement.plan_visits()
 
     @property
@@ -682,8 +682,8 @@ class LeaseTable(AvailableRecords):
         free = [offset for offset in woken if offset in self.places.waking]
         for part in step.settled if self.placement.source else ():
             self.placement.finish(part)
-        for offset, entry in step.again.items():
-            if offset not in self._progress.again:  # retention has removed the message meanwhile
+        for offset, entry in step.redeliveries.items():
+            if offset not in self._progress.redeliveries:  # retention has removed the message meanwhile
                 self._interrupt_ordered_workers()
                 continue
             if entry.is_dead:

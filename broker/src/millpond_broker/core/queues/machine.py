@@ -245,9 +245,12 @@ class QueueMachine:
             return False
         if change.pages:  # of a restore, which may have waits
             return self._level() >= WAITS_LEVEL
-        if not (change.again or change.moves):
+        if not (change.redeliveries or change.moves):
             return False
-        due_times = (*(entry.due_ms for _, entry in change.again), *(move.due_ms for move in change.moves))
+        due_times = (
+            *(entry.due_ms for _, entry in change.redeliveries),
+            *(move.due_ms for move in change.moves),
+        )
         return max(due_times) > AT_ONCE_MS and self._level() >= WAITS_LEVEL
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
@@ -272,7 +275,7 @@ class QueueMachine:
         group, found, used = request.key[0], {}, Counter[int]()
         refunds, held = progress.losing_slots(request.change), _priority_of(request)
         for offset in request.change.claims:
-            if (entry := progress.again.get(offset)) is None or (limit := entry.limit) is None:
+            if (entry := progress.redeliveries.get(offset)) is None or (limit := entry.limit) is None:
                 continue
             if limit.rate and offset in refunds:
                 self._rates.refund(group, limit, self._now_ms)
@@ -287,8 +290,8 @@ class QueueMachine:
         return found
 
     def _granted(self, request: StoreProgress, offsets: Sequence[int]) -> Granted:
-        again = self._stored[request.key].progress.again
-        limits = [again[at].limit if at in again else None for at in request.change.claims]
+        redeliveries = self._stored[request.key].progress.redeliveries
+        limits = [redeliveries[at].limit if at in redeliveries else None for at in request.change.claims]
         places = request.key, (_priority_of(request), *request.key[1:])
         waits: dict[Limit | None, int] = {
             limit: max(self._rates.wait_ms(place, limit, request.weight, self._now_ms) for place in places)
@@ -348,7 +351,7 @@ class QueueMachine:
 
     def _apply_marked(self, event: e.ProgressMarked) -> None:
         progress = self._stored[event[:3]].progress
-        progress.apply(Change(again=_with_marks(progress.again, event)))
+        progress.apply(Change(redeliveries=_with_marks(progress.redeliveries, event)))
 
     def _apply_moved(self, event: e.ProgressMoved) -> None:
         self._stored[event[:3]].progress.apply(Change(moves=moves_of(event)))
@@ -433,11 +436,13 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
         if stored.clock_ms:
             yield e.ClockRead(*key, stored.clock_ms)
         whole = stored.progress.whole()
-        yield from changed(key, stored.step, whole._replace(settled=(), again=(), reopened=(), finished=()))
+        yield from changed(
+            key, stored.step, whole._replace(settled=(), redeliveries=(), reopened=(), finished=())
+        )
         for at in range(0, len(whole.settled), RANGES_MAX):
             yield from changed(key, stored.step, Change(settled=whole.settled[at : at + RANGES_MAX]))
-        for at in range(0, len(whole.again), ROWS_MAX):
-            yield from changed(key, stored.step, Change(again=whole.again[at : at + ROWS_MAX]))
+        for at in range(0, len(whole.redeliveries), ROWS_MAX):
+            yield from changed(key, stored.step, Change(redeliveries=whole.redeliveries[at : at + ROWS_MAX]))
         for at in range(0, len(whole.finished), RANGES_MAX):
             yield from changed(key, stored.step, Change(finished=whole.finished[at : at + RANGES_MAX]))
         for at in range(0, len(whole.reopened), RANGES_MAX):
@@ -448,9 +453,11 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
 
 def changed(key: Key, step: int, change: Change) -> list[Event]:
     """Encode a change as events: a `ProgressChanged`, and others if the change needs them."""
-    offsets = tuple(offset for offset, _ in change.again)
+    offsets = tuple(offset for offset, _ in change.redeliveries)
     *columns, are_out, transactions = (
-        zip(*(entry[:_UNMARKED] for _, entry in change.again), strict=True) if offsets else [()] * _UNMARKED
+        zip(*(entry[:_UNMARKED] for _, entry in change.redeliveries), strict=True)
+        if offsets
+        else [()] * _UNMARKED
     )
     starts = tuple(part.start for part in change.settled)
     ends = tuple(part.end for part in change.settled)
@@ -478,7 +485,7 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
         *([_moved(key, change.moves)] if change.moves else []),
         event._replace(posting=posting),
         *([rest] if is_extended else []),
-        *_marks(key, change.again),
+        *_marks(key, change.redeliveries),
         *(e.PageStored._make(key + piece) for piece in change.pages),
     ]
 
@@ -494,7 +501,7 @@ def moves_of(event: e.ProgressMoved) -> list[Move]:
     return [*map(Move, *event[3:-2], event.due_ms or repeat(0), event.are_fresh or repeat(False))]
 
 
-def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
+def _marks(key: Key, redeliveries: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
     """Return the event for those redeliveries that need one, if any does."""
     rows = [
         (
@@ -507,7 +514,7 @@ def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.Progress
             limit.rate,
             entry.first_ms,
         )
-        for offset, entry in again
+        for offset, entry in redeliveries
         if entry.is_cancelled or entry.limit is not None or entry.first_ms
         for limit in [entry.limit or Limit(0, 0)]
     ]
@@ -518,13 +525,17 @@ def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.Progress
     return [event if any(event.limit_rates) else event._replace(limit_rates=())]
 
 
-def _with_marks(again: Mapping[int, Redelivery], event: e.ProgressMarked) -> list[tuple[int, Redelivery]]:
+def _with_marks(
+    redeliveries: Mapping[int, Redelivery], event: e.ProgressMarked
+) -> list[tuple[int, Redelivery]]:
     """Return the marked redeliveries, except those that the same step has settled."""
     found, none = [], (0,) * len(event.offsets)
     rows = zip(*event[3:-2], event.limit_rates or none, event.first_ms or none, strict=True)
     for offset, is_fresh, is_cancelled, key, slots, has_slot, rate, first_ms in rows:
-        if offset in again:
-            entry = again[offset]._replace(is_fresh=is_fresh, is_cancelled=is_cancelled, has_slot=has_slot)
+        if offset in redeliveries:
+            entry = redeliveries[offset]._replace(
+                is_fresh=is_fresh, is_cancelled=is_cancelled, has_slot=has_slot
+            )
             limit = Limit(key, slots, float(rate)) if slots else None
             found.append((offset, entry._replace(limit=limit, first_ms=first_ms)))
     return found
@@ -535,17 +546,17 @@ def change_of(
 ) -> Change:
     """Decode a change from its events: the inverse of `changed`."""
     columns = event.tickets, event.due_ms, event.failures, event.deaths, event.reasons, event.are_dead
-    again = dict(zip(event.again, map(Redelivery, *columns), strict=True))
+    redeliveries = dict(zip(event.redeliveries, map(Redelivery, *columns), strict=True))
     for offset in () if rest is None else rest.are_out:
-        again[offset] = again[offset]._replace(is_out=True)
+        redeliveries[offset] = redeliveries[offset]._replace(is_out=True)
     if rest is not None:
         for offset, producer_id, epoch in zip(rest.joined, rest.producer_ids, rest.epochs, strict=True):
-            again[offset] = again[offset]._replace(transaction=(producer_id, epoch))
+            redeliveries[offset] = redeliveries[offset]._replace(transaction=(producer_id, epoch))
     if marks is not None:
-        again.update(_with_marks(again, marks))
+        redeliveries.update(_with_marks(redeliveries, marks))
     settled = map(Range, event.settled_starts, event.settled_ends)
     posting = Posting(*event.posting) if event.posting else None
-    change = Change(tuple(settled), tuple(again.items()), event.leased_to, posting)
+    change = Change(tuple(settled), tuple(redeliveries.items()), event.leased_to, posting)
     return change if rest is None else _with_extended_fields(change, rest)
 
 

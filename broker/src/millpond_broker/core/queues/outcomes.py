@@ -72,7 +72,7 @@ class Outcomes:
                 if known is None or known.ticket <= ticket or known.is_out:
                     continue
                 is_here = offset in self._waiting or any(
-                    offset in step.again for step in self._changes.unstored_steps()
+                    offset in step.redeliveries for step in self._changes.unstored_steps()
                 )
                 if known.is_dead or known.is_parked or is_here:
                     gone.discard(offset, offset + 1)
@@ -114,7 +114,7 @@ class Outcomes:
 
     def _token_of(self, settlement: Settlement, records: Range) -> Limit | None:
         """Return the limit of a record that keeps its token, since the next one may be hours away."""
-        known = self._changes.progress.again.get(records.start)
+        known = self._changes.progress.redeliveries.get(records.start)
         if known is None or settlement.delay_s or records.end - records.start > 1:
             return None
         return known.limit if known.has_rate and known.has_slot else None

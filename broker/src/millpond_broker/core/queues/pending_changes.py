@@ -58,7 +58,7 @@ class Step:
     """Changes that are stored together, and the answers that wait for them."""
 
     settled: list[Range] = field(default_factory=list)
-    again: dict[int, Redelivery] = field(default_factory=dict)
+    redeliveries: dict[int, Redelivery] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
     leased_to: int = 0
     posting: Posting | None = None
@@ -80,7 +80,12 @@ class Step:
     def __bool__(self) -> bool:
         # The other fields are only ever set together with one of these.
         return bool(self.has_claims or self.moves) or bool(
-            self.settled or self.again or self.answers or self.leased_to or self.posting or self.reopened
+            self.settled
+            or self.redeliveries
+            or self.answers
+            or self.leased_to
+            or self.posting
+            or self.reopened
         )
 
     def add_settled(self, records: Range) -> None:
@@ -96,16 +101,16 @@ class Step:
         """
         first, characters = Step(leased_to=self.leased_to, moves=self.moves[:STEP_RECORDS_MAX]), 0
         if len(self.moves) <= STEP_RECORDS_MAX:
-            for offset, entry in self.again.items():
+            for offset, entry in self.redeliveries.items():
                 characters += len(entry.reason)
-                if len(first.again) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
+                if len(first.redeliveries) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
                     break
-                first.again[offset] = entry
+                first.redeliveries[offset] = entry
             else:
                 return None
         del self.moves[:STEP_RECORDS_MAX]
-        for offset in first.again:
-            del self.again[offset]
+        for offset in first.redeliveries:
+            del self.redeliveries[offset]
         self.leased_to = 0
         return first
 
@@ -113,7 +118,7 @@ class Step:
         """The part of the step that the coordinator stores."""
         return Change(
             tuple(self.settled),
-            tuple(self.again.items()),
+            tuple(self.redeliveries.items()),
             self.leased_to,
             self.posting,
             tuple(self.reopened),
@@ -141,7 +146,7 @@ class PendingChanges:
         self.settling = 0
         """The number of records whose settlement is not stored yet: the sum of `Step.settling`."""
         self.cancelled: Final = OffsetSet(
-            (offset, offset + 1) for offset, entry in progress.again.items() if entry.is_cancelled
+            (offset, offset + 1) for offset, entry in progress.redeliveries.items() if entry.is_cancelled
         )
         """Records that were cancelled while somebody may have held them, until their settlement is stored."""
         self.never_ran: Final[dict[int, None]] = {}
@@ -170,13 +175,13 @@ class PendingChanges:
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
         if entry.failures and not entry.first_ms and (known := self.latest_redelivery(records.start)):
             entry = entry._replace(first_ms=known.first_ms)  # it lasts for as long as the count of failures
-        again = self.pending.again
+        redeliveries = self.pending.redeliveries
         for offset in range(*records):
-            again.pop(offset, None)  # keeps the order of tickets, in which letters are posted (Q9)
+            redeliveries.pop(offset, None)  # keeps the order of tickets, in which letters are posted (Q9)
             if not self.cancelled.count or offset not in self.cancelled:
-                again[offset] = entry
+                redeliveries[offset] = entry
             elif entry.is_out:
-                again[offset] = entry._replace(is_cancelled=True)
+                redeliveries[offset] = entry._replace(is_cancelled=True)
             else:
                 self.settle(Range(offset, offset + 1))
                 if entry.is_fresh:
@@ -210,11 +215,11 @@ class PendingChanges:
     def latest_redelivery(self, offset: int) -> Redelivery | None:
         """The latest `Redelivery` of a record, stored or not; None if it has none."""
         for step in self.unstored_steps():
-            if offset in step.again:
-                return step.again[offset]
+            if offset in step.redeliveries:
+                return step.redeliveries[offset]
         for row in self.progress.deferred.rows(offset, offset + 1) if self.progress.deferred.count else ():
             return redelivery_of(row) if row.note.was_leased else None
-        return self.progress.again.get(offset)
+        return self.progress.redeliveries.get(offset)
 
     # --- what is on its way ---------------------------------------------------------------------------
 
@@ -237,7 +242,7 @@ class PendingChanges:
     def is_unstored(self, offset: int) -> bool:
         """Whether a step that is not stored yet settles a record, or changes its `Redelivery`."""
         return any(
-            offset in step.again or any(offset in part for part in step.settled)
+            offset in step.redeliveries or any(offset in part for part in step.settled)
             for step in self.unstored_steps()
         )
 

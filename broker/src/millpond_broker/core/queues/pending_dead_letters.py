@@ -53,7 +53,7 @@ def posting_after_load(stored: Progress, loaded: Progress, ticket: int) -> Posti
 
 
 def _tickets_of_letters(progress: Progress) -> list[int]:
-    return sorted(entry.ticket for entry in progress.again.values() if entry.is_dead)
+    return sorted(entry.ticket for entry in progress.redeliveries.values() if entry.is_dead)
 
 
 class Letters:
@@ -68,7 +68,7 @@ class Letters:
         """Whether the first letter may have been posted with others although no size is stored. The embedded
         queue does that, and finds them again by their producer id.
         """
-        for offset, entry in sorted(changes.progress.again.items(), key=lambda item: item[1].ticket):
+        for offset, entry in sorted(changes.progress.redeliveries.items(), key=lambda item: item[1].ticket):
             if entry.is_dead:
                 self._waiting[entry.ticket] = offset
 
@@ -98,8 +98,8 @@ class Letters:
         return self._first_waiting(len(letters) + count_max)[len(letters) :]
 
     def _first_waiting(self, count: int) -> list[Letter]:
-        again = self._changes.progress.again
-        return [(offset, again[offset]) for offset in islice(self._waiting.values(), count)]
+        redeliveries = self._changes.progress.redeliveries
+        return [(offset, redeliveries[offset]) for offset in islice(self._waiting.values(), count)]
 
     def drop_before(self, log_start: int) -> None:
         """Drop letters whose messages retention has removed. The first may have been posted without an
@@ -137,7 +137,7 @@ class Letters:
     def posted(self, letters: Sequence[Letter], together: int = 0) -> None:
         """Settle the messages of posted letters. `together`: how many letters the next batch has."""
         assert self.posting is not None, "they were posted"
-        there = [self._waiting.pop(again.ticket, None) for _, again in letters]
+        there = [self._waiting.pop(redelivery.ticket, None) for _, redelivery in letters]
         if None in there:
             return  # retention has removed the message meanwhile
         if self.posting.producer_id == self._loaded_producer_id:
@@ -145,9 +145,9 @@ class Letters:
         else:
             following = Posting(self.posting.producer_id, self.posting.sequence + len(letters))
         self._changes.pending.posting = following._replace(together=together if together > 1 else 0)
-        for offset, again in letters:
+        for offset, redelivery in letters:
             self._changes.settle(Range(offset, offset + 1))
-            self._changes.count_dead(Range(offset, offset + 1), again.reason)
+            self._changes.count_dead(Range(offset, offset + 1), redelivery.reason)
 
     def refused(self, letters: Sequence[Letter]) -> None:
         """Handle letters that their topic refused. A batch is retried with fewer; a single letter moves to
@@ -159,9 +159,11 @@ class Letters:
             together = len(letters) // 2 if len(letters) > 3 else 0
             self._changes.pending.posting = self._renewed()._replace(together=together)
             return
-        ((offset, again),) = letters
-        if self._waiting.pop(again.ticket, None) is not None:
-            self._changes.pending.again[offset] = again._replace(ticket=self._changes.new_ticket())
+        ((offset, redelivery),) = letters
+        if self._waiting.pop(redelivery.ticket, None) is not None:
+            self._changes.pending.redeliveries[offset] = redelivery._replace(
+                ticket=self._changes.new_ticket()
+            )
             self._changes.pending.posting = self._renewed()
 
     def _renewed(self) -> Posting:

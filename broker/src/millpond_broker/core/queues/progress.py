@@ -122,7 +122,7 @@ class Change(NamedTuple):
 
     settled: Sequence[Range] = ()
     """Records that are settled for good, and are not leased again."""
-    again: Sequence[tuple[int, Redelivery]] = ()
+    redeliveries: Sequence[tuple[int, Redelivery]] = ()
     """Redeliveries, as (offset, entry)."""
     leased_to: int = 0
     """Records from this offset on were never leased. It is stored before any below it is leased."""
@@ -157,7 +157,7 @@ class Progress:
     leased_to: int = 0
     passed: OffsetSet = field(default_factory=OffsetSet)
     """The records from `head` on that are settled or deferred. Only open ones lie between its ranges."""
-    again: dict[int, Redelivery] = field(default_factory=dict)
+    redeliveries: dict[int, Redelivery] = field(default_factory=dict)
     posting: Posting | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
     """Records that were reopened, and have not been given a ticket since."""
@@ -169,7 +169,7 @@ class Progress:
     is_closed: bool = False
     """Whether only reopened records are leased, as in a dead-letter topic."""
     slots: dict[int, int] = field(default_factory=dict)
-    """The key of each record in `again` that has a slot, by offset."""
+    """The key of each record in `redeliveries` that has a slot, by offset."""
     deferred: DeferredMessages = field(default_factory=DeferredMessages)
     taken: Counter[int] = field(default_factory=Counter)
     """The number of `slots`, by key."""
@@ -182,9 +182,9 @@ class Progress:
             self.move(move)
         self.leased_to = max(self.leased_to, change.leased_to)
         self.posting = change.posting or self.posting
-        for offset, entry in change.again:
+        for offset, entry in change.redeliveries:
             if self.is_open(offset):
-                self.again[offset] = entry
+                self.redeliveries[offset] = entry
                 self._free_slot(offset)
                 if entry.limit is not None and entry.has_slot:
                     self.slots[offset] = entry.limit.key
@@ -193,7 +193,7 @@ class Progress:
         for start, end in change.settled:
             self.passed.add(max(start, self.head), end)
             self.reopened.discard(start, end)
-            if self.again:
+            if self.redeliveries:
                 self._drop_redeliveries(start, end)
             if self.deferred.count:
                 self.deferred.discard(start, end)
@@ -216,14 +216,14 @@ class Progress:
         if ticket:
             for row in self.deferred.rows(start, end):
                 if row.note.was_leased:
-                    self.again[row.offset] = redelivery_of(
+                    self.redeliveries[row.offset] = redelivery_of(
                         row._replace(due_ms=least_ms) if least_ms else row, ticket
                     )
             self.deferred.discard(start, end)
             self.passed.discard(start, end)
             return
         due_ms, note = 0, Note(size_bytes)
-        if (entry := self.again.pop(start, None)) is not None:
+        if (entry := self.redeliveries.pop(start, None)) is not None:
             history = entry.failures, entry.deaths, entry.reason, is_fresh, entry.limit or (), entry.first_ms
             due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history)
             self._free_slot(start)
@@ -249,14 +249,14 @@ class Progress:
     def hand_out(self, offsets: Sequence[int]) -> None:
         """Mark these records as leased with a receipt (`Redelivery.is_out`)."""
         for offset in offsets:
-            if offset in self.again:
-                self.again[offset] = self.again[offset]._replace(is_out=True)
+            if offset in self.redeliveries:
+                self.redeliveries[offset] = self.redeliveries[offset]._replace(is_out=True)
 
     def join(self, offsets: Sequence[int], transactions: Iterable[tuple[int, int]]) -> None:
         """Record the transaction that holds each of these records."""
         for offset, transaction in zip(offsets, transactions, strict=True):
-            if offset in self.again:
-                self.again[offset] = self.again[offset]._replace(transaction=transaction)
+            if offset in self.redeliveries:
+                self.redeliveries[offset] = self.redeliveries[offset]._replace(transaction=transaction)
 
     def drop_before(self, log_start: int) -> None:
         """Count all records before a new log start as settled."""
@@ -281,12 +281,12 @@ class Progress:
 
     def set_clock_back(self, wrong_ms: int, right_ms: int) -> None:
         """Do what `move_waits` does, also for the deferred records."""
-        move_waits(self.again, wrong_ms, right_ms)
+        move_waits(self.redeliveries, wrong_ms, right_ms)
         self.deferred.set_clock_back(wrong_ms, right_ms)
 
     def reaches(self, offset: int) -> bool:
         """Whether the state says anything about a record from this offset on."""
-        if offset < max(self.head, self.leased_to) or any(at >= offset for at in self.again):
+        if offset < max(self.head, self.leased_to) or any(at >= offset for at in self.redeliveries):
             return True
         # Filters, cancellations and administrators settle records that were never leased.
         sets = self.passed, self.reopened, self.finished
@@ -300,7 +300,7 @@ class Progress:
         """Return the records whose slots a change would free."""
         if not self.slots:
             return set()
-        replaced = (at for at, entry in change.again if at in self.slots and not entry.has_slot)
+        replaced = (at for at, entry in change.redeliveries if at in self.slots and not entry.has_slot)
         return {*replaced, *among(self.slots, OffsetSet(change.settled))}
 
     def _free_slot(self, offset: int) -> None:
@@ -318,7 +318,7 @@ class Progress:
     def possibly_leased(self, end: int) -> OffsetSet:
         """Return the records before `end` that a worker may hold."""
         found = OffsetSet(self.passed.missing(self.head, end))
-        for offset, entry in self.again.items():
+        for offset, entry in self.redeliveries.items():
             if entry.is_dead or entry.is_out or entry.is_parked:
                 found.discard(offset, offset + 1)
         for part in self.reopened:
@@ -348,7 +348,7 @@ class Progress:
         settled = [Range(0, self.head), *self.passed] if self.head else [*self.passed]
         return Change(
             settled,
-            tuple(self.again.items()),
+            tuple(self.redeliveries.items()),
             self.leased_to,
             self.posting,
             reopened=[*self.reopened],
@@ -364,7 +364,7 @@ class Progress:
             self,
             passed=self.passed.copy(),
             deferred=self.deferred.copy(),
-            again=self.again.copy(),
+            redeliveries=self.redeliveries.copy(),
             reopened=self.reopened.copy(),
             finished=self.finished.copy(),
             dead=self.dead.copy(),
@@ -374,13 +374,13 @@ class Progress:
         )
 
     def _drop_redeliveries(self, start: int, end: int) -> None:
-        if end - start < len(self.again):
+        if end - start < len(self.redeliveries):
             for offset in range(start, end):
-                self.again.pop(offset, None)
+                self.redeliveries.pop(offset, None)
                 self._free_slot(offset)
         else:
-            for offset in [offset for offset in self.again if start <= offset < end]:
-                del self.again[offset]
+            for offset in [offset for offset in self.redeliveries if start <= offset < end]:
+                del self.redeliveries[offset]
                 self._free_slot(offset)
 
     def _advance_head(self) -> None:
@@ -407,10 +407,10 @@ def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
     )
 
 
-def move_waits(again: dict[int, Redelivery], wrong_ms: int, right_ms: int) -> None:
+def move_waits(redeliveries: dict[int, Redelivery], wrong_ms: int, right_ms: int) -> None:
     """Let each wait keep the time that it had left by a clock that was ahead. One that had ended by that
     clock stays due (rule S5).
     """
-    for offset, entry in again.items():
+    for offset, entry in redeliveries.items():
         if entry.due_ms > right_ms:
-            again[offset] = entry._replace(due_ms=max(AT_ONCE_MS, entry.due_ms - wrong_ms + right_ms))
+            redeliveries[offset] = entry._replace(due_ms=max(AT_ONCE_MS, entry.due_ms - wrong_ms + right_ms))

@@ -32,7 +32,7 @@ class Receipts:
         """The offsets whose receiver may not make dead letters. Not stored, so a new leader lacks them."""
         self._deadlines: list[tuple[float, int]] = []
         """A heap of (deadline, offset). Some entries are obsolete, as after an extension."""
-        for offset, entry in sorted(changes.progress.again.items()):
+        for offset, entry in sorted(changes.progress.redeliveries.items()):
             if entry.is_out:
                 deadline = max(not_before, now + (entry.due_ms - now_ms) / 1000)
                 if entry.transaction is not None:

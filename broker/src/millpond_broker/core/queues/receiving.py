@@ -82,5 +82,7 @@ def extend(
             for offset in range(*part):
                 known = table.changes.latest_redelivery(offset)
                 assert known is not None, "it is out"
-                table.changes.pending.again[offset] = known._replace(due_ms=now_ms + round(1000 * lease_s))
+                table.changes.pending.redeliveries[offset] = known._replace(
+                    due_ms=now_ms + round(1000 * lease_s)
+                )
     table.changes.pending.answers.append(Settled(caller, tuple(lost)))

@@ -30,7 +30,7 @@ class RestoreSteps:
             progress.set_clock_back(*self._set_back)
         progress.truncate_from(log_end)
         progress.apply(
-            Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled])
+            Change([Range(at, at + 1) for at, entry in progress.redeliveries.items() if entry.is_cancelled])
         )
         self._progress = progress
         self._whole = progress.whole()
@@ -44,15 +44,17 @@ class RestoreSteps:
         attempt.
         """
         whole = self._whole
-        unlimited = [(offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.again]
-        again = [
+        unlimited = [
+            (offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.redeliveries
+        ]
+        redeliveries = [
             (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))
             for offset, entry in unlimited
         ]
         for settled in _chunks(whole.settled, RANGES_MAX):
             yield Change(settled=settled)
-        for entries in _chunks(again, ROWS_MAX):
-            yield Change(again=entries)
+        for entries in _chunks(redeliveries, ROWS_MAX):
+            yield Change(redeliveries=entries)
         for finished in _chunks(whole.finished, RANGES_MAX):
             yield Change(finished=finished)
         for reopened in _chunks(whole.reopened, RANGES_MAX):

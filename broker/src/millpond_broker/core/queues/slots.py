@@ -74,7 +74,7 @@ class Parked:
         self.grants = 0
         """How many records have got a slot so far."""
         self._repeat_at = 0.0
-        for offset, entry in sorted(changes.progress.again.items()):
+        for offset, entry in sorted(changes.progress.redeliveries.items()):
             if entry.limit is not None and entry.is_parked:
                 self.add(offset, entry.limit)
 
@@ -142,7 +142,7 @@ class Parked:
 
     def refund(self, offset: int) -> None:
         """Return a record's token, if it has one, in the step that frees its slot."""
-        entry = self._changes.progress.again.get(offset)
+        entry = self._changes.progress.redeliveries.get(offset)
         if entry is not None and entry.limit is not None and entry.has_rate:
             self._refunds[offset] = entry.limit.key
             self._changes.pending.has_claims = True
@@ -160,7 +160,7 @@ class Parked:
         return True
 
     def _give_up(self, offset: int) -> None:
-        entry = self._changes.progress.again[offset]._replace(has_slot=False)
+        entry = self._changes.progress.redeliveries[offset]._replace(has_slot=False)
         self._changes.set_redelivery(Range(offset, offset + 1), entry)
 
     def note_leased(self, offset: int) -> None:
@@ -265,7 +265,9 @@ class Parked:
             if wait_ms > LONG_MS:
                 self._resting[key] = now_ms + wait_ms
         granted = [offset for offset in granted if offset in limits]  # the others were settled meanwhile
-        progress.apply(Change(again=[(at, progress.again[at]._replace(has_slot=True)) for at in granted]))
+        progress.apply(
+            Change(redeliveries=[(at, progress.redeliveries[at]._replace(has_slot=True)) for at in granted])
+        )
         self.grants += len(granted)
         for offset in granted:
             key, _, rate = limits[offset]

@@ -115,7 +115,7 @@ def test_nothing_is_leased_before_it_is_judged():
 
 
 def test_a_new_leader_judges_what_the_last_one_may_have_leased():
-    progress = Progress(leased_to=8, again={2: Redelivery(1, failures=1)})
+    progress = Progress(leased_to=8, redeliveries={2: Redelivery(1, failures=1)})
     table, is_accepted = table_of(10, progress, epoch_start=10), lambda offset: offset % 2 == 1
     table.tick(60, 0)
     assert table.doubtful, "they wait for their verdicts"

@@ -50,7 +50,7 @@ def test_one_long_attempt_is_the_last():
 def test_it_is_off_by_default_and_stores_nothing_then():
     queue = queue_with(None)
     assert attempt(queue, 100) == (5, False, False)
-    assert queue.progress.again[0].first_ms == 0
+    assert queue.progress.redeliveries[0].first_ms == 0
 
 
 def test_a_release_does_not_restart_the_clock():
@@ -77,7 +77,7 @@ def test_a_receipt_counts_from_its_delivery():
 @pytest.mark.parametrize("first_ms", [0, MS])
 def test_the_time_outlasts_a_new_leader_and_being_deferred(first_ms):
     entry = Redelivery(7, MS + 5, 1, first_ms=first_ms)
-    event, *marks = changed(("g", "t", 0), 1, Change(again=[(0, entry)], leased_to=1))
+    event, *marks = changed(("g", "t", 0), 1, Change(redeliveries=[(0, entry)], leased_to=1))
     assert len(marks) == bool(first_ms), "older brokers need no new event"
     progress = Progress()
     progress.apply(change_of(event, None, *marks))
@@ -90,7 +90,7 @@ def test_the_time_outlasts_a_new_leader_and_being_deferred(first_ms):
         loaded.put(piece)
     progress.deferred = loaded
     progress.move(Move(0, 1, ticket=7))
-    assert progress.again[0] == entry
+    assert progress.redeliveries[0] == entry
 
 
 def test_in_an_order_the_wait_behind_another_message_does_not_count():
@@ -103,4 +103,4 @@ def test_in_an_order_the_wait_behind_another_message_does_not_count():
     queue.table.renew("a", queue.now)
     queue.settle(lease._replace(records=Range(0, 1)))
     (answer,) = queue.settle(lease._replace(records=Range(1, 2)), Verdict.NACK)
-    assert (answer.dead, queue.progress.again[1].first_ms) == ((), MS + 70_000)
+    assert (answer.dead, queue.progress.redeliveries[1].first_ms) == ((), MS + 70_000)

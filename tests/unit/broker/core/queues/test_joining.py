@@ -51,7 +51,7 @@ def test_messages_of_a_worker_become_what_the_transaction_becomes(is_committed):
         True,
     ]
     if not is_committed:
-        assert queue.progress.again[0].failures == 0
+        assert queue.progress.redeliveries[0].failures == 0
 
 
 def test_what_the_caller_has_no_more_is_named():

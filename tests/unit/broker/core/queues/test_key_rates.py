@@ -156,7 +156,7 @@ def test_buckets_are_bounded_cleared_up_and_follow_a_clock_that_is_set_back(monk
 
 @pytest.mark.parametrize(("rate", "level"), [(0.0, 10), (5.0, 11)])
 def test_only_a_rate_needs_the_later_feature_level(rate, level):
-    change = Change(again=[(0, Redelivery(1, limit=Limit(7, 1, rate)))])
+    change = Change(redeliveries=[(0, Redelivery(1, limit=Limit(7, 1, rate)))])
     assert events.CODEC.level_of(changed(KEY, 1, change)) == level
 
 

@@ -250,7 +250,7 @@ def test_a_step_has_a_bound_and_its_answers_leave_with_the_last_part():
         queue.table.settle("a", failed, MS)
     steps = 0
     while (change := queue.table.next_change()) is not None:
-        assert sum(len(again.reason) for _, again in change.again) <= changes.STEP_CHARACTERS_MAX
+        assert sum(len(again.reason) for _, again in change.redeliveries) <= changes.STEP_CHARACTERS_MAX
         assert not queue.table.changes.answers
         queue.table.stored(0.0, MS)
         steps += 1

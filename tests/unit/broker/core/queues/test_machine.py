@@ -72,7 +72,7 @@ def test_what_the_log_has_lost_is_forgotten():
     ask(machine, StoreProgress(KEY, 1, 1, CHANGE))
     loaded = ask(machine, LoadProgress(KEY, ((1, 0), (3, 2)), 2))
     assert isinstance(loaded, Loaded)
-    assert (loaded.progress.head, loaded.progress.leased_to, loaded.progress.again) == (2, 2, {})
+    assert (loaded.progress.head, loaded.progress.leased_to, loaded.progress.redeliveries) == (2, 2, {})
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def load_with_truncations(machine, history):
     [
         Change((Range(0, 100),), leased_to=100),
         Change((Range(90, 95),), leased_to=10),
-        Change(again=((90, Redelivery(0, is_cancelled=True)),), leased_to=10),
+        Change(redeliveries=((90, Redelivery(0, is_cancelled=True)),), leased_to=10),
     ],
     ids=["leased", "settled without a lease", "cancelled without a lease"],
 )
@@ -133,7 +133,7 @@ def test_neither_a_read_nor_a_load_has_anything_of_lost_records(change):
     ask(machine, StoreProgress(KEY, load_with_truncations(machine, BEFORE_THE_LOSS).load, 1, change))
     read = ask(machine, ReadProgress(KEY, history=AFTER_THE_LOSS)).progress
     assert read.count_unsettled(80, 120) == 40
-    assert not read.again
+    assert not read.redeliveries
     assert load_with_truncations(machine, AFTER_THE_LOSS).progress == read
     with pytest.raises(NotLeader):
         raise ask(machine, ReadProgress(KEY, history=BEFORE_THE_LOSS))

@@ -33,7 +33,7 @@ class Placement:
 
     def __init__(self, places: Places) -> None:
         self._changes: Final = places.changes
-        self._again: Final = places.changes.progress.again
+        self._redeliveries: Final = places.changes.progress.redeliveries
         self._deferred: Final = places.changes.progress.deferred
         self._waiting: Final = places.waiting
         self._parked: Final = places.parked
@@ -42,7 +42,7 @@ class Placement:
     def place(self, offsets: Sequence[int], now: float, now_ms: int) -> None:
         """Take open records that nobody holds, and whose last change is stored. `offsets` are in order."""
         for offset in offsets:
-            entry = self._again.get(offset, NEVER_LEASED)
+            entry = self._redeliveries.get(offset, NEVER_LEASED)
             if entry.limit is not None and entry.is_parked:
                 self._parked.add(offset, entry.limit)
             else:

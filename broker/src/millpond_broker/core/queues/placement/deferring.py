@@ -75,7 +75,7 @@ class Deferring(Placement):
             self._note_waking()
         firsts: dict[int, int] = {}
         for offset in offsets:
-            entry = self._again.get(offset, NEVER_LEASED)
+            entry = self._redeliveries.get(offset, NEVER_LEASED)
             if entry.limit is not None and entry.is_parked:
                 self._park(offset, entry.limit, firsts)
                 if entry.has_rate and entry.due_ms > now_ms:
@@ -114,7 +114,7 @@ class Deferring(Placement):
 
     def _defer(self, records: Range, key: int, size_bytes: int = 0, least_ms: int = 0) -> None:
         """Defer one record, or several that were never leased."""
-        entry = self._again.get(records.start, NEVER_LEASED)
+        entry = self._redeliveries.get(records.start, NEVER_LEASED)
         due_ms = max(least_ms, entry.due_ms)
         self._changes.move(
             Move(

@@ -76,7 +76,7 @@ class InOrder(Deferring):
         return False  # `_check` decides, once all records of the step are in `waiting`
 
     def _is_far(self, offset: int, now_ms: int) -> bool:
-        return self._again.get(offset, NEVER_LEASED).due_ms > now_ms + self._soon_ms
+        return self._redeliveries.get(offset, NEVER_LEASED).due_ms > now_ms + self._soon_ms
 
     def _check(self, offset: int, firsts: dict[int, int], *, is_surplus: bool) -> None:
         """Defer a waiting record with its successors if the order demands it, or if it is surplus and no
@@ -246,7 +246,7 @@ class InOrder(Deferring):
 
     def is_blocked(self, key: int, now_ms: int) -> bool:
         if key in self._open.offsets:
-            return self._again.get(self._open.offsets[key][0], NEVER_LEASED).due_ms > now_ms
+            return self._redeliveries.get(self._open.offsets[key][0], NEVER_LEASED).due_ms > now_ms
         return (
             key & KIND == ORDER and key in self._index and next(self._deferred.rows_of(key)).due_ms > now_ms
         )
