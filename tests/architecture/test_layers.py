@@ -159,7 +159,7 @@ def test_a_planted_violation_is_found(check: Check, path: str, source: str) -> N
     assert findings[0].startswith(f"{path}:"), "a finding says where"
 
 
-SOUND: list[tuple[Check, str, str]] = [
+VALID: list[tuple[Check, str, str]] = [
     (
         rules.check_layers,
         SDK,
@@ -209,7 +209,7 @@ SOUND: list[tuple[Check, str, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("check", "path", "source"), SOUND)
+@pytest.mark.parametrize(("check", "path", "source"), VALID)
 def test_code_that_follows_the_rules_passes(check: Check, path: str, source: str) -> None:
     assert check(Module(path, source)) == []
 

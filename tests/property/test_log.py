@@ -163,7 +163,7 @@ class LogMachine(RuleBasedStateMachine):
         held = []
         for size, timestamp in sizes:
             self.serial += 1
-            # Filled with the magic byte, the one that a search for sound frames goes by.
+            # Filled with the magic byte, the one that a search for intact frames goes by.
             held.append(Held(b"%d:" % self.serial + b"\x03" * size, timestamp, epoch))
         self.records.update(enumerate(held, start=offset))
         return encode_batch([item.value for item in held], [item.timestamp for item in held])

@@ -49,7 +49,7 @@ def test_the_library_as_it_is_loses_what_it_acknowledged(seed: int) -> None:
 def test_a_guard_that_is_gone_is_missed(mutant: Mutant) -> None:
     """Another seed that shows it: python -m tests.sim.raft --mutant GUARD."""
     assert mutant.run(mutant.found_by).anomaly == mutant.anomaly
-    assert mutant.run(mutant.found_by, sound=True).anomaly is None
+    assert mutant.run(mutant.found_by, unmutated=True).anomaly is None
 
 
 def test_a_seed_gives_the_same_run_with_any_hash_seed() -> None:

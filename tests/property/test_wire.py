@@ -325,7 +325,7 @@ def test_columns_come_back_whatever_their_flags(made: Records, offsets: list[int
         record_count=st.integers(-2, 20),
     )
 )
-def test_any_header_comes_back_and_a_sound_one_keeps_its_promises(header: BatchHeader) -> None:
+def test_any_header_comes_back_and_a_valid_one_keeps_its_promises(header: BatchHeader) -> None:
     assert parse_header(header.pack()) == header
     try:
         check_header(header)

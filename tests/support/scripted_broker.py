@@ -1,4 +1,4 @@
-"""A broker of scripted behaviour behind a real gRPC server: for what a sound broker never does.
+"""A broker of scripted behaviour behind a real gRPC server: for what a correct broker never does.
 
 Serves the topic "t" from logs in memory. It can stall, break its streams, vanish and come back.
 """

@@ -127,7 +127,7 @@ def test_brokers_are_exactly_the_objects_of_the_contract(cli: Cli) -> None:
     assert row.split()[:5] == ["1", cli.bootstrap, "-", "running", "yes"]
 
 
-def test_the_status_of_a_sound_cluster_has_nothing_amiss(cli: Cli) -> None:
+def test_the_status_of_a_healthy_cluster_has_nothing_amiss(cli: Cli) -> None:
     cli.topic()
     (status,) = cli.json("cluster", "status")
     assert (status["controller"], status["brokers"], status["brokers_running"]) == (1, 1, 1)

@@ -116,11 +116,11 @@ async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
         segment = next((home(cluster, 1) / "data" / "partitions").glob("orders-1-*/*.log"))
         segment.rename(home(cluster, 1) / "aside")
         damaged = next((home(cluster, 1) / "data" / "partitions").glob("orders-2-*/*.log"))
-        sound = damaged.read_bytes()
-        damaged.write_bytes(sound[:-1] + bytes([sound[-1] ^ 1]))
+        intact = damaged.read_bytes()
+        damaged.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
         refused = await millpond(alone, home(cluster, 1))
         (home(cluster, 1) / "aside").rename(segment)
-        damaged.write_bytes(sound)
+        damaged.write_bytes(intact)
         assert "orders-1 lacks records" in refused.stderr
         assert "orders-2 lacks records: its last write" in refused.stderr
         assert (refused.returncode, "add --lose-records" in refused.stderr) == (1, True)

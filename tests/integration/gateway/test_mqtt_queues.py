@@ -964,15 +964,15 @@ async def test_a_retry_goes_to_another_worker_and_the_key_stays(queues, queue):
         await worker.leave()
 
 
-async def test_a_broken_worker_does_not_use_up_attempts_while_the_sound_one_is_busy(
+async def test_a_broken_worker_does_not_use_up_attempts_while_the_healthy_one_is_busy(
     queues, queue, monkeypatch
 ):
     monkeypatch.setattr(source, "RESERVED_SECONDS", 0.0)
     monkeypatch.setattr(source, "RESERVED_MAX", 3)
     sender = await created(queues, queue, partitions=1, retries=[0] * 4)
-    sound, broken = await subscribed(queues, queue, "w-1", "w-2", receive_max=1)
+    healthy, broken = await subscribed(queues, queue, "w-1", "w-2", receive_max=1)
     await send_keys(sender, queue, 20)
-    long_job, failures = await sound.next(), []
+    long_job, failures = await healthy.next(), []
 
     async def fail_all():
         while True:
@@ -984,12 +984,12 @@ async def test_a_broken_worker_does_not_use_up_attempts_while_the_sound_one_is_b
     try:
         await until(lambda: len(failures) >= 3)
         await asyncio.sleep(0.5)  # a chance to fail every job
-        await sound.ok(f"$queue/{queue}/$ack", message_id=told(long_job)["message-id"])
-        assert len({long_job.publish.payload, *await sound.jobs(19)}) == 20
+        await healthy.ok(f"$queue/{queue}/$ack", message_id=told(long_job)["message-id"])
+        assert len({long_job.publish.payload, *await healthy.jobs(19)}) == 20
     finally:
         failing.cancel()
         await asyncio.wait([failing])
-    await sound.leave()
+    await healthy.leave()
     await broken.leave()
 
 

@@ -196,8 +196,8 @@ def test_a_transaction_goes_on_after_its_first_batch_was_refused(
     assert here.add() is OK
     request = here.produce(0, b"first")
     (topic,) = request["topic_data"]
-    (sound,) = topic.partition_data
-    damaged = replace(topic, partition_data=(replace(sound, records=sound.records[:-1] + b"!"),))
+    (valid,) = topic.partition_data
+    damaged = replace(topic, partition_data=(replace(valid, records=valid.records[:-1] + b"!"),))
     answer = here.ask(0, 9, "Produce", **request | {"topic_data": (damaged,)})
     assert answer.responses[0].partition_responses[0].error_code is ErrorCode.corrupt_message
     assert here.write(1, b"second") is ErrorCode.not_leader_or_follower

@@ -150,12 +150,12 @@ async def test_a_stream_that_goes_wrong_after_its_proof_is_ended_and_nothing_aft
     broker: MakeBroker, what: str
 ) -> None:
     two = await broker(2)
-    sound = control_codec.encode(question(1))
+    valid = control_codec.encode(question(1))
     async with proven(two, CONTROL, pb.PEER_ROLE_CONTROL) as raw:
         far = await two.came.get()
-        envelopes(raw, sound)
+        envelopes(raw, valid)
         assert await receive(far, 1) == [question(1)]
-        frame = next(raw.splitter.cut_envelopes([sound]))
+        frame = next(raw.splitter.cut_envelopes([valid]))
         match what:
             case "message":
                 raw.send(frame)
@@ -171,21 +171,21 @@ async def test_a_stream_that_goes_wrong_after_its_proof_is_ended_and_nothing_aft
                 raw.send(pb.PeerFrame(hello=pb.PeerHello(version=1)))
             case "body":
                 raw.send(frame)
-                envelopes(raw, (sound[0], b"of no use"))
+                envelopes(raw, (valid[0], b"of no use"))
             case "flags":
                 raw.send(frame)
                 raw.splitter._add_piece(b"x", LAST | BODY | 4)
                 raw.send(next(raw.splitter._flush_frame()))
             case "mirrored":
-                # What a broker has sent itself is sound in the other direction only.
+                # What a broker has sent itself is valid in the other direction only.
                 far.send(answer(1))
                 frame_back = await asyncio.to_thread(raw.read)
                 await until(lambda: isinstance(far, GrpcPeerStream) and not far._is_handed)
                 raw.send(frame_back)
-        envelopes(raw, sound)
+        envelopes(raw, valid)
         code, details = await asyncio.to_thread(raw.ended)
     assert code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.DATA_LOSS), details
-    with suppress(StreamClosed):  # the sound one before it may have come in time
+    with suppress(StreamClosed):  # the valid one before it may have come in time
         assert await far.receive() == [question(1)]
     with pytest.raises(StreamClosed):
         await far.receive()

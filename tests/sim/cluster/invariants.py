@@ -263,7 +263,7 @@ class Invariants:
 
     def _complete(self, log: Log, truth: _Truth, where: str) -> None:
         if log.corruption is not None:
-            return  # the only one there is: it serves what is sound (rule 15)
+            return  # the only one there is: it serves what is intact (rule 15)
         if log.log_end < truth.high_watermark:
             told = f"{where}: its log ends at {log.log_end}, and {truth.high_watermark} is committed"
             raise Anomaly("leader-completeness", told)
@@ -302,9 +302,9 @@ class Invariants:
             if member in state.unverified and (member, key) in self._world.forgetful:
                 continue
             log = partition.log
-            # Who is not sound says so, and takes no part until it has left.
-            is_sound = log.failure is None and log.corruption is None and not partition.has_lost
-            if is_sound and log.durable_end < truth.high_watermark:
+            # A replica that is not intact says so, and takes no part until it has left.
+            is_intact = log.failure is None and log.corruption is None and not partition.has_lost
+            if is_intact and log.durable_end < truth.high_watermark:
                 told = f"broker {member} has {topic.name}-{key[1]} up to {log.durable_end}"
                 raise Anomaly("isr-reaches-hw", f"{told}, and {truth.high_watermark} is committed: {state}")
 

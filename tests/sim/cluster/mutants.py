@@ -58,8 +58,8 @@ class Mutant:
     also: tuple[Any, str, Any] | None = None
     """A second guard that would hide the bug: its owner, attribute and replacement."""
 
-    def run(self, seed: int, *, sound: bool = False) -> Report:
-        """One seed of it; `sound`: of the code as it is."""
+    def run(self, seed: int, *, unmutated: bool = False) -> Report:
+        """One seed of it; `unmutated`: with the code as it is."""
         mix = Mix(self.kinds, self.every_seconds)
         plan = Plan(
             seed,
@@ -70,23 +70,23 @@ class Mutant:
             queue=self.has_queue,
             story=self.story,
         )
-        if sound:
+        if unmutated:
             return run(plan)
         with self._planted():
             return run(plan)
 
     @contextmanager
     def _planted(self) -> Iterator[None]:
-        sound = self.owner.__dict__.get(self.attribute, self)
+        original = self.owner.__dict__.get(self.attribute, self)
         setattr(self.owner, self.attribute, self.replacement)
         try:
             with nullcontext() if self.also is None else patch.object(*self.also):
                 yield
         finally:
-            if sound is self:  # it is an attribute of instances only
+            if original is self:  # it is an attribute of instances only
                 delattr(self.owner, self.attribute)
             else:
-                setattr(self.owner, self.attribute, sound)
+                setattr(self.owner, self.attribute, original)
 
 
 _IGNORES_THE_ELR: Final = (in_sync.Committed, "has_elr", property(lambda _self: False, lambda *_: None))

@@ -58,8 +58,8 @@ FILTERED: Final = losing(
 REPLACED: Final = losing(FORGET, seconds=9, replaces_the_absent=True)
 
 
-def _only_among_leased(sound: Any, key: Any, stored: Any, log: Any) -> int | None:
-    offset: int | None = sound(key, stored, log)
+def _only_among_leased(original: Any, key: Any, stored: Any, log: Any) -> int | None:
+    offset: int | None = original(key, stored, log)
     is_leased = offset is not None and offset < max(stored.progress.head, stored.progress.leased_to)
     return offset if is_leased else None
 

@@ -98,32 +98,34 @@ def _last_of_each(parts: Iterable[state.Part]) -> tuple[state.Part, ...]:
     return tuple({(part.topic_id, part.group): part for part in parts}.values())
 
 
-async def _leaves_quietly(sound: Any, self: Any, kind: Any, *rest: Any) -> None:
+async def _leaves_quietly(original: Any, self: Any, kind: Any, *rest: Any) -> None:
     if kind is not None or self._part.transactional.has_open(self._part._writes):
-        await sound(self, kind, *rest)
+        await original(self, kind, *rest)
     self._part.draft.is_open = False
 
 
-def _trims_what_is_open(sound: Any, self: Any, before_offset: int) -> Any:
+def _trims_what_is_open(original: Any, self: Any, before_offset: int) -> Any:
     with patch.object(Partition, "stable_end", property(lambda each: each.high_watermark)):
-        return sound(self, before_offset)
+        return original(self, before_offset)
 
 
-def _takes_from_anybody(sound: Any, self: Any, *arguments: Any) -> Any:
+def _takes_from_anybody(original: Any, self: Any, *arguments: Any) -> Any:
     with patch.object(Scope, "has_caller", True):
-        return sound(self, *arguments)
+        return original(self, *arguments)
 
 
-def _fences_the_forgotten(sound: Any, **facts: Any) -> Any:
-    return ProducerFenced(producer_id=0, epoch=0) if facts["reason"] == machine._FORGOTTEN else sound(**facts)
+def _fences_the_forgotten(original: Any, **facts: Any) -> Any:
+    return (
+        ProducerFenced(producer_id=0, epoch=0) if facts["reason"] == machine._FORGOTTEN else original(**facts)
+    )
 
 
-def _forgets_commits(sound: Any, self: Any, transaction: Any, answer: Any, *, is_committed: bool) -> bool:
-    return is_committed or sound(self, transaction, answer, is_committed=False)
+def _forgets_commits(original: Any, self: Any, transaction: Any, answer: Any, *, is_committed: bool) -> bool:
+    return is_committed or original(self, transaction, answer, is_committed=False)
 
 
-async def _under_a_new_name(sound: Any, self: Any, batch: Any) -> Any:
-    return await sound(self, await self._reopen_with_new_producer_id(batch))
+async def _under_a_new_name(original: Any, self: Any, batch: Any) -> Any:
+    return await original(self, await self._reopen_with_new_producer_id(batch))
 
 
 _ABORTS: Final = story("transactions", aborts=0.5, reporters=1, reporter_rests=0.3)
@@ -210,29 +212,29 @@ def _goes_on_after_aborts(self: Any, _producer: Any, _writes: Any) -> None:
     self._staged_in, self._staged = None, {}
 
 
-def _forgets_what_it_gave_up(sound: Any, self: Any, *arguments: Any) -> None:
-    sound(self, *arguments)
+def _forgets_what_it_gave_up(original: Any, self: Any, *arguments: Any) -> None:
+    original(self, *arguments)
     self.has_forfeited = False
 
 
-def _commits_by_itself(sound: Any, self: Any, *arguments: Any, **options: Any) -> None:
-    sound(self, *arguments, **options)
+def _commits_by_itself(original: Any, self: Any, *arguments: Any, **options: Any) -> None:
+    original(self, *arguments, **options)
     self.is_auto = True
 
 
-async def _stores_no_beginning(sound: Any, self: Any, committed: Any) -> Any:
-    found = await sound(self, committed)
+async def _stores_no_beginning(original: Any, self: Any, committed: Any) -> Any:
+    found = await original(self, committed)
     return {each: begin._replace(is_known=not begin.is_floating) for each, begin in found.items()}
 
 
-def _commits_by_name(sound: Any, self: Any, record: Any) -> Any:
+def _commits_by_name(original: Any, self: Any, record: Any) -> Any:
     for cursor in self.reading.values():
         cursor.times = None
-    return sound(self, record)
+    return original(self, record)
 
 
-def _forgets_names(sound: Any, name: str, group: Any, *rest: Any) -> Any:
-    return sound(name, replace(group, named={}), *rest)
+def _forgets_names(original: Any, name: str, group: Any, *rest: Any) -> Any:
+    return original(name, replace(group, named={}), *rest)
 
 
 GROUPS: Final = (
@@ -245,7 +247,7 @@ GROUPS: Final = (
     Mutant(
         "an abort before commit_offsets is forgotten",
         ("skipped",),
-        (around(Binding, "asked", lambda _sound, self: self._aborted.clear()),),
+        (around(Binding, "asked", lambda _original, self: self._aborted.clear()),),
         story("transactions", "groups", offsets="last", aborts=0.5),
     ),
     Mutant(
@@ -416,9 +418,9 @@ ENDS: Final = (
 # --- compaction has guards ------------------------------------------------------------------------------
 
 
-def _removes_deletions_at_once(sound: Any, self: Any, batch: Any) -> Any:
+def _removes_deletions_at_once(original: Any, self: Any, batch: Any) -> Any:
     with patch.object(self, "_rules", replace(self._rules, settled_below=1 << 62)):
-        return sound(self, batch)
+        return original(self, batch)
 
 
 COMPACTION: Final = (
@@ -474,10 +476,10 @@ COMPACTION: Final = (
 # --- the right program is the short one -----------------------------------------------------------------
 
 
-async def _one_at_a_time(sound: Any, self: Any, *arguments: Any) -> Any:
+async def _one_at_a_time(original: Any, self: Any, *arguments: Any) -> Any:
     if self.is_open:
         raise InvalidRequest(reason="a producer has one transaction at a time")
-    return await sound(self, *arguments)
+    return await original(self, *arguments)
 
 
 PROGRAMS: Final = (
@@ -609,7 +611,7 @@ KEYS: Final = (
             around(
                 PartitionKeys,
                 "_delete_expired",
-                lambda sound, self, keys, now_ms: isinstance(keys, list) and sound(self, keys, now_ms),
+                lambda original, self, keys, now_ms: isinstance(keys, list) and original(self, keys, now_ms),
             ),
         ),
         _BUSY_KEYS,
@@ -634,7 +636,9 @@ SLOTS: Final = (
             around(
                 Line,
                 "grant",
-                lambda sound, self, at, claims, _taken, **more: sound(self, at, claims, Counter(), **more),
+                lambda original, self, at, claims, _taken, **more: original(
+                    self, at, claims, Counter(), **more
+                ),
             ),
         ),
         _BUSY_SLOTS,
@@ -646,7 +650,7 @@ SLOTS: Final = (
             around(
                 LeaseTable,
                 "settle",
-                lambda sound, self, who, what, now_ms: sound(
+                lambda original, self, who, what, now_ms: original(
                     self, who, what._replace(is_unstarted=True), now_ms
                 ),
             ),
@@ -664,18 +668,18 @@ SLOTS: Final = (
 # --- dead letters, pauses, priorities and cron ----------------------------------------------------------
 
 
-async def _posts_twice(sound: Any, self: DeadLetters, *arguments: Any) -> None:
+async def _posts_twice(original: Any, self: DeadLetters, *arguments: Any) -> None:
     *others, posting = arguments
-    await sound(self, *arguments)
-    await sound(self, *others, posting._replace(producer_id=await self.new_producer_id(), sequence=0))
+    await original(self, *arguments)
+    await original(self, *others, posting._replace(producer_id=await self.new_producer_id(), sequence=0))
 
 
-def _never_paused(sound: Any, self: LeaseTable, settings: Any) -> None:
-    sound(self, replace(settings, is_paused=False))
+def _never_paused(original: Any, self: LeaseTable, settings: Any) -> None:
+    original(self, replace(settings, is_paused=False))
 
 
-def _declared_from_now(sound: Any, self: Any, message: Any, now_ms: int) -> Any:
-    return sound(self, message, now_ms)._replace(due_ms=message.due_ms)
+def _declared_from_now(original: Any, self: Any, message: Any, now_ms: int) -> Any:
+    return original(self, message, now_ms)._replace(due_ms=message.due_ms)
 
 
 TICKS_BETWEEN_CLOCKS: Final = story(
@@ -774,17 +778,17 @@ WHOLENESS: Final = (
 # --- backlogs -------------------------------------------------------------------------------------------
 
 
-def _wakes_at_once(sound: Any, self: Deferring, rows: Any) -> None:
-    sound(self, rows)
+def _wakes_at_once(original: Any, self: Deferring, rows: Any) -> None:
+    original(self, rows)
     self.place(sorted(self._waking), 0.0, 1 << 60)
 
 
-def _without_pages(sound: Any, self: QueueMachine) -> Any:
-    return (each for each in sound(self) if not isinstance(each, PageStored))
+def _without_pages(original: Any, self: QueueMachine) -> Any:
+    return (each for each in original(self) if not isinstance(each, PageStored))
 
 
-def _with_one_key(sound: Any, self: InTurns, records: Any, _key: int, *rest: Any) -> Any:
-    return sound(self, records, 2, *rest)
+def _with_one_key(original: Any, self: InTurns, records: Any, _key: int, *rest: Any) -> Any:
+    return original(self, records, 2, *rest)
 
 
 def backlog_of(kind: str, **more: Any) -> Story:
@@ -815,7 +819,7 @@ BACKLOGS: Final = (
     Mutant(
         "moves are not stored (rule Q17)",
         ("states-differ",),
-        (around(Step, "change", lambda sound, self: sound(self)._replace(moves=())),),
+        (around(Step, "change", lambda original, self: original(self)._replace(moves=())),),
         backlog_of("outage"),
     ),
     Mutant(
@@ -828,7 +832,7 @@ BACKLOGS: Final = (
     Mutant(
         "a deferred message forgets its failures (rule Q17)",
         ("attempt-lost",),
-        (around(progress, "redelivery_of", lambda sound, *row: sound(*row)._replace(failures=0)),),
+        (around(progress, "redelivery_of", lambda original, *row: original(*row)._replace(failures=0)),),
         backlog_of("outage"),
     ),
     Mutant(

@@ -14,13 +14,13 @@ from tests.sim.mixed.planting import Mutant, around
 from tests.sim.mixed.stories import story
 
 
-def _only_into_tunnels(sound: Any, self: Link, dial: Any) -> None:
+def _only_into_tunnels(original: Any, self: Link, dial: Any) -> None:
     if dial is not None:
-        sound(self, dial)
+        original(self, dial)
 
 
-def _knows_no_aborts(sound: Any, segment: Any, offsets: range, bytes_max: int, _aborted: OffsetSet) -> Any:
-    return sound(segment, offsets, bytes_max, OffsetSet())
+def _knows_no_aborts(original: Any, segment: Any, offsets: range, bytes_max: int, _aborted: OffsetSet) -> Any:
+    return original(segment, offsets, bytes_max, OffsetSet())
 
 
 _TUNNELS: Final = story("tunnels", writers=0)
@@ -29,7 +29,7 @@ PATHS: Final = (
     Mutant(
         "an idempotency key counts for one call only (rule 71)",
         ("named-elsewhere", "named-twice"),
-        (around(topic, "IdempotencyKey", lambda sound, text: sound(f"{text} {random.random()}")),),
+        (around(topic, "IdempotencyKey", lambda original, text: original(f"{text} {random.random()}")),),
         story("idempotency", writers=0),
     ),
     Mutant(

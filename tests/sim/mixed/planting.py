@@ -37,5 +37,5 @@ class Mutant:
 
 def around(owner: Any, attribute: str, wrong: Any) -> Change:
     """`wrong` is called in place of a function, and gets that before its arguments."""
-    sound = getattr(owner, attribute)
-    return owner, attribute, lambda *arguments, **options: wrong(sound, *arguments, **options)
+    original = getattr(owner, attribute)
+    return owner, attribute, lambda *arguments, **options: wrong(original, *arguments, **options)

@@ -143,7 +143,7 @@ class Receiver(Program):
         self._expect(not await self._is_refused(client), "false-full", "a send is refused")
 
     async def _try_time_limit(self, client: Client) -> None:
-        """Leaders may differ in their time, so the limit is judged under one leader with a sound clock."""
+        """Leaders may differ in their time, so the limit is judged under one leader with a correct clock."""
         epochs = self._leader_epochs()
         (value,) = await self._send(client, "c")
         only_it = f"key = {value.decode()}"

@@ -42,24 +42,24 @@ def a_leader_refuses_the_receiver(stage: Stage) -> None:
     world.loop.call_later(0.4, refuse)
 
 
-def _follows_when_awake(sound: Any, self: Dispatcher, *arguments: Any) -> None:
+def _follows_when_awake(original: Any, self: Dispatcher, *arguments: Any) -> None:
     self.follow_settings()
-    sound(self, *arguments)
+    original(self, *arguments)
 
 
 async def _waits_for_its_own_view(connection: Any, version: int, deadline: Any) -> None:
     await connection.newer_than(version - 1, deadline)
 
 
-async def _takes_silence_for_nothing(sound: Any, *arguments: Any) -> Any:
+async def _takes_silence_for_nothing(original: Any, *arguments: Any) -> Any:
     try:
-        return await sound(*arguments)
+        return await original(*arguments)
     except MillpondError:
         return []
 
 
-def _keeps_limits(sound: Any, self: Backlogs, image: Any) -> Any:
-    return self._limits or sound(self, image)
+def _keeps_limits(original: Any, self: Backlogs, image: Any) -> Any:
+    return self._limits or original(self, image)
 
 
 _ONLY_THE_TASK_FOLLOWS: Final = (

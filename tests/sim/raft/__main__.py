@@ -72,8 +72,8 @@ def _runner(options: argparse.Namespace) -> Callable[[int], Report]:
 def _tell_mutants() -> int:
     missed = 0
     for mutant in MUTANTS:
-        report, sound = mutant.run(mutant.found_by), mutant.run(mutant.found_by, sound=True)
-        found = report.anomaly == mutant.anomaly and sound.anomaly is None
+        report, unmutated = mutant.run(mutant.found_by), mutant.run(mutant.found_by, unmutated=True)
+        found = report.anomaly == mutant.anomaly and unmutated.anomaly is None
         missed += not found
         how = mutant.story.__name__ if mutant.story else ", ".join(mutant.kinds)
         told = f"seed {report.seed}, after {report.seconds:.1f} s: {report.anomaly or 'nothing'}"

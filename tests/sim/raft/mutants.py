@@ -138,20 +138,20 @@ class Mutant:
     besides: type[Guards] = Guards
     """What else is taken away, with which the guard is to be enough."""
 
-    def run(self, seed: int, *, sound: bool = False) -> Report:
-        """One run without the guard; `sound`: with it."""
-        return run(self.plan(seed, sound=sound))
+    def run(self, seed: int, *, unmutated: bool = False) -> Report:
+        """One run without the guard; `unmutated`: with it."""
+        return run(self.plan(seed, unmutated=unmutated))
 
-    def plan(self, seed: int, *, sound: bool = False) -> Plan:
-        """The run of that seed; `sound`: with the guard in force."""
+    def plan(self, seed: int, *, unmutated: bool = False) -> Plan:
+        """The run of that seed; `unmutated`: with the guard in force."""
         return Plan(
             seed,
             nodes=self.nodes,
             seconds=self.seconds,
-            guards=self.besides() if sound else self.guards(),
+            guards=self.besides() if unmutated else self.guards(),
             mix=Mix(self.kinds, self.every_seconds, self.duplicates, self.garbled),
             options=self.options,
-            admits_all=self.admits_all and not sound,
+            admits_all=self.admits_all and not unmutated,
             story=self.story,
             heal_seconds=self.heal_seconds,
         )

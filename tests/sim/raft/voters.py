@@ -131,7 +131,7 @@ class VoterHost(Host):
         self._voter: Voter | None = None
         self._disk_may_fail = False
         self._was_wiped = False
-        self._sound: SimFiles | None = None
+        self._intact: SimFiles | None = None
         """The disk as it was before a bit of it was turned."""
         self.disk.make_directory(DATA)
         self.disk.sync_directory(Path("/"))
@@ -145,7 +145,7 @@ class VoterHost(Host):
     @property
     def is_damaged(self) -> bool:
         """A bit of its disk was turned, and it has not started since."""
-        return self._sound is not None
+        return self._intact is not None
 
     def boot(self) -> VoterProcess:
         store = self._open()
@@ -206,9 +206,9 @@ class VoterHost(Host):
         except SimulatedCrash:
             raise Ended(self.dies_by) from None
         except RaftLogDamaged as damaged:
-            if self._sound is None:
+            if self._intact is None:
                 raise Anomaly("refused-to-start", f"voter {self.host_id}: {damaged}") from None
-            self._sound = None
+            self._intact = None
             self.world.count("damage refused")
             raise CannotStart(str(damaged)) from None
         except OSError as error:
@@ -220,11 +220,11 @@ class VoterHost(Host):
 
     def _check_damage(self, store: Store) -> None:
         """A start on a damaged disk has lost nothing."""
-        if self._sound is None:
+        if self._intact is None:
             return
-        self._sound.heal()  # a clone has the faults, too
-        sound, self._sound = Store.open(self._sound, DATA), None
-        found, expected = store.raft_log, sound.raft_log
+        self._intact.heal()  # a clone has the faults, too
+        intact, self._intact = Store.open(self._intact, DATA), None
+        found, expected = store.raft_log, intact.raft_log
         first = max(found.first_index, expected.first_index)
         if (found.term, found.vote, found.entries(first)) != (
             expected.term,
@@ -279,7 +279,7 @@ class VoterHost(Host):
         home = DATA / METADATA
         names = [(name, size) for name, size in sorted(self.disk.list(home).items()) if size]
         name, size = random.choice(names)
-        self._sound = self.disk.clone(Random(random.random()))
+        self._intact = self.disk.clone(Random(random.random()))
         self.disk.flip_bit(home / name, random.randrange(size * 8))
         return True
 

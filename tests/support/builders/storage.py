@@ -165,7 +165,7 @@ def contents(log: Log) -> list[Seen]:
     return seen
 
 
-def sound_contents(log: Log) -> tuple[list[Seen], CorruptBatch | None]:
+def intact_contents(log: Log) -> tuple[list[Seen], CorruptBatch | None]:
     """Every record that can be read, and the CorruptBatch that ended it, if one did."""
     seen: list[Seen] = []
     offset = log.log_start

@@ -53,8 +53,8 @@ def read_snapshot(files: Files, home: Path, last_index: int) -> Snapshot | None:
     if len(data) < _HEADER.size:
         return None
     magic, checksum, _, index, term, size = _HEADER.unpack_from(data)
-    sound = magic == _MAGIC and checksum == crc32c(data[12:]) and size == len(data) - _HEADER.size
-    return Snapshot(index, term, data[_HEADER.size :]) if sound and index == last_index else None
+    is_intact = magic == _MAGIC and checksum == crc32c(data[12:]) and size == len(data) - _HEADER.size
+    return Snapshot(index, term, data[_HEADER.size :]) if is_intact and index == last_index else None
 
 
 def snapshot_indexes(files: Files, home: Path) -> list[int]:

@@ -209,7 +209,7 @@ class Mender:
                 continue
             if await self._disk.run(lambda loan=loan: mending.fill(loan)):  # type: ignore[misc]  # bound now
                 return
-            reasons.append(f"broker {lender} has {'nothing that fits' if loan.framed else 'no sound copy'}")
+            reasons.append(f"broker {lender} has {'nothing that fits' if loan.framed else 'no intact copy'}")
         if consent is None or consent.done.done() or len(later) < len(consent.others):
             raise Unmendable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
         await self._disk.run(lambda: mending.give_up(later))

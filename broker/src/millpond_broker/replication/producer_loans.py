@@ -189,5 +189,5 @@ def _tell_leader(partition: Partition) -> None:
 
 def _is_in_use(partition: Partition, producers: Producers) -> bool:
     log = partition.log
-    is_sound = log is not None and log.producers is producers and not (log.failure or log.corruption)
-    return is_sound and partition.state in (State.LEADING, State.FOLLOWING)
+    is_intact = log is not None and log.producers is producers and not (log.failure or log.corruption)
+    return is_intact and partition.state in (State.LEADING, State.FOLLOWING)

@@ -216,22 +216,22 @@ def _read_batches(
     """Yield all batches. Raises LogDamaged, OSError."""
     for info in segments:
         file = files.open(segment_path(job.directory, info.base_offset))
-        sound_end, unpaced_bytes = info.base_offset, 0
+        intact_end, unpaced_bytes = info.base_offset, 0
         try:
             for stored in scan(file, 0, info.size_bytes):
                 yield stored.batch
-                sound_end = stored.batch.header.next_offset
+                intact_end = stored.batch.header.next_offset
                 unpaced_bytes += stored.batch.header.size_bytes
                 if unpaced_bytes >= PIECE_BYTES:
                     pace(unpaced_bytes)
                     unpaced_bytes = 0
         except BadBatch as bad:
-            raise LogDamaged(sound_end, str(bad)) from None
+            raise LogDamaged(intact_end, str(bad)) from None
         finally:
             file.close()
-        if sound_end != info.next_offset:  # the new segment would hide that a file is missing
+        if intact_end != info.next_offset:  # the new segment would hide that a file is missing
             raise LogDamaged(
-                sound_end, f"no segment holds {sound_end} to {info.next_offset}", info.next_offset
+                intact_end, f"no segment holds {intact_end} to {info.next_offset}", info.next_offset
             )
 
 

@@ -69,7 +69,7 @@ class Log(CompactingLog):
         """Return unverified batches of one segment, as `in_file.find_in_file`, and no aborted ones. If there
         are none, `read` has the answer. Raises NotResident.
         """
-        if offsets and self._is_sound_at(offsets.start):
+        if offsets and self._is_intact_at(offsets.start):
             segment = self._segments.at(offsets.start)
             if segment.open_file is not None and self._segments.has_indexes(segment):
                 with suppress(OSError):
@@ -82,7 +82,7 @@ class Log(CompactingLog):
         """Return a read for another thread if `read` would wait for the disk, or the caller knows that it
         `is_cold`; None also if it would fail.
         """
-        if not offsets or not self._is_sound_at(offsets.start):
+        if not offsets or not self._is_intact_at(offsets.start):
             return None
         segment = self._segments.at(offsets.start)
         try:
@@ -108,9 +108,9 @@ class Log(CompactingLog):
     def still_has(self, read: ColdRead, offset: int) -> bool:
         """Whether the batches of a cold read from this offset on were neither cut, trimmed nor compacted."""
         is_same = read.generation == self.generation and self._segments.at(offset) is read.file.segment
-        return is_same and self._is_sound_at(offset)
+        return is_same and self._is_intact_at(offset)
 
-    def _is_sound_at(self, offset: int) -> bool:
+    def _is_intact_at(self, offset: int) -> bool:
         return self.failure is None and self.corruption is None and self.log_start <= offset < self.log_end
 
     def read_ahead(self) -> None:
@@ -217,7 +217,7 @@ class Log(CompactingLog):
     def restart_at(self, offset: int) -> None:
         """Delete everything and start empty at `offset`, which may be any offset. This also ends corruption
         (rule 15: only after the replica has left the ISR) and a failure. The segments of a damaged log are
-        only set aside, since they may have the last sound copy of a batch (rule 48).
+        only set aside, since they may have the last intact copy of a batch (rule 48).
 
         Durable when it returns. After a crash, the log is unchanged, truncated or empty: first the checkpoint
         is lowered, then the segments are deleted from the last to the first, then their epochs and producers,
@@ -332,8 +332,8 @@ class Log(CompactingLog):
         """Seal the last segment if a clock that was far ahead has begun it. Its age would never seal it, and
         so it would keep later records too (rule 35). Raises StorageFailed.
         """
-        last, is_sound = self._segments.last, self.failure is None and self.corruption is None
-        if is_sound and last.knows_first_timestamp and is_far_ahead(last.first_timestamp(), now_ms):
+        last, is_intact = self._segments.last, self.failure is None and self.corruption is None
+        if is_intact and last.knows_first_timestamp and is_far_ahead(last.first_timestamp(), now_ms):
             self._seal_last_segment()
 
     def retain(

@@ -43,20 +43,20 @@ def walk(
 
     Raises OSError, UnsupportedFormat.
     """
-    size_bytes, epoch, sound_to = file.size(), 0, position
+    size_bytes, epoch, intact_to = file.size(), 0, position
     while position < size_bytes:
         try:
             for stored in scan(file, position, size_bytes):
-                header, is_resumed = stored.batch.header, stored.position > sound_to
+                header, is_resumed = stored.batch.header, stored.position > intact_to
                 is_beyond = next_offset is not None and header.next_offset > next_offset
                 if is_beyond or not follows(header, offset, gap_ok=may_have_gaps or is_resumed):
                     raise BadBatch(stored.position, "out of order")
                 if is_resumed:
                     yield _with_checksums(
-                        file, Hole(offset, header.base_offset, stored.position - sound_to, epoch), sound_to
+                        file, Hole(offset, header.base_offset, stored.position - intact_to, epoch), intact_to
                     )
                 yield stored
-                offset, epoch, sound_to = header.next_offset, header.leader_epoch, stored.end_position
+                offset, epoch, intact_to = header.next_offset, header.leader_epoch, stored.end_position
             break
         except BadBatch as bad:
             found = next(
@@ -64,11 +64,11 @@ def walk(
             )
             position = size_bytes if found is None else found.position
     end = offset if next_offset is None else next_offset
-    used_to = filler_start(file, sound_to, size_bytes)
-    if sound_to < used_to < size_bytes:  # the last bytes of a damaged batch may look like filler
-        used_to = max(used_to, min(behind(file, sound_to), size_bytes))
-    if sound_to < used_to or offset < end:
-        yield _with_checksums(file, Hole(offset, end, max(0, used_to - sound_to), epoch), sound_to)
+    used_to = filler_start(file, intact_to, size_bytes)
+    if intact_to < used_to < size_bytes:  # the last bytes of a damaged batch may look like filler
+        used_to = max(used_to, min(behind(file, intact_to), size_bytes))
+    if intact_to < used_to or offset < end:
+        yield _with_checksums(file, Hole(offset, end, max(0, used_to - intact_to), epoch), intact_to)
 
 
 def _with_checksums(file: File, hole: Hole, position: int) -> Hole:

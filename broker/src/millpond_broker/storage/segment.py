@@ -373,26 +373,26 @@ class Segment:
         """Return the end of the last batch that ends at or before `offset`, or the base offset. Raises
         LogDamaged, OSError.
         """
-        at, sound_end = offset, self.base_offset
+        at, intact_end = offset, self.base_offset
         try:
             while True:
-                sound_end, position = self.entry_before(at)
-                at, end = sound_end - 1, None
+                intact_end, position = self.entry_before(at)
+                at, end = intact_end - 1, None
                 for stored in self.batches(position):
                     header = stored.batch.header
-                    if not follows(header, sound_end, gap_ok=not stored.position == position > 0):
+                    if not follows(header, intact_end, gap_ok=not stored.position == position > 0):
                         raise LogDamaged(
-                            sound_end, f"expected offset {sound_end}, found {header.base_offset}"
+                            intact_end, f"expected offset {intact_end}, found {header.base_offset}"
                         )
                     if header.next_offset > offset:
                         break
-                    end = sound_end = header.next_offset
+                    end = intact_end = header.next_offset
                 if end is not None or not position:
                     return self.base_offset if end is None else end
                 # The index entry belongs to the batch that ends after `offset`. Continue from the entry
                 # before it; there is no third round.
         except BadBatch as bad:
-            raise LogDamaged(sound_end, str(bad)) from None
+            raise LogDamaged(intact_end, str(bad)) from None
 
     def last_epoch(self) -> int | None:
         """Return the leader epoch of the last batch, or None. Raises LogDamaged, OSError."""

@@ -140,31 +140,31 @@ class Segments:
         or missing one, ScanStopped as `scan`, and OSError.
         """
         for segment in self._from(offset):
-            sound_end, position = segment.base_offset, 0
+            intact_end, position = segment.base_offset, 0
             try:
                 with suppress(BadBatch):  # if the index cannot be rebuilt, read from the start of the segment
-                    sound_end, position = segment.entry_before(offset)
+                    intact_end, position = segment.entry_before(offset)
                 for stored in segment.batches(position, chunk_bytes, wants=wants):
                     header = stored.batch.header
                     # The batch of an index entry must begin at the offset of the entry, so no gap is allowed
                     # there.
                     gap_ok = self.may_have_gaps and not stored.position == position > 0
-                    if not follows(header, sound_end, gap_ok=gap_ok):
+                    if not follows(header, intact_end, gap_ok=gap_ok):
                         raise LogDamaged(
-                            sound_end, f"expected offset {sound_end}, found {header.base_offset}"
+                            intact_end, f"expected offset {intact_end}, found {header.base_offset}"
                         )
-                    sound_end = header.next_offset
-                    if sound_end > offset:
+                    intact_end = header.next_offset
+                    if intact_end > offset:
                         yield stored
             except BadBatch as bad:
-                raise LogDamaged(sound_end, str(bad)) from None
+                raise LogDamaged(intact_end, str(bad)) from None
             except FileNotFoundError:
-                raise LogDamaged(sound_end, f"{segment.path.name} is missing", segment.next_offset) from None
+                raise LogDamaged(intact_end, f"{segment.path.name} is missing", segment.next_offset) from None
             finally:
                 self._note_read(segment)
-            if (end := segment.next_offset) != sound_end:
+            if (end := segment.next_offset) != intact_end:
                 raise LogDamaged(
-                    sound_end, f"{segment.path.name} ends there, and the next begins at {end}", end
+                    intact_end, f"{segment.path.name} ends there, and the next begins at {end}", end
                 )
 
     def batches_at_time(self, timestamp: int, log_start: int) -> Iterator[StoredBatch]:

@@ -99,13 +99,13 @@ def headers_from(segments: list[Segment], offset: int) -> Iterator[BatchHeader]:
     for segment in segments:
         if segment.next_offset <= offset:
             continue
-        sound_end, was_open = max(offset, segment.base_offset), segment.open_file is not None
+        intact_end, was_open = max(offset, segment.base_offset), segment.open_file is not None
         try:
             for stored in segment.batches_from(offset):
-                sound_end = stored.batch.header.next_offset
+                intact_end = stored.batch.header.next_offset
                 yield stored.batch.header
         except BadBatch as bad:
-            raise LogDamaged(sound_end, str(bad)) from None
+            raise LogDamaged(intact_end, str(bad)) from None
         finally:
             if not was_open and segment is not segments[-1]:  # there may be more segments than descriptors
                 segment.close()

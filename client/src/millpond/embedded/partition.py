@@ -51,8 +51,8 @@ class Partition:
     def has_outlived_segment(self, now_ms: int) -> bool:
         """As `Log.has_outlived_segment`. A log that is out of service has none."""
         with self.lock:
-            is_sound = self.log.failure is None and self.log.corruption is None
-            return is_sound and self.log.has_outlived_segment(now_ms)
+            is_intact = self.log.failure is None and self.log.corruption is None
+            return is_intact and self.log.has_outlived_segment(now_ms)
 
     def bounds(self) -> tuple[int, int]:
         """(log start, log end), read under the lock so that they are consistent."""

@@ -111,9 +111,9 @@ def test_no_bytes_make_the_decoder_or_the_image_fail() -> None:
     random = Random(7)
     image = lived()
     for command in (*EXAMPLES, *FULL):
-        sound = encode(envelope(command))
+        valid = encode(envelope(command))
         for _ in range(300):
-            data = bytearray(sound)
+            data = bytearray(valid)
             for _ in range(random.randint(1, 3)):
                 data[random.randrange(len(data))] = random.randrange(256)
             cut = bytes(data[: random.randint(0, len(data))]) if random.random() < 0.3 else bytes(data)

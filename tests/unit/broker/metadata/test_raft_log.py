@@ -396,7 +396,7 @@ def test_a_truncated_raft_log_is_refused_if_the_truncation_can_be_detected(
             found = reopened(machine)
         except RaftLogDamaged:
             continue
-        assert found.entries(1) == entries(1, found.last_index + 1), "what is left is sound"
+        assert found.entries(1) == entries(1, found.last_index + 1), "what is left is intact"
 
 
 def test_a_raft_log_whose_beginning_is_gone_is_refused(files: SimFiles) -> None:

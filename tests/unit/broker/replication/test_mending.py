@@ -1,4 +1,4 @@
-"""Damaged replicas are mended from each other, and no repair destroys the last sound copy (rule 48)."""
+"""Damaged replicas are mended from each other, and no repair destroys the last intact copy (rule 48)."""
 
 from __future__ import annotations
 

@@ -106,7 +106,7 @@ def test_a_crash_while_replacing_leaves_the_old_or_the_new(files: SimFiles) -> N
 def test_a_crash_while_overwriting_on_a_full_disk_leaves_the_old_or_the_new(
     files: SimFiles,
 ) -> None:
-    """Rules 40 and 41: one copy after the other, a sync between, so that one is always sound."""
+    """Rules 40 and 41: one copy after the other, a sync between, so that one is always intact."""
     write_document(files, PATH, "settings", OLD)
     files.capacity_bytes = 1024
     seen = [
@@ -178,7 +178,7 @@ def test_damage_to_both_copies_is_reported_and_never_read_as_content(files: SimF
         files.flip_bit(PATH, 8 * (512 + byte))
 
 
-def test_a_document_cut_short_is_sound_or_damaged_but_never_different(files: SimFiles) -> None:
+def test_a_document_cut_short_is_intact_or_damaged_but_never_different(files: SimFiles) -> None:
     write_document(files, PATH, "settings", OLD)
     data = get(files, PATH)
     damaged = 0

@@ -25,8 +25,8 @@ from tests.support.builders.storage import (
     Seen,
     batch,
     disk,
+    intact_contents,
     open_log,
-    sound_contents,
     sync,
     tiny,
 )
@@ -60,10 +60,10 @@ def built(*, clean: bool) -> tuple[SimFiles, list[Seen]]:
 
 
 def outcome(files: SimFiles, records: list[Seen], cut_from: int) -> str:
-    """Open and read everything; "whole", "corrupt" or "cut". Anything but a sound prefix fails."""
+    """Open and read everything; "whole", "corrupt" or "cut". Anything but an intact prefix fails."""
     log = open_log(files, OPTIONS)
     try:
-        seen, error = sound_contents(log)
+        seen, error = intact_contents(log)
         assert seen == records[: len(seen)], "a wrong record"
         if error is not None:
             assert error.offset is not None
@@ -152,7 +152,7 @@ def test_a_flip_while_the_log_is_open_is_found_by_the_read() -> None:
             machine = files.clone(random)
             log = open_log(machine, OPTIONS)
             machine.flip_bit(DIRECTORY / name, random.randrange(8 * machine.list(DIRECTORY)[name]))
-            seen, error = sound_contents(log)
+            seen, error = intact_contents(log)
             assert seen == records[: len(seen)]
             assert error is not None
             log.abandon()
@@ -177,7 +177,7 @@ def test_many_flips_and_lost_files_never_show_a_wrong_record_or_an_untyped_error
             files.flip_bit(DIRECTORY / name, random.randrange(8 * size))
     for _ in range(2):
         log = open_log(files, OPTIONS)
-        seen, _ = sound_contents(log)
+        seen, _ = intact_contents(log)
         assert set(seen) <= set(records)
         for timestamp in range(14):
             try:
@@ -189,7 +189,7 @@ def test_many_flips_and_lost_files_never_show_a_wrong_record_or_an_untyped_error
 
 
 def test_every_flipped_bit_of_an_identity_leaves_the_directory_ours() -> None:
-    """One copy of two is sound: the same directory id, or nothing."""
+    """One copy of two is intact: the same directory id, or nothing."""
     files = disk()
     home = Path("/home")
     DataDirectory.open(files, home, role="embedded", new_id="the-id").close()

@@ -140,8 +140,8 @@ def test_every_flipped_bit_ends_the_index_at_the_block_it_is_in(file: File, file
     for bit in range(8 * file.size()):
         files.flip_bit(PATH, bit)
         index = loaded(file)
-        sound = max(state for state in states if 8 * state[0] <= bit)
-        assert (entries_of(index), index.covered) == sound[1:], f"bit {bit}"
+        intact = max(state for state in states if 8 * state[0] <= bit)
+        assert (entries_of(index), index.covered) == intact[1:], f"bit {bit}"
         files.flip_bit(PATH, bit)
 
 
@@ -150,8 +150,8 @@ def test_an_index_cut_at_any_length_ends_at_its_last_whole_block(file: File) -> 
     for size in reversed(range(file.size() + 1)):
         file.truncate(size)
         index = loaded(file)
-        sound = max(state for state in states if state[0] <= size)
-        assert (entries_of(index), index.covered) == sound[1:], f"{size} bytes"
+        intact = max(state for state in states if state[0] <= size)
+        assert (entries_of(index), index.covered) == intact[1:], f"{size} bytes"
 
 
 def test_a_flush_after_a_damaged_tail_replaces_it(file: File, files: SimFiles) -> None:

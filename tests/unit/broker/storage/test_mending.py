@@ -1,4 +1,4 @@
-"""A damaged segment is written anew from its own sound batches and those that others lend (rule 48)."""
+"""A damaged segment is written anew from its own intact batches and those that others lend (rule 48)."""
 
 from __future__ import annotations
 

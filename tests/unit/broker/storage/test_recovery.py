@@ -25,6 +25,7 @@ from tests.support.builders.storage import (
     expected,
     fill,
     get,
+    intact_contents,
     open_log,
     opened,
     per_segment,
@@ -32,7 +33,6 @@ from tests.support.builders.storage import (
     put,
     read,
     segment_path,
-    sound_contents,
     sync,
     tiny,
     value,
@@ -108,10 +108,10 @@ def test_damage_to_the_last_batch_counts_as_torn_unless_it_was_known_to_be_durab
         assert (log.recovery.cut_bytes, log.recovery.cut_offset) == (BATCH_BYTES, 3)
 
 
-def test_a_bad_batch_with_sound_ones_behind_it_that_saw_no_durable_end_past_it_is_torn(
+def test_a_bad_batch_with_intact_ones_behind_it_that_saw_no_durable_end_past_it_is_torn(
     files: SimFiles,
 ) -> None:
-    """Sectors reach a disk in any order; a later sound batch alone proves nothing."""
+    """Sectors reach a disk in any order; a later intact batch alone proves nothing."""
     stopped(files, durable=2, more=4)
     files.flip_bit(segment_path(0), 8 * (3 * BATCH_BYTES + 80))
     with opened(files) as log:
@@ -242,7 +242,7 @@ DAMAGES = [
 def test_damage_to_what_was_durable_is_corrupt_keeps_its_bytes_and_serves_what_is_before_it(
     files: SimFiles, damage: Callable[[SimFiles], int]
 ) -> None:
-    """Rule 15: that partition refuses appends with CorruptBatch, and reads of what is not sound."""
+    """Rule 15: that partition refuses appends with CorruptBatch, and reads of what is not intact."""
     offset = damage(files)
     before = {name: data for name, data in everything(files).items() if name.endswith(".log")}
     for _ in range(3):
@@ -251,7 +251,7 @@ def test_damage_to_what_was_durable_is_corrupt_keeps_its_bytes_and_serves_what_i
             assert log.corruption.offset == offset
             assert log.recovery.corruption == log.corruption
             assert log.recovery.cut_bytes == 0
-            seen, error = sound_contents(log)
+            seen, error = intact_contents(log)
             assert seen == expected(0, offset)
             assert error is not None
             assert error.offset == offset
@@ -332,13 +332,13 @@ def test_a_hole_between_segments_is_corruption_and_never_looks_like_compaction(
             cut_off(files, segment_path(3), BATCH_BYTES)
         case _:
             cut_off(files, segment_path(3), BATCH_BYTES + 5)
-    sound = 4 if kind.startswith("cut") else 3
+    intact = 4 if kind.startswith("cut") else 3
     for _ in range(2):
         with opened(files, OPTIONS) as log:
-            seen, error = sound_contents(log)
-            assert seen == expected(0, sound)
+            seen, error = intact_contents(log)
+            assert seen == expected(0, intact)
             assert error is not None
-            assert error.offset == sound
+            assert error.offset == intact
             with pytest.raises(CorruptBatch):
                 read(log, 5)
             with pytest.raises(CorruptBatch):
@@ -359,16 +359,16 @@ def test_corruption_found_by_a_read_is_remembered_across_a_restart(files: SimFil
     with opened(files, OPTIONS) as log:
         assert log.corruption is not None
         assert log.corruption.offset == 4
-        assert sound_contents(log)[0] == expected(0, 4)
+        assert intact_contents(log)[0] == expected(0, 4)
 
 
 def test_a_damaged_batch_in_a_segment_without_an_index_is_found_exactly(files: SimFiles) -> None:
-    """Rule 15: what is sound before it is served, though no index can be made."""
+    """Rule 15: what is intact before it is served, though no index can be made."""
     segments_closed(files)
     files.flip_bit(segment_path(3), 8 * (BATCH_BYTES + 80))
     files.unlink(segment_path(3, ".index"))
     with opened(files, OPTIONS) as log:
-        seen, error = sound_contents(log)
+        seen, error = intact_contents(log)
         assert seen == expected(0, 4)
         assert error is not None
         assert error.offset == 4
@@ -377,7 +377,7 @@ def test_a_damaged_batch_in_a_segment_without_an_index_is_found_exactly(files: S
 # --- from the future ------------------------------------------------------------------------------
 
 
-def test_a_batch_of_an_unknown_magic_with_a_sound_frame_is_refused_and_nothing_changes(
+def test_a_batch_of_an_unknown_magic_with_an_intact_frame_is_refused_and_nothing_changes(
     files: SimFiles,
 ) -> None:
     """Refused, not misread, and above all not cut as torn."""
@@ -393,7 +393,7 @@ def test_a_batch_of_an_unknown_magic_with_a_sound_frame_is_refused_and_nothing_c
 
 
 @pytest.mark.parametrize("bit", [14, 15])
-def test_a_batch_with_an_unknown_attribute_bit_and_a_sound_checksum_is_refused(
+def test_a_batch_with_an_unknown_attribute_bit_and_a_valid_checksum_is_refused(
     files: SimFiles, bit: int
 ) -> None:
     """An unknown bit is refused."""
@@ -429,7 +429,7 @@ def test_a_batch_whose_checksums_hold_and_whose_counts_do_not_is_a_bad_batch(fil
         assert log.recovery.cut_offset == 3
 
 
-def test_a_sound_batch_at_the_wrong_offset_is_a_bad_batch(files: SimFiles) -> None:
+def test_an_intact_batch_at_the_wrong_offset_is_a_bad_batch(files: SimFiles) -> None:
     """Rule 41: a hole must never look like compaction."""
     stopped(files, durable=3)
     put(files, segment_path(0), placed(batch(b"far"), 7), 3 * BATCH_BYTES)
@@ -521,7 +521,7 @@ def test_a_clean_close_is_not_believed_when_the_size_differs(files: SimFiles, di
     with opened(files) as log:
         assert log.recovery.clean_epoch is None
         assert (log.corruption is not None) == (difference < 0)
-        assert sound_contents(log)[0] == expected(0, 3 if difference < 0 else 4)
+        assert intact_contents(log)[0] == expected(0, 3 if difference < 0 else 4)
 
 
 # --- what is rewritten ----------------------------------------------------------------------------

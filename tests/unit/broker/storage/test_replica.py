@@ -128,7 +128,7 @@ def test_damaged_batches_of_a_backup_are_refused(data: bytes) -> None:
         parse_restored(data, leader_epoch=7)
 
 
-def test_a_sound_batch_of_a_later_version_is_no_damage() -> None:
+def test_an_intact_batch_of_a_later_version_is_no_damage() -> None:
     """A follower that is not upgraded yet must not call its leader corrupt."""
     one = batch(b"x")
     later = one._replace(header=one.header._replace(magic=4))

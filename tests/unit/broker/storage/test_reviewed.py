@@ -59,7 +59,7 @@ def test_damage_that_a_reopening_meets_is_corruption_by_name() -> None:
 
 @pytest.mark.parametrize("lost_bytes", [1, 100, 700])
 def test_a_payload_that_quotes_a_log_does_not_make_a_torn_append_look_corrupt(lost_bytes: int) -> None:
-    """The quoted frames saw a durable end past the torn batch, but they are behind its own sound frame."""
+    """The quoted frames saw a durable end past the torn batch, but they are behind its own intact frame."""
     quotation = b"".join(placed(batch(b"q"), offset, durable_end=offset) for offset in range(2, 30))
     files = disk()
     log = open_log(files)

@@ -86,7 +86,7 @@ def test_no_flipped_bit_of_a_batch_or_its_frame_goes_unseen(file: File, files: S
 
 
 @pytest.mark.parametrize("length", [-(2**31), -12, -1, 0, 48])
-def test_a_sound_frame_around_an_impossible_length_is_a_bad_batch(files: SimFiles, length: int) -> None:
+def test_an_intact_frame_around_an_impossible_length_is_a_bad_batch(files: SimFiles, length: int) -> None:
     """It must not make the scan stand still, or run backwards."""
     one = batch(b"x")
     file = files.open(PATH, create=True)
@@ -127,7 +127,7 @@ def test_a_batch_whose_checksums_hold_and_whose_counts_do_not_is_bad(files: SimF
 # --- what a later frame saw -----------------------------------------------------------------------
 
 
-def test_a_later_sound_batch_that_knew_a_durable_end_past_the_bad_one_convicts_it(file: File) -> None:
+def test_a_later_intact_batch_that_knew_a_durable_end_past_the_bad_one_convicts_it(file: File) -> None:
     """Batches 3 and 4 saw 1 and 2 records durable."""
     at = positions(file)
     end = file.size()

@@ -317,7 +317,7 @@ def test_records_are_pushed_before_they_are_durable(files: SimFiles) -> None:
 
 @pytest.mark.parametrize("byte", [3, 10, 40, 80])
 def test_a_cold_batch_that_is_bad_is_not_pushed(files: SimFiles, byte: int) -> None:
-    """Rule 15: the leader verifies what it pushes; what is sound before it goes out."""
+    """Rule 15: the leader verifies what it pushes; what is intact before it goes out."""
     log = filled(files)
     files.flip_bit(segment_path(3), 8 * (85 + byte))
     framed = log.read_framed(0, EVERYTHING, EVERYTHING)

@@ -98,7 +98,7 @@ BROKEN: dict[str, list[list[Operation]]] = {
     "out-of-range": [[Refused(time=0, process="r", partition="t-0", offset=7, error="OffsetOutOfRange")]],
 }
 
-SOUND: dict[str, list[Operation]] = {
+VALID: dict[str, list[Operation]] = {
     "nothing at all": [],
     "sent and read": [*sent("a", "b", at=0), *sent("c", at=2), *read((0, "a"), (1, "b")), *read((2, "c"))],
     "read before it was acknowledged": [
@@ -137,13 +137,13 @@ def test_an_anomaly_is_found(name: str, history: list[Operation]) -> None:
     assert name in {anomaly.name for anomaly in check(history)}
 
 
-@pytest.mark.parametrize("name", SOUND)
+@pytest.mark.parametrize("name", VALID)
 def test_nothing_is_found_where_nothing_is_wrong(name: str) -> None:
-    assert check(SOUND[name]) == []
+    assert check(VALID[name]) == []
 
 
 def test_a_history_survives_being_written_down() -> None:
-    history = [operation for sound in SOUND.values() for operation in sound]
+    history = [operation for valid in VALID.values() for operation in valid]
     assert from_lines(to_lines(history)) == history
 
 

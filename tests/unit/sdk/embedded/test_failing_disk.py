@@ -275,7 +275,7 @@ def test_with_flush_interval_a_failed_partition_stays_offline_until_the_queue_is
     files = SimFiles(Random(1))
     config = {"flush_interval_ms": 3_600_000}
     queue = embedded.open(HOME, partitions=2, flush="interval", config=config, files=files)
-    broken, sound = key_of(0, 2), key_of(1, 2)
+    broken, healthy = key_of(0, 2), key_of(1, 2)
     queue.produce(broken, b"1")
     files.fail_next_sync(log_path(files, "queue-0-"), written=1.0)
     queue._store.commits.sync(queue._store._partitions)
@@ -283,7 +283,7 @@ def test_with_flush_interval_a_failed_partition_stays_offline_until_the_queue_is
         with pytest.raises(StorageFailed) as caught:
             queue.produce(broken, b"2")
         assert caught.value.outcome == "not_written"
-    queue.produce(sound, b"3")
+    queue.produce(healthy, b"3")
     assert queue.stats().partitions[0].state == "failed"
     assert queue.stats().partitions[0].readable_end == 0, "the disk may show anything past the last good sync"
     assert [record.value for record in queue.consume("group", timeout=0)] == [b"3"]
@@ -326,7 +326,7 @@ def test_a_partition_that_cannot_be_read_raises_storage_failed_to_its_consumer()
 
 
 def with_a_corrupt_partition(files: SimFiles) -> int:
-    """Two partitions of ten records each, the first damaged after some sound ones: how many."""
+    """Two partitions of ten records each, the first damaged after some intact ones: how many."""
     with embedded.open(HOME, partitions=2, files=files) as queue:
         for n in range(10):
             queue.produce(key_of(0, 2), b"%d" % n)
@@ -338,9 +338,9 @@ def with_a_corrupt_partition(files: SimFiles) -> int:
 
 
 @pytest.mark.parametrize("found", ["while running", "at start"])
-def test_every_sound_record_is_handed_out_before_corruption_is_raised(found: str) -> None:
+def test_every_intact_record_is_handed_out_before_corruption_is_raised(found: str) -> None:
     files = SimFiles(Random(1))
-    sound = with_a_corrupt_partition(files)
+    intact = with_a_corrupt_partition(files)
     if found == "at start":
         files.kill()
         queue = embedded.open(HOME, partitions=2, files=files)
@@ -357,8 +357,8 @@ def test_every_sound_record_is_handed_out_before_corruption_is_raised(found: str
 
         with pytest.raises(CorruptBatch) as caught:
             consume()
-        assert caught.value.offset == sound
-        assert received[0] == [b"%d" % n for n in range(sound)]
+        assert caught.value.offset == intact
+        assert received[0] == [b"%d" % n for n in range(intact)]
         assert received[1] == [b"%d" % n for n in range(10)]
         assert [entry.state for entry in queue.stats().partitions] == ["corrupt", "ok"]
 

@@ -123,9 +123,9 @@ def test_a_directory_from_the_future_is_refused_untouched(
 def test_a_single_flipped_bit_in_a_settings_document_does_no_harm(directory: Path, document: str) -> None:
     made(directory)
     path = directory / document
-    sound = path.read_bytes()
-    for position in range(0, len(sound), 41):
-        path.write_bytes(sound[:position] + bytes([sound[position] ^ 4]) + sound[position + 1 :])
+    intact = path.read_bytes()
+    for position in range(0, len(intact), 41):
+        path.write_bytes(intact[:position] + bytes([intact[position] ^ 4]) + intact[position + 1 :])
         with embedded.open(directory) as queue:
             assert queue.stats().records == 1
 
@@ -305,7 +305,7 @@ def test_a_queue_that_holds_a_batch_from_the_future_is_not_opened_and_keeps_noth
 
 
 def crashed_log(directory: Path) -> None:
-    """The last partition gets a sound batch with an attribute that this version does not know."""
+    """The last partition gets an intact batch with an attribute that this version does not know."""
     path = max((directory / "partitions").glob("queue-1-*"))
     log = Log.open(OsFiles(), path, TopicPartition("queue", 1), LogOptions())
     plain = encode_batch([b"v"], 0)

@@ -252,7 +252,7 @@ class TestRefusing:
         with pytest.raises(UnsupportedFormat, match="unknown attribute bits"):
             parse_batch(with_body(Attributes.COLUMNS | 1 << bit, 1, 4, bytes(4)).data)
 
-    def test_snappy_is_a_sound_batch_that_this_installation_cannot_read(self) -> None:
+    def test_snappy_is_a_valid_batch_that_this_installation_cannot_read(self) -> None:
         batch = parse_batch(with_body(Attributes.COLUMNS | Codec.SNAPPY, 1, 4, bytes(4)).data)
         with pytest.raises(UnsupportedFormat, match="snappy compression is not installed"):
             decode_batch(batch)

@@ -18,7 +18,7 @@ from millpond.wire.header import (
     parse_header,
 )
 
-SOUND = BatchHeader(
+VALID = BatchHeader(
     base_offset=100,
     batch_length=200,
     leader_epoch=4,
@@ -52,32 +52,32 @@ def test_every_field_stands_where_kafka_has_it() -> None:
         "base_sequence": (53, ">i"),
         "record_count": (57, ">i"),
     }
-    packed = SOUND.pack()
+    packed = VALID.pack()
     assert len(packed) == HEADER_BYTES == 61
     assert list(places) == list(BatchHeader._fields)
     for name, (at, code) in places.items():
-        assert struct.unpack_from(code, packed, at) == (getattr(SOUND, name),)
+        assert struct.unpack_from(code, packed, at) == (getattr(VALID, name),)
     assert (LENGTH_END, CRC_START) == (12, 21)
 
 
 def test_a_header_is_parsed_from_anywhere_in_any_buffer() -> None:
-    packed = SOUND.pack()
-    assert parse_header(packed) == SOUND
-    assert parse_header(memoryview(b"before" + packed + b"behind"), 6) == SOUND
+    packed = VALID.pack()
+    assert parse_header(packed) == VALID
+    assert parse_header(memoryview(b"before" + packed + b"behind"), 6) == VALID
 
 
 @pytest.mark.parametrize("size", [0, 1, 60])
 def test_fewer_bytes_than_a_header_are_corrupt(size: int) -> None:
     with pytest.raises(CorruptBatch, match=f"{size} bytes are too few for a batch header of 61"):
-        parse_header(SOUND.pack()[:size])
+        parse_header(VALID.pack()[:size])
     with pytest.raises(CorruptBatch):
-        parse_header(b"before" + SOUND.pack()[:size], 6)
+        parse_header(b"before" + VALID.pack()[:size], 6)
 
 
 def test_ends_are_exclusive_and_sizes_whole() -> None:
-    assert SOUND.next_offset == 110
-    assert SOUND.size_bytes == 212
-    assert SOUND._replace(attributes=Attributes.COLUMNS | Codec.ZSTD).codec is Codec.ZSTD
+    assert VALID.next_offset == 110
+    assert VALID.size_bytes == 212
+    assert VALID._replace(attributes=Attributes.COLUMNS | Codec.ZSTD).codec is Codec.ZSTD
 
 
 @pytest.mark.parametrize(
@@ -97,26 +97,26 @@ def test_ends_are_exclusive_and_sizes_whole() -> None:
         {"producer_id": -1, "producer_epoch": -1, "base_sequence": -1},
     ],
 )
-def test_a_sound_header_passes(change: dict[str, Any]) -> None:
-    check_header(SOUND._replace(**change))
+def test_a_valid_header_passes(change: dict[str, Any]) -> None:
+    check_header(VALID._replace(**change))
 
 
 @pytest.mark.parametrize("magic", [-128, -1, 0, 1, 2, 4, 127])
 def test_an_unknown_magic_is_unsupported_and_named(magic: int) -> None:
     with pytest.raises(UnsupportedFormat, match=f"magic {magic}; this version reads 3"):
-        check_header(SOUND._replace(magic=magic))
+        check_header(VALID._replace(magic=magic))
 
 
 @pytest.mark.parametrize("bit", [14, 15])
 def test_an_unknown_attribute_bit_is_unsupported_and_never_guessed_at(bit: int) -> None:
     with pytest.raises(UnsupportedFormat, match=f"unknown attribute bits {1 << bit:#06x}"):
-        check_header(SOUND._replace(attributes=Attributes.COLUMNS | 1 << bit))
+        check_header(VALID._replace(attributes=Attributes.COLUMNS | 1 << bit))
 
 
 @pytest.mark.parametrize("codec", [5, 6, 7])
 def test_an_unknown_codec_is_unsupported(codec: int) -> None:
     with pytest.raises(UnsupportedFormat, match=f"unknown compression {codec}"):
-        check_header(SOUND._replace(attributes=Attributes.COLUMNS | codec))
+        check_header(VALID._replace(attributes=Attributes.COLUMNS | codec))
 
 
 @pytest.mark.parametrize(
@@ -141,4 +141,4 @@ def test_lengths_and_counts_that_contradict_each_other_are_corrupt(
     change: dict[str, Any], reason: str
 ) -> None:
     with pytest.raises(CorruptBatch, match=reason):
-        check_header(SOUND._replace(**change))
+        check_header(VALID._replace(**change))

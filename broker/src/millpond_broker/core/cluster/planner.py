@@ -327,7 +327,7 @@ def _choose_by_comparison(
         return None
     is_synced, winner = topic.config.flush == "commit", longest_log(partition, reports)
     if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
-        return None  # even a sound disk may have lost records, and an absent member has them
+        return None  # even a healthy disk may have lost records, and an absent member has them
     has_all = is_complete(partition, reports)
     waited_ms = inputs.now_ms - min(inputs.live[at].reported_at_ms[reports[at]] for at in eligible)
     are_others_damaged = is_mended and inputs.alive.issuperset(partition.replicas)

@@ -124,7 +124,7 @@ class PartitionImage:
     unverified_epoch: int | None = None
     """The latest leader epoch that began without proof that its leader had all acknowledged records: after a
     power loss that left no replica in sync (rule 50), or a takeover (rule 47). Unlike `recovering_epoch` it
-    causes no warning, since sound disks lose nothing.
+    causes no warning, since healthy disks lose nothing.
     """
 
     def __post_init__(self) -> None:

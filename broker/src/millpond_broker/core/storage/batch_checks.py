@@ -87,10 +87,10 @@ def check_record_size(batch: Batch, record_bytes_max: int) -> None:
 
 def _check_producer_fields(header: BatchHeader) -> None:
     stated = (header.producer_id, header.producer_epoch, header.base_sequence)
-    sound = header.producer_id >= 0 and header.producer_epoch >= 0 and header.base_sequence >= 0
+    is_valid = header.producer_id >= 0 and header.producer_epoch >= 0 and header.base_sequence >= 0
     if header.attributes & Attributes.TRANSACTIONAL:
-        sound &= header.producer_id < KEYED_ID_MIN
+        is_valid &= header.producer_id < KEYED_ID_MIN
     elif header.producer_id == NO_PRODUCER_ID:
-        sound = stated == (-1, -1, -1)
-    if not sound:
+        is_valid = stated == (-1, -1, -1)
+    if not is_valid:
         raise InvalidRecord(reason=f"producer id, epoch and sequence {stated} do not go together")

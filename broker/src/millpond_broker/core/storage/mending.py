@@ -95,7 +95,7 @@ class Borrower:
         return Filling([batch_without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
 
     def given_up(self, hole: Hole, offset: int, resumes_at: Iterable[int]) -> Filling:
-        """Return a batch in place of lost records from `offset` on (rule 52). It ends where a lender's sound
+        """Return a batch in place of lost records from `offset` on (rule 52). It ends where a lender's intact
         batches resume, or with the hole or the leader epoch.
         """
         first = max(offset, self.log_start)

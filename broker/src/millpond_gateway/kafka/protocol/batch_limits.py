@@ -17,7 +17,7 @@ UNCOUNTED_BYTES_MAX: Final = 1 << 20
 
 
 class BatchTooLarge(Exception):
-    """A batch is sound, but holds more than a limit allows. Clients split such a batch, or give it up."""
+    """A batch is valid, but holds more than a limit allows. Clients split such a batch, or give it up."""
 
 
 class BatchLimits(NamedTuple):

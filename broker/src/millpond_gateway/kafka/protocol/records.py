@@ -159,7 +159,7 @@ def from_kafka(
 
 def refused_records(data: bytes, error: InvalidRecord) -> list[int]:
     """Return the indexes of the records for which a leader has refused a batch. Return none unless the error
-    tells all of them, since clients take the others for sound.
+    tells all of them, since clients assume the others are valid.
     """
     if error.positions is not None:
         return [] if error.positions.endswith(CUT) else sorted(positions_in(error.positions))

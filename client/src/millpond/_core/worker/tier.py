@@ -57,7 +57,7 @@ HOLDER_RETRY_SECONDS_MAX: Final = 0.25
 workers do not overrun a broker that starts. One that holds messages has to reclaim them in time (rule Q2).
 Jitter adds up to as much again.
 """
-SOUND_SECONDS: Final = 2.0
+STABLE_SECONDS: Final = 2.0
 """A subscription ends a series of failures if it lasts this long at a broker that has
 answered. Under overload, attempts take long too.
 """
@@ -378,7 +378,7 @@ class Tier:
 
     def _detach(self, stream: Stream, partition: Partition, now: float, jitter: float) -> None:
         if partition.failing_since is None or (
-            stream.is_answered and now - partition.subscribed_at >= SOUND_SECONDS
+            stream.is_answered and now - partition.subscribed_at >= STABLE_SECONDS
         ):
             partition.failing_since = now
         longest_s = HOLDER_RETRY_SECONDS_MAX if partition.leases else RETRY_SECONDS_MAX

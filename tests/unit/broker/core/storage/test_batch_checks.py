@@ -25,7 +25,7 @@ NOW_MS = 1_700_000_000_000
 LIMITS = AdmissionLimits(batch_bytes_max=4096, timestamp_ahead_ms_max=1000)
 
 
-def sound(**changes: Any) -> bytes:
+def valid(**changes: Any) -> bytes:
     """A batch of three records with `changes` in its header, its checksum right for them."""
     batch = encode_batch([b"one", b"two", b"three"], NOW_MS)
     return bytes(seal(batch.header._replace(**changes), batch.data[HEADER_BYTES:]).data)
@@ -33,7 +33,7 @@ def sound(**changes: Any) -> bytes:
 
 def with_bits(bits: int) -> bytes:
     batch = encode_batch([b"one"], NOW_MS)
-    return sound(attributes=batch.header.attributes | bits)
+    return valid(attributes=batch.header.attributes | bits)
 
 
 def admitted(data: bytes | memoryview) -> Batch:
@@ -41,10 +41,10 @@ def admitted(data: bytes | memoryview) -> Batch:
 
 
 @pytest.mark.parametrize("kind", [bytes, memoryview])
-def test_a_sound_batch_comes_back_parsed_with_its_bytes_untouched(
+def test_a_valid_batch_comes_back_parsed_with_its_bytes_untouched(
     kind: Callable[[bytes], bytes | memoryview],
 ) -> None:
-    data = sound()
+    data = valid()
     batch = admitted(kind(data))
     assert bytes(batch.data) == data
     assert batch.header.record_count == 3
@@ -58,7 +58,7 @@ def test_a_compressed_batch_is_judged_by_its_declared_size(codec: Codec) -> None
 
 
 def test_a_batch_larger_than_the_limit_is_refused_and_one_of_just_the_limit_is_not() -> None:
-    data = sound()
+    data = valid()
     limit = AdmissionLimits(batch_bytes_max=len(data))
     assert admit(data, limit, NOW_MS).header.size_bytes == len(data)
     with pytest.raises(RecordTooLarge) as raised:
@@ -77,7 +77,7 @@ def test_a_body_that_declares_more_than_any_decoder_makes_room_for_is_refused() 
 
 def test_every_flipped_bit_is_refused_except_in_what_the_leader_overwrites() -> None:
     """The checksum covers byte 21 to the end; base offset and epoch are the leader's."""
-    data = sound()
+    data = valid()
     overwritten = {*range(8), *range(12, 16)}
     for bit in range(len(data) * 8):
         flipped = bytearray(data)
@@ -104,11 +104,11 @@ def test_a_wrong_checksum_is_refused() -> None:
 
 @pytest.mark.parametrize("cut", [0, 1, HEADER_BYTES - 1, HEADER_BYTES, -1])
 def test_a_batch_cut_short_is_refused(cut: int) -> None:
-    refused(sound()[:cut], CorruptBatch, "batch")
+    refused(valid()[:cut], CorruptBatch, "batch")
 
 
 def test_bytes_behind_a_batch_are_refused() -> None:
-    refused(sound() + b"x", CorruptBatch, "a batch of")
+    refused(valid() + b"x", CorruptBatch, "a batch of")
 
 
 def test_a_body_without_room_for_its_size_is_refused() -> None:
@@ -118,7 +118,7 @@ def test_a_body_without_room_for_its_size_is_refused() -> None:
 
 @pytest.mark.parametrize("magic", [-1, 0, 1, 2, 4, 127])
 def test_any_magic_but_ours_is_refused(magic: int) -> None:
-    refused(sound(magic=magic), UnsupportedFormat, f"magic {magic}")
+    refused(valid(magic=magic), UnsupportedFormat, f"magic {magic}")
 
 
 @pytest.mark.parametrize("bit", [14, 15])
@@ -132,7 +132,7 @@ def test_an_unknown_compression_is_refused(codec: int) -> None:
 
 
 def test_attributes_that_deny_the_magic_are_refused() -> None:
-    refused(sound(attributes=0), CorruptBatch, "contradict the magic")
+    refused(valid(attributes=0), CorruptBatch, "contradict the magic")
 
 
 def test_a_transactional_batch_names_its_transaction() -> None:
@@ -158,19 +158,19 @@ def test_a_bit_that_only_a_broker_sets_is_refused(bit: int) -> None:
 def test_counts_that_are_negative_or_contradict_each_other_are_refused(
     record_count: int, last_offset_delta: int
 ) -> None:
-    data = sound(record_count=record_count, last_offset_delta=last_offset_delta)
+    data = valid(record_count=record_count, last_offset_delta=last_offset_delta)
     refused(data, CorruptBatch, "record")
 
 
 def test_compaction_alone_may_leave_offsets_without_records() -> None:
     bits = encode_batch([b"one"], NOW_MS).header.attributes | Attributes.OFFSET_DELTAS
-    data = sound(record_count=0, last_offset_delta=9, attributes=bits)
+    data = valid(record_count=0, last_offset_delta=9, attributes=bits)
     refused(data, InvalidRecord, "only a broker sets")
 
 
 def test_a_batch_without_records_is_refused() -> None:
-    refused(sound(record_count=0, last_offset_delta=-1), CorruptBatch, "negative")
-    refused(sound(record_count=0, last_offset_delta=0), CorruptBatch, "0 records")
+    refused(valid(record_count=0, last_offset_delta=-1), CorruptBatch, "negative")
+    refused(valid(record_count=0, last_offset_delta=0), CorruptBatch, "0 records")
 
 
 def test_more_records_than_the_body_could_hold_are_refused_before_they_eat_offsets() -> None:
@@ -184,7 +184,7 @@ def test_more_records_than_the_body_could_hold_are_refused_before_they_eat_offse
 
 @pytest.mark.parametrize("count", [RECORDS_MAX + 1, 2**31 - 1])
 def test_more_records_than_any_batch_may_have_are_refused(count: int) -> None:
-    refused(sound(record_count=count, last_offset_delta=count - 1), CorruptBatch, "are allowed")
+    refused(valid(record_count=count, last_offset_delta=count - 1), CorruptBatch, "are allowed")
 
 
 def test_a_time_before_1970_is_refused() -> None:
@@ -202,7 +202,7 @@ def test_a_time_too_far_ahead_is_refused_because_it_would_pin_its_segment() -> N
 
 
 def test_a_greatest_time_before_the_first_is_refused() -> None:
-    refused(sound(max_timestamp=NOW_MS - 1), CorruptBatch, "before the first")
+    refused(valid(max_timestamp=NOW_MS - 1), CorruptBatch, "before the first")
     deltas = encode_batch([b"x", b"y"], [NOW_MS, NOW_MS - 9])
     swapped = seal(deltas.header._replace(max_timestamp=NOW_MS - 9), deltas.data[HEADER_BYTES:])
     refused(bytes(swapped.data), InvalidRecord, "not in order")

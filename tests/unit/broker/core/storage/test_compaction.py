@@ -156,14 +156,14 @@ def test_batches_by_which_retries_are_recognized_stay_without_their_records() ->
 
 def test_a_batch_that_nobody_can_read_stays_as_it_is() -> None:
     """Its producer encoded it so; whoever reads it is told."""
-    sound, other = log([(b"a", b"1")], [(b"a", b"2")])
+    intact, other = log([(b"a", b"1")], [(b"a", b"2")])
     header = other.header._replace(attributes=other.header.attributes | Codec.GZIP)
     bad = Batch(header, other.data)
     latest = KeyMap(0, 2)
     rules = Rules(clean_end=2, settled_below=2, now_ms=0, delete_retention_ms=0)
     work = Compaction(latest, rules, 0)
-    left = [*work.take(sound), *work.take(bad), *work.finish(2)]
-    assert left == [sound, bad]
+    left = [*work.take(intact), *work.take(bad), *work.finish(2)]
+    assert left == [intact, bad]
 
 
 def test_a_second_pass_finds_nothing_to_do() -> None:

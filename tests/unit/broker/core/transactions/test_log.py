@@ -74,7 +74,7 @@ def test_a_snapshot_says_the_same() -> None:
     assert restored.count_hidden(0, written.end) == 3
 
 
-def test_markers_and_concealed_batches_are_sound_control_batches() -> None:
+def test_markers_and_concealed_batches_are_valid_control_batches() -> None:
     written = Log()
     batch = written.write(FIRST, 3)
     for data in (log.marker(FIRST, is_committed=True).data, log.concealed(batch.header)):

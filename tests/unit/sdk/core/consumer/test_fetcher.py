@@ -449,8 +449,10 @@ def test_a_batch_that_cannot_stand_where_it_says_is_asked_for_again(base_offset:
 def test_a_batch_of_a_later_kind_is_passed_on_as_unreadable() -> None:
     made = fetcher()
     session = opened(made)
-    sound = placed([b"a"], 0)
-    odd = seal(sound.header._replace(attributes=sound.header.attributes | 1 << 14), sound.data[HEADER_BYTES:])
+    intact = placed([b"a"], 0)
+    odd = seal(
+        intact.header._replace(attributes=intact.header.attributes | 1 << 14), intact.data[HEADER_BYTES:]
+    )
     data = bytes(odd.data) + bytes(placed([b"b"], 1).data)
     made.received(session, [FetchedPart(1, data, 2, 0, None)], 0.0)
     item = made.pop(0.0)
