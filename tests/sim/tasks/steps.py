@@ -101,24 +101,24 @@ class Run:
             self.statuses.pop(key.removeprefix(JOB), None)
         elif kind == "job":
             self.statuses[key.removeprefix(JOB)] = decode_status(value)
-            self._read_slots(key.removeprefix(JOB))
+            self._read_chunks(key.removeprefix(JOB))
         elif kind == "steps" and value is not None:
-            self._read_slots(json.decode(value)["job"])
-        elif kind == "step":  # a slot of the released SDK
+            self._read_chunks(json.decode(value)["job"])
+        elif kind == "step":  # a chunk of the released SDK
             self.stored |= {
                 (run, it["name"]) for it in json.decode(value)["entries"] if it["state"] == "done"
             }
 
-    def _read_slots(self, job):
-        """Note the slots that the owner has added to a job's history, in whichever form it stores that."""
+    def _read_chunks(self, job):
+        """Note the chunks that the owner has added to a job's history, in whichever form it stores that."""
         change = self.world.port.owner.change()
         if (status := load(change, job)) is None or (
             history := self.histories.get(run_of(status.call))
         ) is None:
             return
-        for slot in owner_steps.Steps.of(change, status).page(status, history.slots).slots:
-            self._check_deadlines(history, entries := json.decode(slot, type=list[Entry]))
-            history.apply_slots([slot])
+        for chunk in owner_steps.Steps.of(change, status).page(status, history.chunks).slots:
+            self._check_deadlines(history, entries := json.decode(chunk, type=list[Entry]))
+            history.apply_chunks([chunk])
             self.stored |= {(history.run, it.name) for it in entries if it.state == "done"}
 
     def _check_deadlines(self, history, entries):

@@ -142,7 +142,7 @@ class Run(steps.Run):
                 if self.verdicts[job, "approved", value] and bytes(status.result) != value:
                     raise Broken(SIGNALS, job)
         children = sum(it.call.task == "child" for it in self.statuses.values())
-        if children > 2 * sum(1 + it.generation for it in self.histories.values() if it.slots):
+        if children > 2 * sum(1 + it.generation for it in self.histories.values() if it.chunks):
             raise Broken(CHILDREN, children)
 
     def play(self):

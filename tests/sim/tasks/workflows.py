@@ -44,7 +44,7 @@ class Run(steps.Run):
         self.retries_end_ms = Counter()
         self.cancelled, self.done_children = set(), set()
 
-    def _read_slots(self, job):
+    def _read_chunks(self, job):
         if (status := self.statuses.get(job)) is not None and status.call.task == "child":
             require(status.phase == "done" or job not in self.done_children, AGAIN, job)
             self.done_children |= {job} if status.phase == "done" else set()

@@ -404,7 +404,7 @@ def test_a_step_that_snoozes_does_not_fill_the_history(app, millpond_tasks):
     job = app.task(lambda: current().step("poll", poll)).enqueue()
     job.result()
     history = app.session.call(lambda jobs: read_history(jobs.port, jobs.port.statuses()[0].call))
-    assert (polls, 0 < history.slots < 25) == (list(range(0, 200, 2)), True)
+    assert (polls, 0 < history.chunks < 25) == (list(range(0, 200, 2)), True)
 
 
 def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpond_tasks):

@@ -201,7 +201,7 @@ def test_other_calls_stop_the_job(app, millpond_tasks, later, why):
 @pytest.fixture
 def rows(app, monkeypatch):
     """A task whose jobs fail for the numbers in `broken`, and the numbers of all its attempts."""
-    monkeypatch.setattr(steps, "CHUNK", 2)
+    monkeypatch.setattr(steps, "MEMBERS_PER_CHUNK", 2)
 
     @app.task(retries=0)
     def row(number: int) -> int:

@@ -43,10 +43,10 @@ async def read_status(port: Port, job: str) -> Status | None:
 async def read_history(port: Port, call: Call, value_bytes_max: int | None = None) -> JobHistory:
     """Return what the owner has stored of a job's steps. `value_bytes_max`: as for `ReadSteps`."""
     history = JobHistory(call)
-    while isinstance(page := await ask(port, ReadSteps(call.id, history.slots, value_bytes_max)), Page):
+    while isinstance(page := await ask(port, ReadSteps(call.id, history.chunks, value_bytes_max)), Page):
         history.unread_messages = page.unread
-        history.apply_slots(page.slots)
-        if history.slots >= page.length:
+        history.apply_chunks(page.slots)
+        if history.chunks >= page.length:
             break
     return history
 

@@ -55,8 +55,8 @@ from millpond.wire.trace_context import TraceContext
 UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
 """The least and the most time between two tries of a job that waits for a release, or of a tick."""
 
-_NO_SLOTS: Final = 1 << 30
-"""A slot that no history has. A read from there returns only the history's figures."""
+_NO_CHUNKS: Final = 1 << 30
+"""A chunk that no history has. A read from there returns only the history's figures."""
 
 
 class NextRun(NamedTuple):
@@ -206,7 +206,7 @@ class Attempts:
 
     async def count_of(self, call: Call, delivery: int, attempt: int) -> int:
         """Return which try an attempt is, if the count starts again at each new result of a step."""
-        page = await ask(self._port, ReadSteps(call.id, _NO_SLOTS))
+        page = await ask(self._port, ReadSteps(call.id, _NO_CHUNKS))
         advanced_at = page.advanced_at if isinstance(page, Page) else 0
         return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
 

@@ -22,7 +22,7 @@ from millpond.wire.errors import InvalidRequest
 
 DIGESTS_PER_ENTRY: Final = 20_000
 AGAIN_MAX: Final = 100_000
-"""The most children of a step that one retry runs again. Their indexes have to fit a slot."""
+"""The most children of a step that one retry runs again. Their indexes have to fit a chunk."""
 
 _TIMEOUT: Final = (("builtins", "TimeoutError"),)
 

@@ -12,7 +12,7 @@ from millpond._core.tasks.asking import ask, ask_all, read_history
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Members, ReadMembers
-from millpond._core.tasks.owner.steps import CHUNK
+from millpond._core.tasks.owner.steps import MEMBERS_PER_CHUNK
 from millpond._core.tasks.port import Port
 from millpond._core.tasks.reasons import Reason, own_reason, queue_reason
 from millpond._core.tasks.released import members as released_members
@@ -120,7 +120,9 @@ async def _finished_members(port: Port, status: Status) -> int:
 async def member_ids(port: Port, then: Call) -> list[str]:
     """Return the jobs of a continuation's batch that have finished, in the order of their arguments."""
     size = then.batch_size or 0
-    chunks = await ask_all(port, [ReadMembers(then.id, number) for number in range(-(-size // CHUNK))])
+    chunks = await ask_all(
+        port, [ReadMembers(then.id, number) for number in range(-(-size // MEMBERS_PER_CHUNK))]
+    )
     ids = [job for chunk in chunks if isinstance(chunk, Members) for job in chunk.ids]
     if len(ids) == size:
         return ids

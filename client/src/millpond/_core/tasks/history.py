@@ -1,7 +1,7 @@
 """The history of a job with steps: their outcomes, and the signals that the job has got.
 
-The job's owner stores it as a row of slots, each with some entries. Applying the entries in that order gives
-every reader the same state (rule J11).
+The job's owner stores it as a row of *chunks*, each with the entries of one write. Applying the entries in
+that order gives every reader the same state (rule J11).
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
         return self.state in ("done", "failed", "timed_out")
 
 
-decode_slot: Final = json.Decoder(list[Entry]).decode
+decode_chunk: Final = json.Decoder(list[Entry]).decode
 
 
 def final_of(held: Entry) -> Entry:
@@ -176,8 +176,8 @@ def run_of(call: Call) -> str:
     return digest_of(call.id, call.enqueued_ms)
 
 
-def first_slot_of(entries: Sequence[Entry]) -> Sequence[Entry]:
-    """Return as many of the first entries as fit one slot."""
+def first_chunk_of(entries: Sequence[Entry]) -> Sequence[Entry]:
+    """Return as many of the first entries as fit one chunk."""
     size_bytes = 0
     for count, entry in enumerate(entries):
         size_bytes += len(encode(entry))
@@ -209,14 +209,14 @@ class JobHistory:
         self.dropped_ms = 0
         self.unread_messages = 0
         """Only `read_history` sets it."""
-        self.slots = 0
-        """How many slots are applied."""
+        self.chunks = 0
+        """How many chunks are applied."""
 
-    def apply_slots(self, slots: Iterable[Raw]) -> None:
-        """Apply the next slots."""
-        for slot in slots:
-            self.slots += 1
-            for entry in decode_slot(slot):
+    def apply_chunks(self, chunks: Iterable[Raw]) -> None:
+        """Apply the next chunks."""
+        for chunk in chunks:
+            self.chunks += 1
+            for entry in decode_chunk(chunk):
                 self.apply(entry)
 
     def takes(self, entry: Entry) -> bool:

@@ -340,7 +340,7 @@ class Jobs:
         if step not in (*history.steps, *history.signals, history.dropped):
             raise InvalidRequest(reason=f"job {call.id} has no step {step!r}")
         entry = Entry(step, "drop", self.port.now_ms(), index=history.generation)
-        return Drop(entry, tuple(history.names_from(step)), history.slots)
+        return Drop(entry, tuple(history.names_from(step)), history.chunks)
 
     async def signal(
         self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: Call | None = None

@@ -22,7 +22,7 @@ from millpond._core.tasks.history import (
     Kind,
     digest_of,
     final_of,
-    first_slot_of,
+    first_chunk_of,
     history_too_large,
     result_of,
 )
@@ -116,7 +116,7 @@ class Pass:
             self._leave_out_arguments()
         if admission.heard is not None:
             self._apply(admission.heard)
-            if self._has_all_slots and not self._may_have_released_steps:
+            if self._has_all_chunks and not self._may_have_released_steps:
                 self._note_loaded()
 
     # --- the owner --------------------------------------------------------------------------------------
@@ -129,13 +129,13 @@ class Pass:
         page, self._heard_ms, answered_ms = heard
         self._page = page
         self.skew_ms = page.now_ms - min(max(page.now_ms, self._heard_ms), answered_ms)
-        if page.length and not self.history.slots:
+        if page.length and not self.history.chunks:
             self._leave_out_arguments()
-        self.history.apply_slots(page.slots)
+        self.history.apply_chunks(page.slots)
 
     @property
-    def _has_all_slots(self) -> bool:
-        return self._page is not None and self.history.slots >= self._page.length
+    def _has_all_chunks(self) -> bool:
+        return self._page is not None and self.history.chunks >= self._page.length
 
     @property
     def _may_have_released_steps(self) -> bool:
@@ -163,7 +163,7 @@ class Pass:
             command = Store(
                 self._call.id,
                 self._delivery,
-                self.history.slots,
+                self.history.chunks,
                 tuple(entries),
                 self._attempt,
                 takes_over,
@@ -173,7 +173,7 @@ class Pass:
             if not isinstance(page := await ask(port, command), Page):
                 raise Overtaken
             self._apply(Heard(page, asked_ms, port.now_ms()))
-            if self._has_all_slots:
+            if self._has_all_chunks:
                 return
             entries, takes_over, cancels = (), False, ""
 
@@ -184,7 +184,7 @@ class Pass:
     async def load(self, jobs: Jobs) -> None:
         if self.is_loaded:
             return
-        if not self._has_all_slots:
+        if not self._has_all_chunks:
             await self._store(jobs, takes_over=self._has_rival and self._page is None)
         if self._may_have_released_rival:
             await fence_released_pass(jobs.port, self._call)
@@ -308,7 +308,7 @@ class Pass:
         """Store what is pending. Steps that ended side by side so share a command."""
         while self._unanswered or self.pending:
             if not self._unanswered:
-                taken = first_slot_of(self.pending[:])
+                taken = first_chunk_of(self.pending[:])
                 del self.pending[: len(taken)]
                 self._unanswered = _without_replaced(taken)
                 self._stores += 1

@@ -104,7 +104,7 @@ async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(
 
 
 async def store_released(jobs, call, *entries):
-    """Append a slot to a job's history, as a released SDK does."""
+    """Append a chunk to a job's history, as a released SDK does."""
     await histories._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a released pass"})
 
 

@@ -146,7 +146,7 @@ def read_members(change: Change, command: ReadMembers) -> Answer:
     steps = None if status is None else Steps.of(change, status)
     if steps is None or (group := steps.group("")) is None:
         return Unknown()
-    chunk = {} if command.chunk is None else steps.chunk("", command.chunk)
+    chunk = {} if command.chunk is None else steps.member_chunk("", command.chunk)
     return Members(group.counted, tuple(job for _, job in sorted(chunk.items())))
 
 

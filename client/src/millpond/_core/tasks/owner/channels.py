@@ -1,6 +1,6 @@
 """The unread messages of a job, and the idempotency keys of those that it has got (rule J12).
 
-Both are parts of the job's history, but lie outside its slots. So a pass reads only the messages that it
+Both are parts of the job's history, but lie outside its chunks. So a pass reads only the messages that it
 takes, and a new run of the job keeps the rest.
 """
 

@@ -128,7 +128,7 @@ class Withdrawn(_Command, frozen=True):
 
 
 class Drop(Struct, frozen=True):
-    """Drops steps at a retry, if the history still has this many slots."""
+    """Drops steps at a retry, if the history still has as many chunks as `slots` says."""
 
     entry: Entry
     names: tuple[str, ...]
@@ -155,7 +155,7 @@ class Keep(_Command, frozen=True):
 
 
 class ReadSteps(_Command, frozen=True):
-    """Read the history from a slot on."""
+    """Read the history from a chunk on."""
 
     start: int = 0
     value_bytes_max: int | None = None
@@ -213,7 +213,7 @@ class Begin(_Command, frozen=True):
 
 
 class Store(_Command, frozen=True):
-    """Add entries to the history. The answer has the slots from `seen` on."""
+    """Add entries to the history. The answer has the chunks from `seen` on."""
 
     delivery: Delivery
     seen: int
@@ -430,7 +430,7 @@ class Signalled(_Answer, frozen=True):
 
 
 class Page(_Answer, frozen=True):
-    """Some slots of a history, which has `length` of them."""
+    """Some chunks of a history, in `slots`. The whole history has `length` of them."""
 
     now_ms: int
     slots: tuple[Raw, ...] = ()

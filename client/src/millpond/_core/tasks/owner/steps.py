@@ -1,6 +1,6 @@
-"""The owner's side of a job's history: its slots, its signals, and the groups of jobs that it waits for.
+"""The owner's side of a job's history: its chunks, its signals, and the groups of jobs that it waits for.
 
-A history is a *head* and its *parts*. The owner never replays it. Besides the slots, it keeps only what it
+A history is a *head* and its *parts*. The owner never replays it. Besides the chunks, it keeps only what it
 needs to decide a race: the state of each signal, and which members of each group have ended.
 
 Each key costs its leader memory, so a history takes as few as it can. It has one of three forms:
@@ -9,7 +9,7 @@ Each key costs its leader memory, so a history takes as few as it can. It has on
   the job's record, for which callers wait.
 - A small history of a job that sleeps or has ended lies in the job's record. The next change makes it a key
   again, and that key counts from then on.
-- A large history has a key for each part, so that a step writes no more than its own slot and the head.
+- A large history has a key for each part, so that a step writes no more than its own chunk and the head.
 
 All keys lie in the partition of the job's record, and are named by the job's run.
 """
@@ -24,7 +24,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, encode
-from millpond._core.tasks.history import Entry, decode_slot, digest_of, run_of
+from millpond._core.tasks.history import Entry, decode_chunk, digest_of, run_of
 from millpond._core.tasks.ids import id_of_named_batch
 from millpond._core.tasks.owner.change import Change, Cold
 from millpond._core.tasks.owner.channels import Channels
@@ -37,38 +37,39 @@ from millpond.wire.jobs import NEVER_MS, Mark
 
 SMALL_BYTES: Final = 4096
 """Up to this size, a head has its parts inside."""
-CHUNK: Final = 128
+MEMBERS_PER_CHUNK: Final = 128
 """The members of a group in one part. A member that ends alone rewrites about 3 KB."""
 MEMBERS_MAX: Final = 10_000_000
-"""The members of a group. All its chunks are deleted in one change."""
+"""The members of a group. All its member chunks are deleted in one change."""
 SIGNAL_PARTS: Final = 64
 """How many parts the states of a job's signals are spread over."""
-PAGE_SLOTS: Final = 500
+PAGE_CHUNKS: Final = 500
 PAGE_BYTES: Final = 256 << 10
-"""A page of slots ends when it has this many, or this size."""
+"""A page of chunks ends when it has this many, or this size."""
 WHOLE_BYTES: Final = 1 << 20
 """Up to this size, a history gives all its values also to a reader who needs only the small ones."""
 READ_BYTES: Final = 2 << 20
 """A page also ends when this much was read for it, although its large values are left out."""
 REMOVED_TOGETHER: Final = 500
-"""How many slots of a forgotten job are deleted in one change."""
+"""How many chunks of a forgotten job are deleted in one change."""
 LOOK_AGAIN_MS: Final = 3_600_000
 """How long a history stays if its job is still stored when it was to go."""
 
-_SLOT: Final = "slot:"
+_CHUNK_PREFIX: Final = "slot:"
+"""Stored keys and fields call a chunk of a history a *slot*."""
 _PROTECTED: Final = Mark(is_protected=True)
 
 
 class Head(Struct, omit_defaults=True):
-    """What the owner knows about one history."""
+    """What the owner knows about one history. In the stored names of the fields, a slot is a chunk."""
 
     job: str
     slots: int = 0
-    """How many slots the current run has."""
+    """How many chunks the current run has."""
     first_slot: int = 0
-    """The stored number of that run's first slot."""
+    """The stored number of that run's first chunk."""
     removed_slots: int = 0
-    """The slots from this number up to `first_slot` are of earlier runs, and are still to be deleted."""
+    """The chunks from this number up to `first_slot` are of earlier runs, and are still to be deleted."""
     size_bytes: int = 0
     signals: int = 0
     has_unshared_signal: bool = False
@@ -82,7 +83,7 @@ class Head(Struct, omit_defaults=True):
     groups: dict[str, str] = {}
     """The id of each group by the name of its step. The batch of a continuation has the empty name."""
     last_store: str = ""
-    """The delivery and the number of the latest `Store`, so that a repeat of it adds no slot."""
+    """The delivery and the number of the latest `Store`, so that a repeat of it adds no chunk."""
     messages: int = 0
     """The number of the latest message that the job has got."""
     unread: int = 0
@@ -107,7 +108,7 @@ class Group(Struct, omit_defaults=True):
     collects: bool = True
     counted: int = 0
     first_chunk: int = 0
-    """All members in earlier chunks are counted."""
+    """All members in earlier member chunks are counted."""
     enqueued_ms: int = 0
     sent: int = 0
     """How many members of a batch its caller has enqueued."""
@@ -120,7 +121,7 @@ class Group(Struct, omit_defaults=True):
 _decode_head: Final = json.Decoder(Head).decode
 _decode_signals: Final = json.Decoder(dict[str, SignalState]).decode
 _decode_group: Final = json.Decoder(Group).decode
-_decode_chunk: Final = json.Decoder(dict[int, str]).decode
+_decode_member_chunk: Final = json.Decoder(dict[int, str]).decode
 
 
 class Steps:
@@ -183,9 +184,9 @@ class Steps:
     def _write_encoded(self, name: str, value: bytes) -> None:
         if self.head.parts is not None:
             self.head.parts[name] = Raw(value)
-        else:  # the owner decides nothing by a slot, so that needs no mark in the leader's memory
+        else:  # the owner decides nothing by a chunk, so that needs no mark in the leader's memory
             self._change.write(
-                self._key_of(name), value, None, None if name.startswith(_SLOT) else _PROTECTED
+                self._key_of(name), value, None, None if name.startswith(_CHUNK_PREFIX) else _PROTECTED
             )
 
     def delete(self, name: str) -> None:
@@ -194,18 +195,18 @@ class Steps:
         else:
             self._change.delete(self._key_of(name))
 
-    # --- slots ------------------------------------------------------------------------------------------
+    # --- chunks -----------------------------------------------------------------------------------------
 
-    def _slot_part(self, number: int) -> str:
-        return f"{_SLOT}{self.head.first_slot + number}"
+    def _chunk_part(self, number: int) -> str:
+        return f"{_CHUNK_PREFIX}{self.head.first_slot + number}"
 
     def append(self, entries: Iterable[Entry], attempt: int = 0) -> None:
-        """Store the entries that have not lost a race, as one slot."""
+        """Store the entries that have not lost a race, as one chunk."""
         if taken := [entry for entry in entries if self._take(entry)]:
-            head, slot = self.head, encode(taken)
-            self._write_encoded(self._slot_part(head.slots), slot)
+            head, chunk = self.head, encode(taken)
+            self._write_encoded(self._chunk_part(head.slots), chunk)
             head.slots += 1
-            head.size_bytes += len(slot)
+            head.size_bytes += len(chunk)
             if attempt and any(entry.state == "done" for entry in taken):
                 head.advanced_at = attempt
 
@@ -226,27 +227,27 @@ class Steps:
         return True
 
     def page(self, status: Status, start: int, value_bytes_max: int | None = None) -> Page:
-        """Return the slots from this number on, as far as they fit a page and are in memory."""
+        """Return the chunks from this number on, as far as they fit a page and are in memory."""
         head, owned = self.head, owned_of(status)
-        slots: list[Raw] = []
+        chunks: list[Raw] = []
         size_bytes = read_bytes = 0
         if head.size_bytes <= WHOLE_BYTES:
             value_bytes_max = None
-        for number in range(start, min(head.slots, start + PAGE_SLOTS)):
+        for number in range(start, min(head.slots, start + PAGE_CHUNKS)):
             try:
-                slot = self.read(self._slot_part(number)) or b"[]"
+                chunk = self.read(self._chunk_part(number)) or b"[]"
             except Cold:
-                if not slots:
+                if not chunks:
                     raise
                 break
-            slots.append(Raw(slot if value_bytes_max is None else _without_large(slot, value_bytes_max)))
-            size_bytes += len(slots[-1])
-            read_bytes += len(slot)
+            chunks.append(Raw(chunk if value_bytes_max is None else _without_large(chunk, value_bytes_max)))
+            size_bytes += len(chunks[-1])
+            read_bytes += len(chunk)
             if size_bytes >= PAGE_BYTES or read_bytes >= READ_BYTES:
                 break
         return Page(
             self._change.now_ms,
-            tuple(slots),
+            tuple(chunks),
             head.slots,
             head.wakes,
             head.advanced_at,
@@ -317,12 +318,14 @@ class Steps:
         group = Group(entry.index, round=entry.tries)
         self.set_group(entry.name, id_of_named_batch(entry.batch), group)
         again = set(entry.again)
-        for start in range(0, group.size if again else 0, CHUNK):
-            ended = [at for at in range(start, min(group.size, start + CHUNK)) if at not in again]
-            self.write(self._chunk_part(entry.name, start // CHUNK), dict.fromkeys(ended, ""))
+        for start in range(0, group.size if again else 0, MEMBERS_PER_CHUNK):
+            ended = [at for at in range(start, min(group.size, start + MEMBERS_PER_CHUNK)) if at not in again]
+            self.write(
+                self._member_chunk_part(entry.name, start // MEMBERS_PER_CHUNK), dict.fromkeys(ended, "")
+            )
             group.counted += len(ended)
         if again:
-            group.first_chunk = min(again) // CHUNK
+            group.first_chunk = min(again) // MEMBERS_PER_CHUNK
             self.write(self._group_part(entry.name), group)
 
     def children(self, only: str = "") -> tuple[Children, ...]:
@@ -334,23 +337,23 @@ class Steps:
     def _group_part(self, name: str) -> str:
         return f"group:{self.head.groups[name]}"
 
-    def _chunk_part(self, name: str, number: int) -> str:
+    def _member_chunk_part(self, name: str, number: int) -> str:
         return f"{self._group_part(name)}:{number}"
 
-    def chunk(self, name: str, number: int) -> dict[int, str]:
+    def member_chunk(self, name: str, number: int) -> dict[int, str]:
         """Return the counted members of a chunk, each with the job that stands for it."""
-        return _decode_chunk(self.read(self._chunk_part(name, number)) or b"{}")
+        return _decode_member_chunk(self.read(self._member_chunk_part(name, number)) or b"{}")
 
     def count(self, name: str, index: int, job: str) -> bool:
         """Count a member as ended. Returns False if it was. A step's group goes when it is complete."""
-        group, number = self.group(name), index // CHUNK
+        group, number = self.group(name), index // MEMBERS_PER_CHUNK
         assert group is not None, "the caller has found it"
-        chunk = self.chunk(name, number)
+        chunk = self.member_chunk(name, number)
         if index in chunk or not 0 <= index < group.size:
             return False
-        self.write(self._chunk_part(name, number), chunk | {index: job})
+        self.write(self._member_chunk_part(name, number), chunk | {index: job})
         group.counted += 1
-        while len(self.chunk(name, group.first_chunk)) == CHUNK:
+        while len(self.member_chunk(name, group.first_chunk)) == MEMBERS_PER_CHUNK:
             group.first_chunk += 1
         self.write(self._group_part(name), group)
         if name and group.counted == group.size:
@@ -359,14 +362,16 @@ class Steps:
         return True
 
     def first_uncounted(self, name: str, group: Group) -> int | None:
-        chunk, start = self.chunk(name, group.first_chunk), group.first_chunk * CHUNK
-        return next((at for at in range(start, min(group.size, start + CHUNK)) if at not in chunk), None)
+        chunk, start = self.member_chunk(name, group.first_chunk), group.first_chunk * MEMBERS_PER_CHUNK
+        return next(
+            (at for at in range(start, min(group.size, start + MEMBERS_PER_CHUNK)) if at not in chunk), None
+        )
 
     def _remove_group(self, name: str) -> None:
         group = self.group(name)
         assert group is not None, "the head names it"
-        for number in range(-(-group.size // CHUNK)):
-            self.delete(self._chunk_part(name, number))
+        for number in range(-(-group.size // MEMBERS_PER_CHUNK)):
+            self.delete(self._member_chunk_part(name, number))
         self.delete(self._group_part(name))
         del self.head.groups[name]
 
@@ -381,15 +386,15 @@ class Steps:
         head.first_slot += head.slots
         head.slots = head.size_bytes = head.signals = head.advanced_at = 0
         head.is_overfull = False
-        self._remove_earlier_slots()
+        self._remove_earlier_chunks()
         self.append([Entry("", "drop", self._change.now_ms, index=head.generation), *signals])
 
-    def _remove_earlier_slots(self) -> None:
-        """Delete some slots of earlier runs. The head is due until none is left."""
+    def _remove_earlier_chunks(self) -> None:
+        """Delete some chunks of earlier runs. The head is due until none is left."""
         head = self.head
         end = min(head.first_slot, head.removed_slots + REMOVED_TOGETHER)
         for number in range(head.removed_slots, end):
-            self.delete(f"{_SLOT}{number}")
+            self.delete(f"{_CHUNK_PREFIX}{number}")
         head.removed_slots = end
 
     def _remove_signals(self) -> None:
@@ -401,7 +406,7 @@ class Steps:
         head = self.head
         for _ in range(min(head.slots, REMOVED_TOGETHER)):
             head.slots -= 1
-            self.delete(self._slot_part(head.slots))
+            self.delete(self._chunk_part(head.slots))
         if head.groups:
             self._remove_group(next(iter(head.groups)))
         if head.slots or head.groups:
@@ -413,10 +418,10 @@ class Steps:
         self._change.delete(HEAD + self._run)
 
     def handle_timer(self) -> None:
-        """Delete the slots of earlier runs, and the whole history once the record of its job has gone."""
+        """Delete the chunks of earlier runs, and the whole history once the record of its job has gone."""
         change, head = self._change, self.head
         if head.removed_slots < head.first_slot:
-            self._remove_earlier_slots()
+            self._remove_earlier_chunks()
             self.save()
         if not self.exists or head.removed_slots < head.first_slot or head.remove_ms > change.now_ms:
             return
@@ -428,13 +433,13 @@ class Steps:
             self.save()
 
 
-def _without_large(slot: bytes, value_bytes_max: int) -> bytes:
-    if len(slot) <= value_bytes_max:
-        return slot
+def _without_large(chunk: bytes, value_bytes_max: int) -> bytes:
+    if len(chunk) <= value_bytes_max:
+        return chunk
     entries = [
         replace(entry, value=Raw(encode(len(entry.value))), shape=CUT)
         if len(entry.value) > value_bytes_max
         else entry
-        for entry in decode_slot(slot)
+        for entry in decode_chunk(chunk)
     ]
     return encode(entries)

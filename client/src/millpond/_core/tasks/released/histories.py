@@ -13,43 +13,43 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask, read_history
 from millpond._core.tasks.call import Call, encode
-from millpond._core.tasks.history import Entry, JobHistory, first_slot_of, run_of
+from millpond._core.tasks.history import Entry, JobHistory, first_chunk_of, run_of
 from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.owner.commands import Import
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, too_many_conflicts
 from millpond._core.tasks.status import FAILED_MS
 
-READ_SLOTS: Final = (4, 1000)
-"""How many slots the first read asks for, and the most that a later one does."""
+READ_CHUNKS: Final = (4, 1000)
+"""How many chunks the first read asks for, and the most that a later one does."""
 
 
-class _Slot(Struct, frozen=True):
+class _Chunk(Struct, frozen=True):
     entries: tuple[Entry, ...]
     writer: str = ""
     """Names the pass of a released worker. It is empty for callers, and for today's workers."""
 
 
-_decode: Final = json.Decoder(_Slot).decode
+_decode: Final = json.Decoder(_Chunk).decode
 
 
-def _slot_key(run: str, number: int) -> str:
+def _chunk_key(run: str, number: int) -> str:
     return placed(f"step:{run}:{number}:", int(run[:8], 16) % STATE_PARTITIONS, prefix="")
 
 
 async def _read(port: Port, call: Call) -> JobHistory:
-    history, run, count = JobHistory(call), run_of(call), READ_SLOTS[0]
+    history, run, count = JobHistory(call), run_of(call), READ_CHUNKS[0]
     while True:
-        for stored in await port.get([_slot_key(run, history.slots + at) for at in range(count)]):
+        for stored in await port.get([_chunk_key(run, history.chunks + at) for at in range(count)]):
             if stored.value is None:
                 return history
-            history.slots += 1
-            slot = _decode(stored.value)
-            for entry in slot.entries:
+            history.chunks += 1
+            chunk = _decode(stored.value)
+            for entry in chunk.entries:
                 if not _counts(history, entry):
                     continue
-                is_released_timeout = entry.state == "timed_out" and bool(slot.writer)
+                is_released_timeout = entry.state == "timed_out" and bool(chunk.writer)
                 history.apply(replace(entry, is_released=is_released_timeout))
-        count = min(4 * count, READ_SLOTS[1])
+        count = min(4 * count, READ_CHUNKS[1])
 
 
 def _counts(history: JobHistory, entry: Entry) -> bool:
@@ -85,7 +85,7 @@ async def entries_of_released(port: Port, call: Call) -> list[Entry]:
 
 
 async def fence_released_pass(port: Port, call: Call) -> None:
-    """Take the next slot, as a released successor would. A released pass that still runs then stops."""
+    """Take the next chunk, as a released successor would. A released pass that still runs then stops."""
     await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
 
 
@@ -94,11 +94,11 @@ async def copy_signal(port: Port, call: Call, name: str, value: bytes, sent_ms: 
     that, so that a late copy does not bring back a signal that a retry from a step has dropped.
     """
 
-    def slot_for(history: JobHistory) -> dict[str, object] | None:
+    def chunk_for(history: JobHistory) -> dict[str, object] | None:
         entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=history.generation)
         return {"entries": [entry]} if history.takes(entry) else None
 
-    await _append(port, call, slot_for)
+    await _append(port, call, chunk_for)
 
 
 async def close_signal(port: Port, call: Call, name: str) -> Entry | None:
@@ -108,25 +108,25 @@ async def close_signal(port: Port, call: Call, name: str) -> Entry | None:
     after this call.
     """
 
-    def slot_for(history: JobHistory) -> dict[str, object] | None:
+    def chunk_for(history: JobHistory) -> dict[str, object] | None:
         entry = Entry(name, "timed_out", port.now_ms(), "signal")
         return {"entries": [entry]} if history.takes(entry) else None
 
-    return (await _append(port, call, slot_for)).signals.get(name)
+    return (await _append(port, call, chunk_for)).signals.get(name)
 
 
 async def _append(
-    port: Port, call: Call, slot_for: Callable[[JobHistory], dict[str, object] | None]
+    port: Port, call: Call, chunk_for: Callable[[JobHistory], dict[str, object] | None]
 ) -> JobHistory:
-    """Write the next slot, if there is one to write. Returns the history as it was before that slot."""
+    """Write the next chunk, if there is one to write. Returns the history as it was before that chunk."""
     for _ in range(ROUNDS_MAX):
         history = await _read(port, call)
-        if (slot := slot_for(history)) is None:
+        if (chunk := chunk_for(history)) is None:
             return history
         until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
-        value = encode(slot | {"until_ms": until_ms})
+        value = encode(chunk | {"until_ms": until_ms})
         (stored,) = await port.put(
-            [Put(_slot_key(history.run, history.slots), value, 0, until_ms - port.now_ms())]
+            [Put(_chunk_key(history.run, history.chunks), value, 0, until_ms - port.now_ms())]
         )
         if stored.value == value:
             return history
@@ -143,7 +143,7 @@ async def import_history(
     plain = None if call.token else call
     entries: list[Entry] = []
     has_dropped = False
-    if released.slots:
+    if released.chunks:
         known = known or await read_history(port, call)
         if has_dropped := released.generation > known.generation:  # a released caller has retried from a step
             drop, names = _drop_of(released), tuple(known.names_from(released.dropped))
@@ -154,9 +154,9 @@ async def import_history(
 
     left = entries
     while left:
-        slot = first_slot_of(left)
-        await ask(port, Import(call.id, tuple(slot), call=plain, generation=released.generation))
-        left = left[len(slot) :]
+        chunk = first_chunk_of(left)
+        await ask(port, Import(call.id, tuple(chunk), call=plain, generation=released.generation))
+        left = left[len(chunk) :]
     if is_last:
         await ask(port, Import(call.id, (), is_last=True, wakes=wakes))
     return has_dropped or bool(entries)
