@@ -99,7 +99,7 @@ type job struct {
 	expiresMs   int64 // 0: never
 	isSuspect   bool
 	isAbandoned bool // its handler has passed the time limit, and its outcome no longer counts
-	slot        int  // its index in the worker's running
+	position    int  // its index in the worker's running
 	ctx         lazyContext
 }
 

@@ -42,7 +42,7 @@ func TestAHandlerThatReturnsAfterItWasGivenUpSettlesNothing(t *testing.T) {
 		<-released
 		return nil
 	}
-	w.slots.Add(1)
+	w.executors.Add(1)
 	returned := make(chan struct{})
 	go func() {
 		defer close(returned)
@@ -56,7 +56,7 @@ func TestAHandlerThatReturnsAfterItWasGivenUpSettlesNothing(t *testing.T) {
 	w.abandonOverdue(time.Now().Add(2 * time.Hour))
 	w.isStopped = true
 	w.mu.Unlock()
-	w.slots.Wait() // a stop does not wait for it
+	w.executors.Wait() // a stop does not wait for it
 	close(released)
 	<-returned
 	equal(t, w.abandoned, 0)

@@ -35,7 +35,7 @@ type worker struct {
 	isTraced         bool // the logger takes leases and acknowledgements
 
 	handling  context.Context // the parent of the handlers' contexts
-	slots     sync.WaitGroup  // one for each of the concurrency; a goroutine that is lost passes its slot on
+	executors sync.WaitGroup  // one for each of the concurrency; a goroutine that is lost passes its place on
 	abandoned int             // handlers that hang past their time limit
 	checkedAt time.Time       // for such handlers
 
@@ -151,13 +151,13 @@ func (c *Client) Work(
 	defer cancel()
 	w.handling = handling
 	w.goroutines.Go(func() { w.loop(w.step) })
-	w.slots.Add(w.concurrency)
+	w.executors.Add(w.concurrency)
 	for range w.concurrency {
 		go w.handle()
 	}
 	<-ctx.Done()
 	if err = w.shutDown(cancel); err == nil {
-		w.slots.Wait()
+		w.executors.Wait()
 	}
 	return err
 }
@@ -218,7 +218,7 @@ func (w *worker) shutDown(cancelHandlers func()) (err error) {
 	return errors.Join(w.failure, err)
 }
 
-// handle fills one of the worker's slots.
+// handle is one of the worker's executors: it runs one message at a time.
 func (w *worker) handle() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -234,16 +234,16 @@ func (w *worker) handle() {
 			continue
 		}
 		if w.run(j); j.isAbandoned {
-			return // another goroutine has the slot
+			return // another goroutine has taken its place
 		}
 	}
-	w.slots.Done()
+	w.executors.Done()
 }
 
 // run calls the handler without the lock.
 func (w *worker) run(j *job) {
 	j.ctx.Context, j.ctx.deadline = w.handling, time.Now().Add(w.timeLimit)
-	j.slot, w.running = len(w.running), append(w.running, j)
+	j.position, w.running = len(w.running), append(w.running, j)
 	w.mu.Unlock()
 	err := errGoexit
 	defer func() {
@@ -274,7 +274,7 @@ func (w *worker) run(j *job) {
 // finish takes a message from the running ones, and settles it.
 func (w *worker) finish(j *job, result outcome) {
 	last := w.running[len(w.running)-1]
-	w.running[j.slot], last.slot = last, j.slot
+	w.running[j.position], last.position = last, j.position
 	w.running = slices.Delete(w.running, len(w.running)-1, len(w.running))
 	w.settle(j, result)
 }

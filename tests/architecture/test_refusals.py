@@ -41,7 +41,7 @@ for name, module in sys.modules.items():
 FACTS = {error.__name__: list(getattr(error, "__dataclass_fields__", ())) for error in ERRORS.values()}
 
 
-def slot(value):
+def placeholder(value):
     """How a value appears in a text, without saying which one it is: `{}`, `{!r}` or `{:g}`."""
     shown = ast.FormattedValue(ast.Name("_"), value.conversion, value.format_spec)
     return ast.unparse(shown).replace("_", "", 1)
@@ -56,7 +56,7 @@ def frozen_in(node):
             yield repr(text)
         case ast.JoinedStr(values=parts):
             yield repr(
-                "".join(part.value if isinstance(part, ast.Constant) else slot(part) for part in parts)
+                "".join(part.value if isinstance(part, ast.Constant) else placeholder(part) for part in parts)
             )
             for part in parts:
                 if isinstance(part, ast.FormattedValue):

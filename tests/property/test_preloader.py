@@ -115,7 +115,7 @@ async def keys(world, client):
     await evict(world)
     assert [each.value for each in await asyncio.gather(*map(table.get, KEYS))] == VALUES
     await evict(world)
-    await within(30, lambda: replica(world, 1, "t").keys.slots.count == len(KEYS))
+    await within(30, lambda: replica(world, 1, "t").keys.entries.count == len(KEYS))
 
 
 async def latest_batches_after_compaction(world, client):

@@ -19,7 +19,7 @@ SEEDS = seeds(1, in_search=3)
 SLOW = {("cluster", "loops in processes"), ("embedded", "threads in processes")}
 CASES = [case for case in product(("cluster", "embedded"), WAYS) if IS_SEARCH or case not in SLOW]
 """A search runs every way in both places. Otherwise the two slowest ways run in one place each."""
-SLOTS = 4
+CONCURRENCY = 4
 LIMIT_SECONDS = 4.0
 """Good jobs end within it, also on a busy machine."""
 
@@ -39,7 +39,7 @@ def test_good_jobs_are_done_and_bad_ones_are_dead_letters_with_their_reason(plac
     drawn = [*bad, *draw.choices(list(misbehaving.ANYWHERE), k=10), *["good"] * 30]
     draw.shuffle(drawn)
     jobs = {place.send(do): do for do in drawn}
-    with place.running(handler, options, concurrency=SLOTS, time_limit=LIMIT_SECONDS):
+    with place.running(handler, options, concurrency=CONCURRENCY, time_limit=LIMIT_SECONDS):
         block_until(lambda: len(place.dead().keys() | place.done().keys()) == len(jobs))
         dead = place.dead()
         assert {jobs[job]: reason for job, reason in dead.items() if jobs[job] == "good"} == {}
@@ -47,15 +47,15 @@ def test_good_jobs_are_done_and_bad_ones_are_dead_letters_with_their_reason(plac
             do: dead.get(job) for job, do in jobs.items() if do in bad and bad[do][1] not in dead[job]
         } == {}
         assert all(attempt == 1 for attempt, _ in place.done().values())
-        while not _has_all_slots(place):  # a process may take longer to start than a job may wait
+        while not _has_full_concurrency(place):  # a process may take longer to start than a job may wait
             pass
 
 
-def _has_all_slots(place: Place) -> bool:
-    """Whether as many jobs as there are slots were at work together."""
-    count = len(place.notes("here")) + SLOTS
-    assert count <= 10 * SLOTS
-    meeting = {place.send("meet", count=count) for _ in range(SLOTS)}
+def _has_full_concurrency(place: Place) -> bool:
+    """Whether as many jobs as `concurrency` allows were at work together."""
+    count = len(place.notes("here")) + CONCURRENCY
+    assert count <= 10 * CONCURRENCY
+    meeting = {place.send("meet", count=count) for _ in range(CONCURRENCY)}
     block_until(lambda: meeting <= place.done().keys() | place.dead().keys())
     return not meeting & place.dead().keys()
 

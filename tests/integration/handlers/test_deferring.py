@@ -22,7 +22,7 @@ def deferring(kept, kind):
 
 
 @pytest.mark.parametrize("kind", ["loop", "thread"])
-async def test_deferred_messages_take_no_slot_and_stay_leased_until_they_are_settled(client, name, kind):
+async def test_deferred_messages_take_no_executor_and_stay_leased_until_they_are_settled(client, name, kind):
     kept = []
     await client.admin.create_topic(name, partitions=1)
     async with client.producer() as producer:

@@ -339,7 +339,7 @@ async def test_writes_are_not_refused_for_the_size_of_their_neighbours(
     with pytest.raises(PartialDelivery) as partial:
         await table.set_many([Write(b"large", bytes(3000)), *(Write(key, key, ttl=0.05) for key in keys)])
     assert {at: type(error) for at, error in partial.value.failed.items()} == {0: RecordTooLarge}
-    await until(lambda: not partition.keys.slots.count)
+    await until(lambda: not partition.keys.entries.count)
     batches = partition.read(0, 1 << 20, partition.log.log_end)
     assert max(each.batch.header.size_bytes for each in batches) <= limits.batch_bytes_max
 

@@ -18,8 +18,8 @@ from millpond.wire.jobs import has_results, is_declaration, is_state_of_app
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
+from millpond_broker.core.keys.entries import NEVER
 from millpond_broker.core.keys.index import KeyIndex, digest_of
-from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.keys.writes import Round, batch_of, changes_of, current, decide, tombstones
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition, WaitingCaller
@@ -154,7 +154,7 @@ class PartitionKeys:
         rules, name = self.partition.options.keys, self.partition.name
         if self.has_ended or rules is None:
             raise BrokerNotReady(reason=f"the key index of {name.topic}-{name.partition} was dropped")
-        if not is_current(self.index, log) and self.index.slots.count > OVERFLOW * rules.keys_max:
+        if not is_current(self.index, log) and self.index.entries.count > OVERFLOW * rules.keys_max:
             raise rules.too_many(name)
         return log, rules
 
@@ -220,7 +220,7 @@ class PartitionKeys:
         their expiry. After a jump of the cluster's time, which may be taken back, that time counts for
         nothing, and each request checks again.
         """
-        slots, steady_ms = self.index.slots, self._clock.steady_ms()
+        entries, steady_ms = self.index.entries, self._clock.steady_ms()
         trusted_ms = self._trusted_ms(now_ms)
         keys = {digest_of(key): key for key in due}
         digests = self._in_doubt(keys, trusted_ms)
@@ -228,7 +228,7 @@ class PartitionKeys:
             if (left_ms := self._ages.left_ms(version, written_ms, expires_ms, trusted_ms, steady_ms)) > 0:
                 del keys[digests[version]]
                 if trusted_ms:
-                    slots.put(digests[version], version, now_ms + left_ms)
+                    entries.put(digests[version], version, now_ms + left_ms)
         return list(keys.values())
 
     def _trusted_ms(self, now_ms: int) -> int:
@@ -237,19 +237,19 @@ class PartitionKeys:
     def _in_doubt(self, digests: Iterable[bytes], trusted_ms: int) -> dict[int, bytes]:
         """Return, by version, those of these due keys whose records must show whether they have expired."""
         self._ages.note_foreign(*self.partition.restored)
-        slots = ((digest, self.index.slots.get(digest)) for digest in digests)
-        return {slot[0]: digest for digest, slot in slots if self._ages.is_in_doubt(*slot, trusted_ms)}
+        entries = ((digest, self.index.entries.get(digest)) for digest in digests)
+        return {entry[0]: digest for digest, entry in entries if self._ages.is_in_doubt(*entry, trusted_ms)}
 
     def cold_offsets(self, keys: Iterable[bytes]) -> list[int]:
         """Return the records for which a request about these keys would wait for the disk (rule 70)."""
-        if self.has_ended or self._clock.now_ms() < self.index.slots.next_expiry_ms:
+        if self.has_ended or self._clock.now_ms() < self.index.entries.next_expiry_ms:
             return []
         now_ms = self._now_ms()
         if not (due := self.index.expired_among(keys, now_ms)):
             return []
         versions = list(self._in_doubt(map(digest_of, due), self._trusted_ms(now_ms)))
         if self._is_state_of_app:
-            versions = [self.index.slots.get(digest_of(key))[0] for key in due]
+            versions = [self.index.entries.get(digest_of(key))[0] for key in due]
         return [version - 1 for version in versions if not self.partition.is_cached(version - 1)]
 
     # --- reading ----------------------------------------------------------------------------------------
@@ -266,12 +266,12 @@ class PartitionKeys:
         now_ms, index, results = self._now_ms(), self.index, list[KeyResult]()
         self._delete_expired((read.key for read in reads), now_ms)
         for read in reads:
-            slot = index.slots.get(read.digest)
-            is_locked = index.is_locked(read.digest) or slot[0] in index.jobs.tentative
-            if is_locked or slot[0] == read.unless_version:
-                self._park(read, None if is_locked or slot[1] == NEVER else slot[1] - now_ms)
+            entry = index.entries.get(read.digest)
+            is_locked = index.is_locked(read.digest) or entry[0] in index.jobs.tentative
+            if is_locked or entry[0] == read.unless_version:
+                self._park(read, None if is_locked or entry[1] == NEVER else entry[1] - now_ms)
             else:
-                results.append(current(read.id, KeyOutcome.READ, slot))
+                results.append(current(read.id, KeyOutcome.READ, entry))
         if results:
             self._hold(client, results, self._end_of(results), max(read.log_end for read in reads))
 
@@ -369,7 +369,7 @@ class PartitionKeys:
         """Let the owner of jobs decide a conditional write that was refused because its key is protected."""
         if self.overwriter is None or not isinstance(result.error, Forbidden):
             return False
-        if write.if_version != self.index.slots.get(digest_of(write.key))[0]:
+        if write.if_version != self.index.entries.get(digest_of(write.key))[0]:
             return False
         self.overwriter(result.id, write, lambda decided: client.deliver(self, [decided]))
         return True
@@ -411,7 +411,7 @@ class PartitionKeys:
                 self._look_at_changes()
             return not self._is_cold
         now_ms = self._clock.retention_ms()
-        if expiring is None and self.index.slots.next_expiry_ms <= now_ms:
+        if expiring is None and self.index.entries.next_expiry_ms <= now_ms:
             expiring = expiring_keys(self.index, self.read_log, now_ms, self._is_cached)
         if expiring is None or (keys := next(expiring, None)) is None:
             return False

@@ -112,7 +112,7 @@ class Keys:
         counts = Counter[str]()
         for partition, keys in self._led.items():
             if not keys.has_ended:
-                counts[partition.name.topic] += keys.index.slots.count
+                counts[partition.name.topic] += keys.index.entries.count
         for topic, count in counts.items():
             yield "indexed_keys", {"topic": topic}, count
         yield "key_waits", {}, self.waiting

@@ -187,7 +187,7 @@ class Metadata:
         raise Deposed(f"broker {self._broker_id} led in term {epoch}, and now in {self.log.term or 'none'}")
 
     async def _new_envelope(self, command: Command, epoch: int | None) -> Envelope:
-        """Wait for a free slot, and wrap the command in an envelope with the next sequence number."""
+        """Wait for room, and wrap the command in an envelope with the next sequence number."""
         while (
             self._in_flight and self._next_sequence - next(iter(self._in_flight)) >= PROPOSALS_IN_FLIGHT_MAX
         ):

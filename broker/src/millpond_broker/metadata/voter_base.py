@@ -95,8 +95,8 @@ class VoterLogBase(ABC):
     async def _propose(
         self, envelope: Callable[[], Envelope], sequence: int, timeout: float
     ) -> ProposeOutcome:
-        """Wait for a free slot, submit the proposal, and return its outcome. `envelope` is called only once
-        the slot is acquired.
+        """Wait for room, submit the proposal, and return its outcome. `envelope` is called only once
+        there is room.
         """
         outcome: PendingOutcome | None = None
         try:
@@ -104,7 +104,7 @@ class VoterLogBase(ABC):
                 await self._room.acquire()
                 try:
                     outcome = self._enqueue(envelope())
-                except BaseException:  # releases the slot in every case; re-raised
+                except BaseException:  # frees the room in every case; re-raised
                     self._room.release()
                     raise
                 result = await asyncio.shield(outcome)

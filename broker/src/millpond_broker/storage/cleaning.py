@@ -22,7 +22,7 @@ from millpond.wire.frame import FRAME_BYTES, pack_frame
 from millpond.wire.header import CRC_START, BatchHeader
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import SPAN_MAX, Compaction, Rules
-from millpond_broker.core.storage.key_map import SLOTS_MAX, KeyMap
+from millpond_broker.core.storage.key_map import BUCKETS_MAX, KeyMap
 from millpond_broker.storage.files import Buffer, Files
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, scan
 from millpond_broker.storage.segment import Segment, segment_path
@@ -65,8 +65,8 @@ class CleaningJob:
     index_interval_bytes: int
     is_dry: bool = False
     """Only find out what could be removed: nothing is written."""
-    slots_max: int = SLOTS_MAX
-    """The size of the table of keys, which takes 12 bytes for each slot."""
+    slots_max: int = BUCKETS_MAX
+    """The most buckets in the hash table of keys, 12 bytes each. The cleaner's process reads this name."""
     generation: int = 0
     """How often the log had been truncated when the job was planned."""
     is_urgent: bool = False

@@ -69,7 +69,7 @@ class JobRecords:
         self._brought: dict[int, None] = {}
 
     def _version(self, key: str) -> int:
-        return self.keys.slots.get(digest_of(key.encode()))[0]
+        return self.keys.entries.get(digest_of(key.encode()))[0]
 
     def has(self, key: str) -> bool:
         return self._version(key) > 0
@@ -109,7 +109,11 @@ class JobRecords:
             return
         for position, key in enumerate(records.keys()):
             version = offsets[position] + 1
-            if key is not None and key.startswith(_JOB) and self.keys.slots.get(digest_of(key))[0] == version:
+            if (
+                key is not None
+                and key.startswith(_JOB)
+                and self.keys.entries.get(digest_of(key))[0] == version
+            ):
                 yield version, records.value(position)
 
     def _reader_of(self, version: int) -> RecordReader:

@@ -117,12 +117,12 @@ def with_their_uptime(
     """Return the due keys of an app's state that may go, and put off the expiry of the others (rule K5).
     Those are failed jobs, which somebody may want to retry, and what the continuation of a batch needs.
     """
-    keys = {index.slots.get(digest_of(key))[0]: key for key in due}
+    keys = {index.entries.get(digest_of(key))[0]: key for key in due}
     reader = RecordReader(read)
     for version, written_ms, expires_ms in lifetimes(keys, read):
         left_ms = FAILED_MS - uptime.since_ms(written_ms) if expires_ms - written_ms >= FAILED_MS else 0
         if left_ms > 0 and not _is_only_result(keys[version], reader.value(version)):
-            index.slots.put(digest_of(keys.pop(version)), version, now_ms + left_ms)
+            index.entries.put(digest_of(keys.pop(version)), version, now_ms + left_ms)
     return list(keys.values())
 
 
@@ -149,7 +149,7 @@ def expiring_keys(
     is yielded, so pass them through `KeyIndex.expired_among`.
     """
     versions: list[int] = []
-    for found in index.slots.expired(now_ms):
+    for found in index.entries.expired(now_ms):
         versions += found
         if len(versions) >= _EXPIRED_MAX:
             yield from _keys_of(versions, read, is_cached)

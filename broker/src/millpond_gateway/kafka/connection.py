@@ -34,7 +34,7 @@ LEFT_SECONDS: Final = 5.0
 _log: Final = logging.getLogger("millpond")
 
 
-class _AnswerSlot:
+class _PendingAnswer:
     """A placeholder for one response, which keeps a client's responses in the order of its requests."""
 
     __slots__ = ("data", "is_done", "large_items", "size")
@@ -56,7 +56,7 @@ class Connection:
         self._caller = caller
         self._loop = asyncio.get_running_loop()
         self._frames: deque[bytes] = deque()
-        self._slots: deque[_AnswerSlot] = deque()
+        self._pending_answers: deque[_PendingAnswer] = deque()
         self._bytes = 0
         """The size of all unanswered requests."""
         self._arrived = 0
@@ -119,8 +119,8 @@ class Connection:
         for task in self._tasks:
             task.cancel()
         self._count_bytes(-self._bytes)
-        self._caller.gateway.large.release(sum(slot.large_items for slot in self._slots))
-        self._slots.clear()
+        self._caller.gateway.large.release(sum(pending.large_items for pending in self._pending_answers))
+        self._pending_answers.clear()
         self._caller.close()
 
     def end(self, reason: object) -> None:
@@ -132,7 +132,7 @@ class Connection:
     @property
     def is_idle(self) -> bool:
         """Whether no request is queued or in progress."""
-        return not (self._frames or self._slots)
+        return not (self._frames or self._pending_answers)
 
     @property
     def must_authenticate(self) -> bool:
@@ -150,7 +150,7 @@ class Connection:
     def _has_room(self) -> bool:
         return (
             not self._is_stalled
-            and len(self._slots) < UNANSWERED_MAX
+            and len(self._pending_answers) < UNANSWERED_MAX
             and self._bytes - sum(map(len, self._frames)) < UNANSWERED_BYTES_MAX
         )
 
@@ -186,18 +186,18 @@ class Connection:
     async def _start_request(self) -> None:
         frame = self._frames.popleft()
         self._caller.started_requests += 1
-        slot = _AnswerSlot(len(frame))
-        self._slots.append(slot)
+        pending = _PendingAnswer(len(frame))
+        self._pending_answers.append(pending)
         REASONS.set({})
         with self._ending_on_error("its message"):
             if self._caller.sign_in is not None and self._caller.sign_in.is_bare:
                 answer = await handle_sasl_message(self._caller, self._caller.sign_in, frame)
-                self._complete_slot(slot, len(answer).to_bytes(4) + answer)
+                self._complete_answer(pending, len(answer).to_bytes(4) + answer)
                 return
             header = header_of(frame)
             self._caller.client_id = header.client_id
             with self._ending_on_error(header):
-                await self._handle_request(slot, header, frame)
+                await self._handle_request(pending, header, frame)
 
     @contextmanager
     def _ending_on_error(self, what: Header | str) -> Iterator[None]:
@@ -214,10 +214,10 @@ class Connection:
         self._has_failed = True
         self.end(reason)
 
-    async def _handle_request(self, slot: _AnswerSlot, header: Header, frame: bytes) -> None:
+    async def _handle_request(self, pending: _PendingAnswer, header: Header, frame: bytes) -> None:
         if header.key == versions.KEY:
             types, answer = self._answer_api_versions(header, frame)
-            self._complete_slot(slot, types.write(header.correlation_id, answer))
+            self._complete_answer(pending, types.write(header.correlation_id, answer))
             return
         api = self._apis.get(header.key)
         if api is None or not api.lowest <= header.version <= api.highest:
@@ -225,17 +225,17 @@ class Connection:
         if self._caller.sign_in is not None and not api.before_login:
             raise Malformed("the client has not finished signing in")
         types = types_of(header.key, header.version)
-        request = await self._decode(slot, partial(types.read, frame, header.end))
+        request = await self._decode(pending, partial(types.read, frame, header.end))
         call = Call(self._caller, request, header.version, types, self._loop.time())
         answer = await self._answer_or_error_response(call, api.handle(call))
         if isinstance(answer, DeferredAnswer):
-            self._start_task(self._finish_deferred(slot, header, call, answer.answer), "kafka-answer")
+            self._start_task(self._finish_deferred(pending, header, call, answer.answer), "kafka-answer")
         else:
-            await self._send_answer(slot, header, call, answer)
+            await self._send_answer(pending, header, call, answer)
             if self._caller.is_refused:
                 self._fail("it has failed to sign in")
 
-    async def _decode(self, slot: _AnswerSlot, read: Callable[[int], tuple[Any, int]]) -> Any:
+    async def _decode(self, pending: _PendingAnswer, read: Callable[[int], tuple[Any, int]]) -> Any:
         """Decode a small request at once, and a large one when it is its turn. Raises Malformed."""
         try:
             request, items = read(SMALL_ITEMS_MAX)
@@ -243,16 +243,16 @@ class Connection:
             if self._caller.must_authenticate:
                 raise
             request, items = await self._caller.gateway.large.admit(partial(read, ITEMS_MAX))
-            slot.large_items = items
-        slot.size += items * ITEM_BYTES
+            pending.large_items = items
+        pending.size += items * ITEM_BYTES
         self._count_bytes(items * ITEM_BYTES)
         return request
 
     async def _finish_deferred(
-        self, slot: _AnswerSlot, header: Header, call: Call, answer: Awaitable[Any]
+        self, pending: _PendingAnswer, header: Header, call: Call, answer: Awaitable[Any]
     ) -> None:
         with self._ending_on_error(header):
-            await self._send_answer(slot, header, call, await self._answer_or_error_response(call, answer))
+            await self._send_answer(pending, header, call, await self._answer_or_error_response(call, answer))
 
     async def _answer_or_error_response(self, call: Call, answer: Awaitable[Any]) -> Any:
         """Await a handler's answer. An error of the cluster becomes an error response if the API has one."""
@@ -274,21 +274,21 @@ class Connection:
         types = types_of(versions.KEY, 0)
         return types, versions.api_versions(types, self._apis, ErrorCode.unsupported_version)
 
-    async def _send_answer(self, slot: _AnswerSlot, header: Header, call: Call, answer: Any) -> None:
+    async def _send_answer(self, pending: _PendingAnswer, header: Header, call: Call, answer: Any) -> None:
         """Log a response's errors, encode it, and send it once all earlier ones are sent."""
         if answer is None:
-            self._complete_slot(slot, b"")
+            self._complete_answer(pending, b"")
             return
         call.gateway.refusals.answered(str(self._caller), call.request, answer, REASONS.get())
         write = partial(call.types.write, header.correlation_id, answer)
         is_large = call.types.part_count > SMALL_ITEMS_MAX
-        self._complete_slot(slot, await call.gateway.large.run(write) if is_large else write())
+        self._complete_answer(pending, await call.gateway.large.run(write) if is_large else write())
 
-    def _complete_slot(self, slot: _AnswerSlot, data: bytes) -> None:
-        slot.data, slot.is_done = data, True
-        slots = self._slots
-        while slots and slots[0].is_done:
-            first = slots.popleft()
+    def _complete_answer(self, pending: _PendingAnswer, data: bytes) -> None:
+        pending.data, pending.is_done = data, True
+        answers = self._pending_answers
+        while answers and answers[0].is_done:
+            first = answers.popleft()
             self._count_bytes(-first.size)
             self._caller.gateway.large.release(first.large_items)
             if first.data:

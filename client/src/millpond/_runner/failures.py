@@ -77,7 +77,7 @@ class Failures:
         if error is not None and "\\ud" in (whole := described(error).traceback):
             error, text = None, f"\n{whole}"  # a file of UTF-8 would refuse half of a surrogate pair
         what = "message %s has failed at attempt %d%s"
-        with suppress(Exception):  # formatting runs the program's code, and must not cost a slot
+        with suppress(Exception):  # formatting runs the program's code, and must not end an executor
             _log.warning(what, message_id, attempt, text, exc_info=error)
 
     def _start_timer(self) -> None:

@@ -1,4 +1,4 @@
-"""The base of task, thread and process handlers: slots, time limits, and the outcomes of messages.
+"""The base of task, thread and process handlers: executors, time limits, and the outcomes of messages.
 
 A message is acknowledged when its handler returns, and fails when the handler raises, unless the handler has
 settled it. The result of handling a request is sent to the requester.
@@ -101,7 +101,7 @@ class Work:
 
 
 @dataclass(slots=True, eq=False)
-class Slot:
+class Executor:
     """A task, thread or place in a process that handles one message at a time."""
 
     name: str
@@ -122,7 +122,7 @@ class Slot:
 
 
 class Handlers:
-    """Runs a handler in up to `concurrency` slots, and enforces its time limit. Call `finish` at the end."""
+    """Runs a handler in up to `concurrency` executors, and enforces its time limit. Call `finish` last."""
 
     def __init__(self, source: Source, work: Work) -> None:
         self._source = source
@@ -134,12 +134,12 @@ class Handlers:
         self._failures = Failures()
         self._tell = work.tell or self._failures.tell
         self._left = asyncio.Event()
-        """Set when a slot has ended."""
+        """Set when an executor has ended."""
         self._is_finishing = False
         self._deadline = math.inf
-        self.slots: dict[Slot, None] = {}
-        self._abandoned: dict[Slot, None] = {}
-        """The slots whose handlers cannot be stopped, and which were replaced."""
+        self.executors: dict[Executor, None] = {}
+        self._abandoned: dict[Executor, None] = {}
+        """The executors whose handlers cannot be stopped, and which were replaced."""
         self.failure: BaseException | None = None
         """Why the worker cannot continue."""
 
@@ -149,7 +149,7 @@ class Handlers:
             self._tasks.keep(lambda: self._enforce_time_limit(limit_s), "time-limit")
 
     def progress(self) -> None:
-        """Start more handlers if possible. Called when there may be new messages or free slots."""
+        """Start more handlers if possible. Called when there may be new messages or idle executors."""
 
     async def finish(self, grace: float) -> None:
         """Start no more messages, wait this many seconds for handlers, then release their messages."""
@@ -158,26 +158,34 @@ class Handlers:
     def runs_handler_in(self, task: object, thread: int | None) -> bool:
         """Whether a handler runs in this task or thread."""
         return any(
-            (slot.task is not None and slot.task is task)
-            or (slot.thread is not None and slot.thread == thread)
-            for slot in (*self.slots, *self._abandoned)
+            (executor.task is not None and executor.task is task)
+            or (executor.thread is not None and executor.thread == thread)
+            for executor in (*self.executors, *self._abandoned)
         )
 
     @property
     def troubles(self) -> list[str]:
         """Describe the handlers that are running past their time limit. May be called in any thread."""
-        overdue = [(slot.name, slot.message, slot.overdue) for slot in (*self.slots, *self._abandoned)]
+        overdue = [
+            (executor.name, executor.message, executor.overdue)
+            for executor in (*self.executors, *self._abandoned)
+        ]
         return [f"{name} is still at message {now.id}" for name, now, late in overdue if now and now is late]
 
     def stop_cancelled(self) -> None:
         """Stop the handlers of messages that were cancelled."""
-        for slot in list(self.slots):
-            message = slot.message
-            if message and message is not slot.cancelled and message.outcome is None and message.is_cancelled:
-                slot.cancelled = message
-                self._cancel(slot)
+        for executor in list(self.executors):
+            message = executor.message
+            if (
+                message
+                and message is not executor.cancelled
+                and message.outcome is None
+                and message.is_cancelled
+            ):
+                executor.cancelled = message
+                self._cancel(executor)
 
-    def _cancel(self, slot: Slot) -> None:
+    def _cancel(self, executor: Executor) -> None:
         """Stop a cancelled message's handler. A thread cannot be stopped, and only sees the flag."""
 
     # --- time limits ------------------------------------------------------------------------------------
@@ -187,39 +195,39 @@ class Handlers:
         while True:
             now = self._loop.time()
             due = now + limit_s
-            for slot in list(self.slots):
-                message, began = slot.message, slot.began
-                if message is None or message is slot.overdue:
+            for executor in list(self.executors):
+                message, began = executor.message, executor.began
+                if message is None or message is executor.overdue:
                     continue
                 if began + limit_s <= now:
-                    slot.overdue = message
-                    self._stop(slot, message)
+                    executor.overdue = message
+                    self._stop(executor, message)
                 else:
                     due = min(due, began + limit_s)
             await asyncio.sleep(due - now)
 
-    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
+    def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
         raise NotImplementedError
 
     def _time_limit_error(self) -> TimeoutError:
         return TimeoutError(f"the handler took longer than its time limit of {self._work.limit_s:g} s")
 
-    def _abandon(self, slot: Slot, message: Message[Any, Any]) -> None:
-        """Give up on a handler that cannot be stopped: fail its message and free its slot."""
+    def _abandon(self, executor: Executor, message: Message[Any, Any]) -> None:
+        """Give up on a handler that cannot be stopped: fail its message, and drop its executor."""
         self._fail_soon(message, self._time_limit_error())
         _log.warning(
             "%s has been at message %s for more than %g s; another takes its place",
-            slot.name,
+            executor.name,
             message.id,
             self._work.limit_s,
         )
-        self._abandoned[slot] = None
+        self._abandoned[executor] = None
         failure = None
         if len(self._abandoned) > self._work.concurrency + ABANDONED_MAX:
             what = f"each of {len(self._abandoned)} handlers that cannot be stopped"
             failure = OperationTimeout(what=what, timeout=self._work.limit_s or 0.0)
-        self.slots.pop(slot, None)
-        self._on_slot_ended(failure)
+        self.executors.pop(executor, None)
+        self._on_executor_ended(failure)
 
     # --- outcomes ---------------------------------------------------------------------------------------
 
@@ -266,13 +274,13 @@ class Handlers:
 
     # --- the end ----------------------------------------------------------------------------------------
 
-    def _leave(self, slot: Slot, failure: BaseException | None = None) -> None:
-        """Remove a slot that has ended."""
-        self.slots.pop(slot, None)
-        self._abandoned.pop(slot, None)
-        self._on_slot_ended(failure)
+    def _leave(self, executor: Executor, failure: BaseException | None = None) -> None:
+        """Remove an executor that has ended."""
+        self.executors.pop(executor, None)
+        self._abandoned.pop(executor, None)
+        self._on_executor_ended(failure)
 
-    def _on_slot_ended(self, failure: BaseException | None) -> None:
+    def _on_executor_ended(self, failure: BaseException | None) -> None:
         self._left.set()
         if failure is not None and self.failure is None:
             self.failure = failure
@@ -283,11 +291,11 @@ class Handlers:
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         self._left.set()
 
-    async def _wait_for_slots(self, seconds: float) -> None:
-        """Wait until all slots have ended."""
+    async def _wait_for_executors(self, seconds: float) -> None:
+        """Wait until all executors have ended."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         with suppress(TimeoutError):
-            while self.slots:
+            while self.executors:
                 self._left.clear()
                 async with asyncio.timeout_at(self._deadline):
                     await self._left.wait()
@@ -299,7 +307,7 @@ class Handlers:
 
     def _release_unfinished_messages(self) -> None:
         """Release the messages of handlers that are still running when the grace period ends."""
-        for slot in self.slots:
-            if (message := slot.message) is not None and message.outcome is None:
+        for executor in self.executors:
+            if (message := executor.message) is not None and message.outcome is None:
                 message.release()
-                _log.warning("%s is still at message %s, which is given back", slot.name, message.id)
+                _log.warning("%s is still at message %s, which is given back", executor.name, message.id)

@@ -19,7 +19,7 @@ from typing import Any, Final
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
 from millpond._runner.failures import DescribedError
 from millpond._runner.frames import LeaseFacts
-from millpond._runner.handlers import Handlers, Slot, Source, Work
+from millpond._runner.handlers import Executor, Handlers, Source, Work
 from millpond._runner.job import log_job
 from millpond._runner.spawning import Process, setup_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, LeaseLost, MillpondError
@@ -39,7 +39,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 @dataclass(slots=True, eq=False)
-class _Job(Slot):
+class _Job(Executor):
     child: _Child | None = None
     number: int = 0
     has_ended: bool = False
@@ -159,7 +159,9 @@ class ProcessHandlers(Handlers):
         if self._has_started:  # the program's files may be changing just now
             _log.warning("a process of the pool could not start; trying again\n%s", why)
         else:
-            self._on_slot_ended(InvalidConfig(key="handler", reason=f"its process could not start: {why}"))
+            self._on_executor_ended(
+                InvalidConfig(key="handler", reason=f"its process could not start: {why}")
+            )
 
     def _retire(self, child: _Child) -> None:
         if not child.is_retired:
@@ -175,8 +177,8 @@ class ProcessHandlers(Handlers):
     # --- jobs -------------------------------------------------------------------------------------------
 
     def progress(self) -> None:
-        """Give a message to each process that has a free slot. Processes do not prefetch."""
-        while not self._is_finishing and len(self.slots) < self._work.concurrency:
+        """Give a message to each process that has room for one. Processes do not prefetch."""
+        while not self._is_finishing and len(self.executors) < self._work.concurrency:
             free = [
                 child
                 for child in self._children
@@ -206,7 +208,7 @@ class ProcessHandlers(Handlers):
         assert child.process is not None, "it is ready"
         number = next(self._numbers)
         job = _Job(f"process {child.process.pid}", message, self._loop.time(), child=child, number=number)
-        child.jobs[number], self.slots[job] = job, None
+        child.jobs[number], self.executors[job] = job, None
         child.send("job", number, data)
         child.begun += 1
         if self._pool.jobs_max is not None and child.begun >= self._pool.jobs_max:
@@ -288,35 +290,35 @@ class ProcessHandlers(Handlers):
 
     # --- time limits and the end ------------------------------------------------------------------------
 
-    def _cancel(self, slot: Slot) -> None:
-        assert isinstance(slot, _Job), "there are no others"
-        assert slot.child is not None, "it was given to one"
-        slot.child.send("cancel", slot.number)
-        self._tasks.start(self._kill_cancelled_job(slot.child, slot), "cancel")
+    def _cancel(self, executor: Executor) -> None:
+        assert isinstance(executor, _Job), "there are no others"
+        assert executor.child is not None, "it was given to one"
+        executor.child.send("cancel", executor.number)
+        self._tasks.start(self._kill_cancelled_job(executor.child, executor), "cancel")
 
     async def _kill_cancelled_job(self, child: _Child, job: _Job) -> None:
         """Kill the process of a cancelled job that does not end, as soon as its other jobs have."""
         await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
-        if job in self.slots:
+        if job in self.executors:
             job.is_to_be_killed = child.has_hung_jobs = True
             self._retire(child)
 
-    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
-        assert isinstance(slot, _Job), "there are no others"
-        assert slot.child is not None, "it was given to one"
-        self._tasks.start(self._stop_job(slot.child, slot, message), "time-limit")
+    def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
+        assert isinstance(executor, _Job), "there are no others"
+        assert executor.child is not None, "it was given to one"
+        self._tasks.start(self._stop_job(executor.child, executor, message), "time-limit")
 
     async def _stop_job(self, child: _Child, job: _Job, message: Message[Any, Any]) -> None:
         """Stop a job. The other jobs of its process may finish first, unless the process is blocked."""
         await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
         pong = asyncio.Event()
-        if job in self.slots and len(child.jobs) > 1:
+        if job in self.executors and len(child.jobs) > 1:
             child.pongs[job.number] = pong
             child.send("ping", job.number)
             with suppress(TimeoutError):
                 async with asyncio.timeout(PONG_SECONDS):
                     await pong.wait()
-        if job not in self.slots:
+        if job not in self.executors:
             return
         child.has_hung_jobs = True
         self._retire(child)
@@ -330,7 +332,7 @@ class ProcessHandlers(Handlers):
     async def finish(self, grace: float) -> None:
         self._is_finishing = True
         try:
-            await self._wait_for_slots(grace)
+            await self._wait_for_executors(grace)
         finally:
             self._release_unfinished_messages()
             while self._suspects:

@@ -1,4 +1,4 @@
-"""Runs an `async def` handler, in one task for each slot.
+"""Runs an `async def` handler, in one task for each executor.
 
 A task for each job would cost more than all the rest. So a task does one job after the other, and is replaced
 after one that has left something behind: a context variable, or a cancellation.
@@ -12,7 +12,7 @@ from contextvars import Context, copy_context
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message
-from millpond._runner.handlers import Handlers, Slot, Source, Work
+from millpond._runner.handlers import Executor, Handlers, Source, Work
 from millpond._runner.job import end_forked_child, finished, is_from_signal, surrounded
 from millpond._runtime import process
 from millpond._runtime.tasks import Tasks
@@ -25,7 +25,7 @@ YIELD_SECONDS: Final = 0.01
 
 
 class TaskHandlers(Handlers):
-    """Runs an async handler in one long-lived task per slot."""
+    """Runs an async handler in one long-lived task per executor."""
 
     def __init__(self, source: Source, work: Work) -> None:
         super().__init__(source, work)
@@ -39,30 +39,32 @@ class TaskHandlers(Handlers):
     def start(self) -> None:
         super().start()
         for number in range(1, self._work.concurrency + 1):
-            self._start_slot(f"handler {number}")
+            self._start_executor(f"handler {number}")
 
-    def _start_slot(self, name: str) -> None:
-        slot = Slot(name)
-        self.slots[slot] = None
-        slot.task = self._context.run(self._jobs.start, self._run(slot), name.replace("handler ", "worker-"))
-        slot.task.add_done_callback(lambda _task: self._on_slot_task_done(slot))
+    def _start_executor(self, name: str) -> None:
+        executor = Executor(name)
+        self.executors[executor] = None
+        executor.task = self._context.run(
+            self._jobs.start, self._run(executor), name.replace("handler ", "worker-")
+        )
+        executor.task.add_done_callback(lambda _task: self._on_executor_task_done(executor))
 
-    def _on_slot_task_done(self, slot: Slot) -> None:
+    def _on_executor_task_done(self, executor: Executor) -> None:
         """Clean up after a task that has ended, and replace it if the worker continues."""
-        has_place = slot in self.slots
-        self._leave(slot)
+        has_place = executor in self.executors
+        self._leave(executor)
         if has_place and not (self._is_ending or self._source.is_over or self.failure):
-            self._start_slot(slot.name)
+            self._start_executor(executor.name)
 
     @property
     def _is_ending(self) -> bool:
         """Whether a cancellation is meant for the whole worker, as when `asyncio.run` ends."""
         return self._is_finishing or (self._owner is not None and self._owner.cancelling() > self._cancelling)
 
-    async def _run(self, slot: Slot) -> None:
+    async def _run(self, executor: Executor) -> None:
         source, loop, handler = self._source, self._loop, self._handler
-        assert slot.task is not None, "it runs as one"
-        is_cancelled, fresh, forks = slot.task.cancelling, copy_context(), self._forks
+        assert executor.task is not None, "it runs as one"
+        is_cancelled, fresh, forks = executor.task.cancelling, copy_context(), self._forks
         try:
             while not (self._is_finishing or source.is_over):
                 now = loop.time()
@@ -74,46 +76,46 @@ class TaskHandlers(Handlers):
                     await source.wait()
                     self._yield_at = loop.time() + YIELD_SECONDS
                     continue
-                slot.began, slot.message = now, message
+                executor.began, executor.message = now, message
                 if message.bad is not None:
-                    await self._on_handler_ended(slot, message, None, message.bad)
+                    await self._on_handler_ended(executor, message, None, message.bad)
                     continue
                 try:
                     if (result := await handler(message)) is not None:
                         result = await finished(result)
                 except BaseException as failed:  # raised again, unless the message has failed
-                    await self._on_handler_ended(slot, message, None, failed)
+                    await self._on_handler_ended(executor, message, None, failed)
                 else:
                     if message[6] is not NO_HEADERS or process.forks != forks:
-                        await self._on_handler_ended(slot, message, result, None)
+                        await self._on_handler_ended(executor, message, result, None)
                     elif message.outcome is None and not message.is_deferred:
                         message.ack()
-                slot.message = None
-                if is_cancelled() or slot.overdue is not None or _context_differs(fresh):
+                executor.message = None
+                if is_cancelled() or executor.overdue is not None or _context_differs(fresh):
                     return
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as failure:  # of the source, or a signal: `Worker.run` raises it
-            self._on_slot_ended(failure)
+            self._on_executor_ended(failure)
 
     async def _on_handler_ended(
-        self, slot: Slot, message: Message[Any, Any], result: object, error: BaseException | None
+        self, executor: Executor, message: Message[Any, Any], result: object, error: BaseException | None
     ) -> None:
         """Process the end of a handler, which has returned or raised."""
         if process.forks != self._forks:
             end_forked_child(error)
-        slot.message = None
-        if slot in self._abandoned:
+        executor.message = None
+        if executor in self._abandoned:
             return
         is_cancelled = isinstance(error, asyncio.CancelledError)
-        if is_cancelled and slot.overdue is not None:
+        if is_cancelled and executor.overdue is not None:
             error = self._time_limit_error()
         elif error is not None and (
             (is_cancelled and self._is_ending) or not self._loop.is_running() or is_from_signal(error)
         ):
             message.release()
             raise error
-        elif is_cancelled and message is slot.cancelled:
+        elif is_cancelled and message is executor.cancelled:
             message.release()
             return
         if self._expects_reply(message):
@@ -123,33 +125,33 @@ class TaskHandlers(Handlers):
         elif not message.is_deferred:
             message.ack()
 
-    def _cancel(self, slot: Slot) -> None:
-        assert slot.task is not None, "handlers are tasks"
-        slot.task.cancel()
+    def _cancel(self, executor: Executor) -> None:
+        assert executor.task is not None, "handlers are tasks"
+        executor.task.cancel()
 
-    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
-        assert slot.task is not None, "handlers are tasks"
-        slot.task.cancel()
-        self._tasks.start(self._replace_if_cancel_ignored(slot, message), "stubborn")
+    def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
+        assert executor.task is not None, "handlers are tasks"
+        executor.task.cancel()
+        self._tasks.start(self._replace_if_cancel_ignored(executor, message), "stubborn")
 
-    async def _replace_if_cancel_ignored(self, slot: Slot, message: Message[Any, Any]) -> None:
-        assert slot.task is not None, "handlers are tasks"
-        await asyncio.wait([slot.task], timeout=STUBBORN_SECONDS)
-        if slot.message is message and not self._is_finishing:
-            self._abandon(slot, message)
-            self._start_slot(slot.name)
+    async def _replace_if_cancel_ignored(self, executor: Executor, message: Message[Any, Any]) -> None:
+        assert executor.task is not None, "handlers are tasks"
+        await asyncio.wait([executor.task], timeout=STUBBORN_SECONDS)
+        if executor.message is message and not self._is_finishing:
+            self._abandon(executor, message)
+            self._start_executor(executor.name)
 
     async def finish(self, grace: float) -> None:
         self._is_finishing = True
         self._source.wake_all()
         try:
-            await self._wait_for_slots(grace)
+            await self._wait_for_executors(grace)
         finally:
-            for slot in (*self.slots, *self._abandoned):
-                if slot.task is not None:
-                    slot.task.cancel()
+            for executor in (*self.executors, *self._abandoned):
+                if executor.task is not None:
+                    executor.task.cancel()
             self._deadline = math.inf
-            await self._wait_for_slots(STUBBORN_SECONDS)
+            await self._wait_for_executors(STUBBORN_SECONDS)
             self._release_unfinished_messages()
             await self._close()
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.prefetcher import AHEAD_SECONDS as GIVE_BACK_SECONDS
 from millpond._core.worker.prefetcher import SOON_SECONDS
-from millpond._runner.handlers import Handlers, Slot, Source, Work
+from millpond._runner.handlers import Executor, Handlers, Source, Work
 from millpond._runner.job import call_with_hooks, end_forked_child, finished, needs_awaiting
 from millpond._runtime import process
 from millpond.wire.record import NO_HEADERS
@@ -56,7 +56,7 @@ class ThreadHandlers(Handlers):
     # --- on the event loop ------------------------------------------------------------------------------
 
     def _count_done(self) -> int:
-        return self._done + sum([slot.done for slot in self.slots])
+        return self._done + sum([executor.done for executor in self.executors])
 
     def progress(self) -> None:
         """Fill the inbox with as many messages as the threads can start soon."""
@@ -71,9 +71,9 @@ class ThreadHandlers(Handlers):
             room -= 1
             self._given += 1
             self._inbox.put(message)
-        while len(self.slots) < min(concurrency, self._given - done) and self._start_thread():
+        while len(self.executors) < min(concurrency, self._given - done) and self._start_thread():
             pass
-        if self._given - done > len(self.slots) and self._looking is None:
+        if self._given - done > len(self.executors) and self._looking is None:
             self._looking = self._loop.call_later(GIVE_BACK_SECONDS, self._release_inbox_if_slow, done)
 
     def _release_inbox_if_slow(self, done_before: int) -> None:
@@ -91,27 +91,27 @@ class ThreadHandlers(Handlers):
     def _start_thread(self) -> bool:
         self._threads += 1
         name = f"millpond-worker-{self._threads}"
-        slot = Slot(f"thread {name}")
+        executor = Executor(f"thread {name}")
         try:
-            threading.Thread(target=self._run, args=(slot,), name=name, daemon=True).start()
+            threading.Thread(target=self._run, args=(executor,), name=name, daemon=True).start()
         except RuntimeError as error:  # it is tried again
-            _log.warning("the worker has %d threads, and gets no more: %s", len(self.slots), error)
+            _log.warning("the worker has %d threads, and gets no more: %s", len(self.executors), error)
             return False
-        self.slots[slot] = None
+        self.executors[executor] = None
         return True
 
-    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
-        if slot.claims.pop(id(message), False):
-            if (awaited := self._awaited.get(slot.thread or 0)) is not None:
+    def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
+        if executor.claims.pop(id(message), False):
+            if (awaited := self._awaited.get(executor.thread or 0)) is not None:
                 awaited.cancel()
-            self._done += slot.done + 1
-            self._abandon(slot, message)
+            self._done += executor.done + 1
+            self._abandon(executor, message)
             self.progress()
 
-    def _leave(self, slot: Slot, failure: BaseException | None = None) -> None:
-        if slot in self.slots:
-            self._done += slot.done
-        super()._leave(slot, failure)
+    def _leave(self, executor: Executor, failure: BaseException | None = None) -> None:
+        if executor in self.executors:
+            self._done += executor.done
+        super()._leave(executor, failure)
 
     async def finish(self, grace: float) -> None:
         self._is_finishing = True
@@ -121,10 +121,10 @@ class ThreadHandlers(Handlers):
             while True:
                 if (message := self._inbox.get_nowait()) is not None:
                     message.put_back()
-        for _ in self.slots:
+        for _ in self.executors:
             self._inbox.put(None)
         try:
-            await self._wait_for_slots(grace)
+            await self._wait_for_executors(grace)
         finally:
             self._release_unfinished_messages()
             for awaited in list(self._awaited.values()):
@@ -133,20 +133,20 @@ class ThreadHandlers(Handlers):
 
     # --- in the threads ---------------------------------------------------------------------------------
 
-    def _run(self, slot: Slot) -> None:
-        slot.thread = threading.get_ident()
-        work, fresh, claims, forks = self._work, self._context.copy, slot.claims, process.forks
+    def _run(self, executor: Executor) -> None:
+        executor.thread = threading.get_ident()
+        work, fresh, claims, forks = self._work, self._context.copy, executor.claims, process.forks
         call = partial(call_with_hooks, self._call, work.arounds) if work.arounds else self._call
         failure: BaseException | None = None
         try:
             while (message := self._next_message()) is not None:
                 if message.is_cancelled:  # while it was in the inbox
                     message.put_back()
-                    slot.done += 1
+                    executor.done += 1
                     continue
                 claims[claim := id(message)] = True
-                slot.began = self._loop.time()
-                slot.message = message
+                executor.began = self._loop.time()
+                executor.message = message
                 error: BaseException | None = message.bad
                 result = None
                 try:
@@ -162,18 +162,19 @@ class ThreadHandlers(Handlers):
                     message.ack()
                 else:
                     self._settle_or_reply(message, result, error)
-                slot.message = None
-                slot.done += 1
+                executor.message = None
+                executor.done += 1
         except BaseException as failed:  # a defect of ours: `Worker.run` raises it
             failure = failed
         with suppress(RuntimeError):  # the loop has not waited for this thread
-            self._loop.call_soon_threadsafe(self._leave, slot, failure)
+            self._loop.call_soon_threadsafe(self._leave, executor, failure)
 
     def _next_message(self) -> Message[Any, Any] | None:
         try:
             return self._inbox.get_nowait()
         except Empty:
-            if self._source.has_ready:  # read after `Slot.done`, so a later `progress` sees the free slot
+            # Read after `Executor.done`, so a later `progress` sees the idle thread.
+            if self._source.has_ready:
                 with suppress(RuntimeError):  # the loop has not waited for this thread
                     self._loop.call_soon_threadsafe(self.progress)
             return self._inbox.get()

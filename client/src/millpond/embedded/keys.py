@@ -135,7 +135,7 @@ class Keys:
             index = KeyIndex(log.log_start)
             self._indexes[partition] = log.generation, index
         if not is_current(index, log):
-            if index.slots.count > OVERFLOW * self._keys_max:
+            if index.entries.count > OVERFLOW * self._keys_max:
                 raise self._too_many(partition)
             catch_up(index, log, partial(_read, partition))
         return index if is_current(index, log) else None
@@ -188,7 +188,7 @@ class Keys:
             with self._locked(partition, deadline) as index:
                 has_deleted = self._delete_expired(partition, index, (keys[at] for at in positions))
                 found = [
-                    current(at, KeyOutcome.READ, index.slots.get(digest_of(keys[at]))) for at in positions
+                    current(at, KeyOutcome.READ, index.entries.get(digest_of(keys[at]))) for at in positions
                 ]
                 results += _with_values(partition, found)
                 if (
@@ -282,7 +282,7 @@ class Keys:
                 if self._open_days is not None:
                     self._open_days.count_today(_now_ms())
                 if (index := self._step(partition)) is not None:
-                    if expiring is None and index.slots.next_expiry_ms <= _now_ms():
+                    if expiring is None and index.entries.next_expiry_ms <= _now_ms():
                         expiring = expiring_keys(index, partial(_read, partition), _now_ms())
                     if expiring is None or (keys := next(expiring, None)) is None:
                         break

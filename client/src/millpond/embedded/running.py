@@ -1,6 +1,6 @@
 """Records which messages are being handled, so that the next process knows them if this one is killed.
 
-Each such message takes a slot in a file that is never synced. The writes survive the death of the process.
+Each such message takes a row in a file that is never synced. The writes survive the death of the process.
 After a power loss the file may be in any earlier state. A message is then charged only if it had begun, and
 its outcome was not stored.
 """
@@ -18,8 +18,8 @@ from millpond.wire.ranges import OFFSET_MAX
 from millpond_broker.storage.files import File, Files
 
 DIRECTORY: Final = "running"
-_SLOT: Final = struct.Struct(">qiqi")
-_FREE: Final = _SLOT.pack(0, 0, 0, 0)
+_ROW: Final = struct.Struct(">qiqi")
+_FREE: Final = _ROW.pack(0, 0, 0, 0)
 
 
 class Begun(NamedTuple):
@@ -42,29 +42,29 @@ class Running:
             files.make_directory(directory)
         path = directory / group
         self._file = files.open(path, create=not files.exists(path))
-        found = sorted(slot for slot in _slots_of(self._file) if slot[0])
-        self.found: Final = [Begun(*slot[1:]) for slot in found]
+        found = sorted(row for row in _rows_of(self._file) if row[0])
+        self.found: Final = [Begun(*row[1:]) for row in found]
         """The messages that the last process was handling when it died, in the order it took them."""
         self._file.truncate(0)
         self._free: list[int] = []
-        self._slots = count(1)
+        self._rows = count(1)
         self._order = count(1)
 
     def begin(self, begun: Begun) -> int:
-        """Record that a handler has started a message. Returns its slot."""
+        """Record that a handler has started a message. Returns its row."""
         try:
-            slot = self._free.pop()
+            row = self._free.pop()
         except IndexError:
-            slot = next(self._slots)
+            row = next(self._rows)
         with suppress(OSError):  # a full disk, which the writers of logs report
-            self._file.write_at((slot - 1) * _SLOT.size, [_SLOT.pack(next(self._order), *begun)])
-        return slot
+            self._file.write_at((row - 1) * _ROW.size, [_ROW.pack(next(self._order), *begun)])
+        return row
 
-    def end(self, slot: int) -> None:
-        """Free the slot of a message that has been settled."""
+    def end(self, row: int) -> None:
+        """Free the row of a message that has been settled."""
         with suppress(OSError):
-            self._file.write_at((slot - 1) * _SLOT.size, [_FREE])
-        self._free.append(slot)
+            self._file.write_at((row - 1) * _ROW.size, [_FREE])
+        self._free.append(row)
 
     def close(self) -> None:
         """Close the file."""
@@ -72,7 +72,7 @@ class Running:
 
 
 def forget_begun(files: Files, queue: Path, ends: Mapping[int, int]) -> None:
-    """Durably free the slots of messages past the ends of their logs, which `ends` has by place. Otherwise
+    """Durably free the rows of messages past the ends of their logs, which `ends` has by place. Otherwise
     the next messages at these offsets would be charged with a crash. Raises OSError.
     """
     directory = queue / DIRECTORY
@@ -82,16 +82,16 @@ def forget_begun(files: Files, queue: Path, ends: Mapping[int, int]) -> None:
         with closing(files.open(directory / group)) as file:
             lost = [
                 index
-                for index, (order, place, offset, _) in enumerate(_slots_of(file))
+                for index, (order, place, offset, _) in enumerate(_rows_of(file))
                 if order and offset >= ends.get(place, OFFSET_MAX)
             ]
             for index in lost:
-                file.write_at(index * _SLOT.size, [_FREE])
+                file.write_at(index * _ROW.size, [_FREE])
             if lost:
                 file.sync()
 
 
-def _slots_of(file: File) -> list[tuple[int, int, int, int]]:
-    """Read all slots: the order of beginning, which is 0 in a free slot, and the fields of `Begun`."""
+def _rows_of(file: File) -> list[tuple[int, int, int, int]]:
+    """Read all rows: the order of beginning, which is 0 in a free row, and the fields of `Begun`."""
     data = file.read_at(0, file.size())
-    return list(_SLOT.iter_unpack(data[: len(data) // _SLOT.size * _SLOT.size]))
+    return list(_ROW.iter_unpack(data[: len(data) // _ROW.size * _ROW.size]))

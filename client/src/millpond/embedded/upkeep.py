@@ -35,7 +35,7 @@ SOON_SECONDS: Final = 0.5
 """The same interval, if `compaction_lag_ms_max` is set. It is also that of retention on a short disk."""
 EXPIRY_SECONDS: Final = 0.25
 """How often expired keys that nobody asks for get their tombstones."""
-SLOTS_MAX: Final = 1 << 21
+BUCKETS_MAX: Final = 1 << 21
 """The size of the table of keys: 24 MB, for a million and a half keys in one pass."""
 BYTES_PER_SECOND: Final = 16 << 20
 """How fast compaction reads and writes. Its thread leaves most of the time to the program."""
@@ -238,7 +238,7 @@ class Upkeep:
             if job is not None and self._reserve.is_near:
                 job = job.as_urgent()
         if job is not None:
-            partition.clean(self._files, replace(job, slots_max=SLOTS_MAX), self._throttle)
+            partition.clean(self._files, replace(job, slots_max=BUCKETS_MAX), self._throttle)
 
     def _throttle(self, size_bytes: int) -> None:
         if self._is_paced and self._stopping.wait(size_bytes / BYTES_PER_SECOND):

@@ -73,9 +73,9 @@ _logger: Final = logging.getLogger("millpond.embedded")
 
 
 class Job(Message[Any, Any]):
-    """A leased message of an embedded queue, with its slot in the `Running` file and its durable outcome."""
+    """A leased message of an embedded queue, with its row in the `Running` file and its durable outcome."""
 
-    slot: int = 0
+    running_row: int = 0
     lease: _LeaseHolder
     fate: Settled | None = None
     """Set once the outcome is durable."""
@@ -96,7 +96,7 @@ class Taker:
         self.watch: Callable[[float], None] = _no_time_limit_check
         """Called now and then with the time, for time limits."""
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
-        """The messages being processed, by slot, each with its start time and the name of its thread."""
+        """The messages being processed, by row, each with its start time and the name of its thread."""
         self.holders: Final[WeakValueDictionary[int, _LeaseHolder]] = WeakValueDictionary()
         """The worker's leases by ticket, as long as their messages exist."""
         self.cancellations = 0
@@ -708,19 +708,19 @@ class _LeaseHolder:
         return message.offset + self.shift in self.cancelled
 
     def defer(self, message: Message[Any, Any]) -> None:
-        """Free the message's slot."""
+        """Free the message's row in the `Running` file."""
         assert isinstance(message, Job), "it was made here"
-        slot, message.slot = message.slot, 0
-        if slot:
-            self._taker.begun.pop(slot, None)
+        row, message.running_row = message.running_row, 0
+        if row:
+            self._taker.begun.pop(row, None)
             if message.is_in_work and message.outcome is None:
-                message.slot = slot
+                message.running_row = row
             else:
-                self._group.running.end(slot)
+                self._group.running.end(row)
             self._taker.arrivals.notify()
 
     def settle(self, message: Message[Any, Any]) -> None:
-        """Free the message's slot, and pass its outcome to the group's thread."""
+        """Free the message's row in the `Running` file, and pass its outcome to the group's thread."""
         assert isinstance(message, Job), "it was made here"
         self.defer(message)
         self._group.settle(self._taker, self._ticket, message)

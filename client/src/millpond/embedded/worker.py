@@ -182,11 +182,15 @@ class Worker(Generic[Key, Value]):
             return None
         if self._reading.decode_key or self._reading.decode_value:
             job = self._deserialized(job)
-        job.slot = self._group.running.begin(
+        job.running_row = self._group.running.begin(
             Begun(job.lease.place, job.offset + job.lease.shift, job.lease.failures)
         )
         self._taker.taken_at = now = time.monotonic()
-        self._taker.begun[job.slot] = job, now if is_watched else math.inf, threading.current_thread().name
+        self._taker.begun[job.running_row] = (
+            job,
+            now if is_watched else math.inf,
+            threading.current_thread().name,
+        )
         if not self._taker.ready:
             self._group.look()
         return job

@@ -1,7 +1,7 @@
 """The handler of a worker: runs each body where its task wants it, and stores outcomes in batches.
 
-A handler returns as soon as its body has, and its message is settled when its status is stored. So a slot
-never waits for a write, and the results of many jobs share one.
+A handler returns as soon as its body has, and its message is settled when its status is stored. So an
+executor never waits for a write, and the results of many jobs share one.
 """
 
 from __future__ import annotations

@@ -64,14 +64,14 @@ class KeyRules(NamedTuple):
         if records.header(MARK.encode()):
             raise InvalidRecord(reason=f"only brokers write the header {MARK} in a topic with a key index")
         if index.jobs.count and any(
-            index.jobs.is_protected(index.slots.get(digest_of(key))[0]) for key in keys
+            index.jobs.is_protected(index.entries.get(digest_of(key))[0]) for key in keys
         ):
             raise owned_job_error()
         # A key that came here before the topic had an index can still be deleted.
         self.check_placed(
-            keys, name, lambda at: at in records.valueless and index.slots.get(digest_of(keys[at]))[0] > 0
+            keys, name, lambda at: at in records.valueless and index.entries.get(digest_of(keys[at]))[0] > 0
         )
         if (room := self.keys_max - index.weight) < count:
             digests = {digest_of(key) for at, key in enumerate(keys) if at not in records.valueless}
-            if sum(not index.slots.get(digest)[0] for digest in digests) > max(0, room):
+            if sum(not index.entries.get(digest)[0] for digest in digests) > max(0, room):
                 raise self.too_many(name)

@@ -20,7 +20,7 @@ from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.job_index import JobIndex
 from millpond.wire.jobs import MARK, mark_in
 from millpond.wire.slices import Slices
-from millpond_broker.core.keys.slots import DIGEST_BYTES, NEVER, Slots
+from millpond_broker.core.keys.entries import DIGEST_BYTES, NEVER, KeyEntries
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, is_commit_marker
 
 STEP_RECORDS: Final = 256
@@ -56,7 +56,7 @@ class KeyIndex:
         """All batches below this offset are applied."""
         self.deleted_end = 0
         """The end of the latest tombstone. That a key is absent is certain once this is committed."""
-        self.slots: Final = Slots()
+        self.entries: Final = KeyEntries()
         self.jobs: Final = JobIndex()
         """The marks of the current records, in an app's state topic (rule J1)."""
         self.watched: Collection[bytes] = ()
@@ -70,7 +70,7 @@ class KeyIndex:
     @property
     def weight(self) -> int:
         """What counts against `keys_max`."""
-        return self.slots.count + _LOCKED_WEIGHT * sum(map(len, self._undecided.values()))
+        return self.entries.count + _LOCKED_WEIGHT * sum(map(len, self._undecided.values()))
 
     def is_locked(self, digest: bytes) -> bool:
         """Whether the key's latest record belongs to an open transaction."""
@@ -80,10 +80,10 @@ class KeyIndex:
         """Return the keys that are due for a tombstone (rule K5). Locked ones are not: it would replace the
         record of their transaction.
         """
-        if now_ms < self.slots.next_expiry_ms:
+        if now_ms < self.entries.next_expiry_ms:
             return []
         digests = {digest_of(key): key for key in keys}
-        due = [digest for digest in digests if self.slots.get(digest)[1] <= now_ms]
+        due = [digest for digest in digests if self.entries.get(digest)[1] <= now_ms]
         return [digests[digest] for digest in due if not self.is_locked(digest)]
 
     # --- applying batches -------------------------------------------------------------------------------
@@ -144,15 +144,15 @@ class KeyIndex:
         return iter(())
 
     def _change(self, digest: bytes, version: int, expires_ms: int, header: bytes | None) -> None:
-        if self.jobs.is_used and (replaced := self.slots.get(digest)[0]):
+        if self.jobs.is_used and (replaced := self.entries.get(digest)[0]):
             self.jobs.remove(replaced)
         if header is not None and expires_ms != _DELETED and (mark := mark_in(header)) is not None:
             self.jobs.add(version, mark)
         if expires_ms == _DELETED:
-            self.slots.remove(digest)
+            self.entries.remove(digest)
             self.deleted_end = max(self.deleted_end, version)
         else:
-            self.slots.put(digest, version, expires_ms)
+            self.entries.put(digest, version, expires_ms)
         for records in self._undecided.values():
             if digest in records and records[digest][0] < version:
                 del records[digest]  # it is replaced, whatever becomes of its transaction

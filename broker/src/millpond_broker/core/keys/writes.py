@@ -19,8 +19,8 @@ from millpond.wire.header import BatchHeader
 from millpond.wire.jobs import OWNED_VERSION, owned_job_error
 from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.record import NO_HEADERS, Headers
+from millpond_broker.core.keys.entries import NEVER
 from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
-from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.storage.producer_state import BATCHES_REMEMBERED, Producers
 
 RUNS_MAX: Final = BATCHES_REMEMBERED - 1
@@ -45,9 +45,9 @@ class Decision(NamedTuple):
     """The results of all other writes, without values. Their ids are their positions plus `first_id`."""
 
 
-def current(result_id: int, outcome: KeyOutcome, slot: tuple[int, int]) -> KeyResult:
-    """Return the result that describes a key by its slot, still without the value."""
-    version, expires_ms = slot
+def current(result_id: int, outcome: KeyOutcome, entry: tuple[int, int]) -> KeyResult:
+    """Return the result that describes a key by its entry, still without the value."""
+    version, expires_ms = entry
     return KeyResult(result_id, outcome, version, 0 if expires_ms == NEVER else max(1, expires_ms))
 
 
@@ -74,8 +74,8 @@ def decide(
     room = keys_max - index.weight
     for position, (key, value, if_version_alone, _, after_write) in enumerate(writes):
         digest, result_id = digest_of(key), first_id + position
-        slot, is_repeated = index.slots.get(digest), digest in accepted
-        added = (value is not None) - accepted.get(digest, slot[0] > 0)
+        entry, is_repeated = index.entries.get(digest), digest in accepted
+        added = (value is not None) - accepted.get(digest, entry[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
         if_version = after_write if continues and after_write is not None else if_version_alone
         size_bytes = len(key) + len(value or b"")
@@ -83,7 +83,7 @@ def decide(
             too_large = RecordTooLarge(size_bytes=size_bytes, limit_bytes=record_bytes_max)
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_large))
         elif if_version == OWNED_VERSION or (
-            if_version in (None, slot[0]) and index.jobs.is_protected(slot[0])
+            if_version in (None, entry[0]) and index.jobs.is_protected(entry[0])
         ):
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=owned_job_error()))
         elif digest in deferred or (if_version is not None and is_repeated):  # the version is not known yet
@@ -91,8 +91,8 @@ def decide(
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         elif if_version is not None and index.is_locked(digest):
             others.append(KeyResult(result_id, KeyOutcome.LOCKED))
-        elif if_version is not None and if_version != slot[0]:
-            others.append(current(result_id, KeyOutcome.CONFLICT, slot))
+        elif if_version is not None and if_version != entry[0]:
+            others.append(current(result_id, KeyOutcome.CONFLICT, entry))
         elif added > 0 >= room:
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many()))
         elif (not continues and len(runs) == RUNS_MAX) or (runs and size_bytes + _ROW_BYTES > bytes_max):

@@ -163,7 +163,7 @@ class PackedBatch(RecordBatch[Any, Any]):
         self.next_offset = header.next_offset
 
     def __getattr__(self, name: str) -> Any:
-        """Fill a slot that is still empty. Python calls this only for those."""
+        """Compute an attribute that is not set yet. Python calls this only for those."""
         column: Any
         match name:
             case "values":

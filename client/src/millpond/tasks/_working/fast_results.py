@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from millpond.tasks.backends._fast_path import FastPath
 
 PAUSE_SECONDS: Final = 0.0005
-"""A job that begins sooner after another has waited in a backlog. Its slot is needed, and must not wait."""
+"""A job that begins sooner after another has waited in a backlog. Its thread is needed, and must not wait."""
 SPARE_SECONDS: Final = 2.0
 """A job's time limit must be so far away, lest it end during the write."""
 
@@ -47,7 +47,7 @@ class FastResults:
         return _system.monotonic() - self._ended_at >= PAUSE_SECONDS
 
     def end(self) -> None:
-        """Note that an attempt no longer takes a slot."""
+        """Note that an attempt is no longer running."""
         self._running -= 1
         if not self._running:
             self._ended_at = _system.monotonic()

@@ -9,36 +9,38 @@ import pytest
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.record import Headers
+from millpond_broker.core.keys.entries import NEVER, KeyEntries
 from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
-from millpond_broker.core.keys.slots import NEVER, Slots
 from millpond_broker.core.transactions.log import Transaction, marker
 from tests.unit.broker.core.keys.logs import Log
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_slots_hold_what_a_dictionary_would_while_they_grow_and_expire(seed):
-    random, slots, model = Random(seed), Slots(), {}
+def test_entries_hold_what_a_dictionary_would_while_they_grow_and_expire(seed):
+    random, entries, model = Random(seed), KeyEntries(), {}
     digests = [digest_of(b"%d" % number) for number in range(3000)]
     for version in range(1, 10_000):
         digest = random.choice(digests)
         if random.random() < 0.2:
-            slots.remove(digest)
+            entries.remove(digest)
             model.pop(digest, None)
         else:
             model[digest] = version, random.choice((NEVER, random.randrange(1000)))
-            slots.put(digest, *model[digest])
-    assert slots.count == len(model)
-    assert [slots.get(digest) for digest in digests] == [model.get(digest, (0, NEVER)) for digest in digests]
+            entries.put(digest, *model[digest])
+    assert entries.count == len(model)
+    assert [entries.get(digest) for digest in digests] == [
+        model.get(digest, (0, NEVER)) for digest in digests
+    ]
     for now_ms in (10, 10, 500):
-        found = [version for step in slots.expired(now_ms) for version in step]
+        found = [version for step in entries.expired(now_ms) for version in step]
         assert sorted(found) == sorted(version for version, at in model.values() if at <= now_ms)
-        assert slots.next_expiry_ms == min(at for _, at in model.values())
+        assert entries.next_expiry_ms == min(at for _, at in model.values())
 
 
-def test_bytes_that_span_two_slots_are_not_taken_for_a_key():
-    slots = Slots()
-    slots.put(b"a" * 16, 1, 2)
-    assert slots.get((1).to_bytes(8, "little") + (2).to_bytes(8, "little")) == (0, NEVER)
+def test_bytes_that_span_two_entries_are_not_taken_for_a_key():
+    entries = KeyEntries()
+    entries.put(b"a" * 16, 1, 2)
+    assert entries.get((1).to_bytes(8, "little") + (2).to_bytes(8, "little")) == (0, NEVER)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -67,7 +69,7 @@ def test_an_index_has_the_latest_committed_record_however_late_it_reads_the_log(
                 ]
                 version, name = its[-1] if its else (0, None)
                 assert index.is_locked(digest_of(key)) == (name not in outcomes)
-                assert name not in outcomes or index.slots.get(digest_of(key))[0] == version
+                assert name not in outcomes or index.entries.get(digest_of(key))[0] == version
 
 
 def test_a_large_batch_is_applied_in_steps():
@@ -75,7 +77,7 @@ def test_a_large_batch_is_applied_in_steps():
     log.append(encode_batch(keys, 0, keys=keys))
     index.feed(log.batches, log.producers.transactions)
     index.work(1)
-    assert (index.is_busy, index.end, 0 < index.slots.count <= STEP_RECORDS) == (True, 0, True)
+    assert (index.is_busy, index.end, 0 < index.entries.count <= STEP_RECORDS) == (True, 0, True)
 
 
 def test_a_key_expires_by_its_last_valid_header_unless_a_transaction_has_written_it():

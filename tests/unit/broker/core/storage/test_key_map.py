@@ -22,7 +22,7 @@ def test_it_knows_the_latest_record_of_each_key_as_a_dictionary_does() -> None:
 
 
 def test_a_full_map_says_so_and_keeps_what_it_has() -> None:
-    latest = KeyMap(0, 1000, slots_max=100)
+    latest = KeyMap(0, 1000, buckets_max=100)
     keys = [b"%d" % number for number in range(75)]
     assert latest.note(keys, range(75))
     assert not latest.note([b"one more"], [75])

@@ -1,6 +1,6 @@
 """The hash table of a key index: 32 bytes for each key, however long the key is.
 
-A bucket is a `bytearray` of slots, which `find` searches in C. The table grows by splitting one bucket at a
+A bucket is a `bytearray` of entries, which `find` searches in C. The table grows by splitting one bucket at a
 time (linear hashing), so no insertion waits for the whole table to be copied. Python's own hash chooses the
 bucket. Its secret differs in each process, so nobody can choose keys that crowd into one.
 """
@@ -15,15 +15,15 @@ from typing import Final
 DIGEST_BYTES: Final = 16
 NEVER: Final = (1 << 63) - 1
 """The expiry of a key without a time to live."""
-_SLOT: Final = struct.Struct(f"<{DIGEST_BYTES}sqq")
+_ENTRY: Final = struct.Struct(f"<{DIGEST_BYTES}sqq")
 """The digest of a key, its version, and when it expires (ms since 1970)."""
-_BUCKET_SLOTS: Final = 32
+_BUCKET_ENTRIES: Final = 32
 """The average size of a bucket. Larger ones take longer to search, and smaller ones more memory."""
 _STEP_BUCKETS: Final = 256
 """How many buckets `expired` searches between two pauses."""
 
 
-class Slots:
+class KeyEntries:
     """The version and the expiry of each key, by its digest."""
 
     def __init__(self) -> None:
@@ -37,40 +37,40 @@ class Slots:
         self._mask = 0
 
     def _locate(self, digest: bytes) -> tuple[int, int]:
-        """Return the number of a digest's bucket, and the position of its slot there, or -1."""
+        """Return the number of a digest's bucket, and the position of its entry there, or -1."""
         number = hash(digest) & self._mask
         if number >= len(self._buckets):
             number &= self._mask >> 1
         bucket = self._buckets[number]
         at = bucket.find(digest)
-        while at > 0 and at % _SLOT.size:  # the match spans two slots
+        while at > 0 and at % _ENTRY.size:  # the match spans two entries
             at = bucket.find(digest, at + 1)
         return number, at
 
     def get(self, digest: bytes) -> tuple[int, int]:
         """Return the version and the expiry of a key; 0 and NEVER if it is absent."""
         number, at = self._locate(digest)
-        return (0, NEVER) if at < 0 else _SLOT.unpack_from(self._buckets[number], at)[1:]
+        return (0, NEVER) if at < 0 else _ENTRY.unpack_from(self._buckets[number], at)[1:]
 
     def put(self, digest: bytes, version: int, expires_ms: int) -> None:
-        """Add a key, or replace its slot."""
+        """Add a key, or replace its entry."""
         number, at = self._locate(digest)
         if expires_ms < self._expiries[number]:
             self._expiries[number] = expires_ms
             self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
         if at >= 0:
-            _SLOT.pack_into(self._buckets[number], at, digest, version, expires_ms)
+            _ENTRY.pack_into(self._buckets[number], at, digest, version, expires_ms)
             return
-        self._buckets[number] += _SLOT.pack(digest, version, expires_ms)
+        self._buckets[number] += _ENTRY.pack(digest, version, expires_ms)
         self.count += 1
-        if self.count > _BUCKET_SLOTS * len(self._buckets):
+        if self.count > _BUCKET_ENTRIES * len(self._buckets):
             self._split()
 
     def remove(self, digest: bytes) -> None:
         """Remove a key, if it is there."""
         number, at = self._locate(digest)
         if at >= 0:
-            del self._buckets[number][at : at + _SLOT.size]
+            del self._buckets[number][at : at + _ENTRY.size]
             self.count -= 1
 
     def _split(self) -> None:
@@ -79,9 +79,9 @@ class Slots:
             self._mask = 2 * self._mask + 1
         mask = self._mask
         old = new & mask >> 1
-        slots, halves = bytes(self._buckets[old]), (list[bytes](), list[bytes]())
-        for at in range(0, len(slots), _SLOT.size):
-            halves[hash(slots[at : at + DIGEST_BYTES]) & mask == new].append(slots[at : at + _SLOT.size])
+        entries, halves = bytes(self._buckets[old]), (list[bytes](), list[bytes]())
+        for at in range(0, len(entries), _ENTRY.size):
+            halves[hash(entries[at : at + DIGEST_BYTES]) & mask == new].append(entries[at : at + _ENTRY.size])
         self._buckets[old] = bytearray().join(halves[0])
         self._buckets.append(bytearray().join(halves[1]))
         self._expiries.append(self._expiries[old])
@@ -95,9 +95,9 @@ class Slots:
             versions: list[int] = []
             for number, earliest in enumerate(expiries[start : start + _STEP_BUCKETS], start):
                 if earliest <= now_ms:
-                    slots = list(_SLOT.iter_unpack(self._buckets[number]))
-                    versions += [version for _, version, expires_ms in slots if expires_ms <= now_ms]
-                    expiries[number] = min([expires_ms for _, _, expires_ms in slots], default=NEVER)
+                    entries = list(_ENTRY.iter_unpack(self._buckets[number]))
+                    versions += [version for _, version, expires_ms in entries if expires_ms <= now_ms]
+                    expiries[number] = min([expires_ms for _, _, expires_ms in entries], default=NEVER)
             start += _STEP_BUCKETS
             yield versions
         self.next_expiry_ms = min(expiries)
