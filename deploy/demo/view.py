@@ -86,5 +86,5 @@ async def watched(client: millpond.Client, topic: str, view: View, pause_seconds
             brokers = await client.admin.brokers(timeout=1)
             view.show(brokers, await client.admin.describe_topic(topic, timeout=1))
         except millpond.errors.MillpondError:
-            pass  # in the middle of an election; the next look is soon
+            pass  # in the middle of an election; the next poll is soon
         await asyncio.sleep(pause_seconds)

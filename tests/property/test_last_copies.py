@@ -116,7 +116,7 @@ def test_an_election_in_doubt_is_reported_for_a_while_and_another_is_not(monkeyp
         assert [each.kind for each in reported if "(orders-0)" in each.text].count("election_in_doubt") == 1
         await within(10, lambda: not troubles(world, "election_in_doubt"))
 
-    monkeypatch.setattr(troubles_module, "DOUBT_LOOKS", 10)
+    monkeypatch.setattr(troubles_module, "DOUBT_CHECKS", 10)
     play(story)
 
 

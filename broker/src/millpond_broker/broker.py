@@ -482,12 +482,12 @@ class Broker:
         assert self._features is not None, "it runs beside them"
         early_trims = EarlyTrims(partitions, self._features.queues.backlogs, self._clock)
         while True:
-            self._files.look(self.options.data_dir)
-            self._reserve.look()
+            self._files.refresh(self.options.data_dir)
+            self._reserve.refresh()
             if self._reserve.is_near:
                 early_trims.tend()
             self.troubles.check_space(self._reserve, partitions)
-            self.troubles.look(partitions, partitions.syncer, self._files)
+            self.troubles.check_states(partitions, partitions.syncer, self._files)
             self.troubles.check_set_aside(partitions.set_aside)
             self.troubles.check_peers(partitions.unreached())
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
@@ -676,7 +676,7 @@ class Broker:
 
     @property
     def disk_free_bytes(self) -> int | None:
-        """The free space of the disk at the latest look, if it is known."""
+        """The free space of the disk at the latest check, if it is known."""
         return self._files.free
 
     def queues(self) -> WorkQueues:

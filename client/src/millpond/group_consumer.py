@@ -245,7 +245,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         if self._binding.is_auto:
             self._tasks.keep(self._commit_regularly, "group-commit")
         if self._stop is not None:
-            self._tasks.keep(self._group_end.look, "group-end")
+            self._tasks.keep(self._group_end.watch, "group-end")
         if wanted:  # so that a program can look at its partitions, and seek
             await self._wait_for(lambda: bool(self._share.reading), FIRST_SECONDS)
 
@@ -441,7 +441,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         elif what is not None:
             offsets = self._share.explicit_offsets(what)
         else:
-            self._reader.look()
+            self._reader.check_ended()
             if self._callbacks.has_caller:  # the program may still be processing records of other partitions
                 self._share.finish_others()
             else:

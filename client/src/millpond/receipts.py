@@ -107,7 +107,7 @@ class Receipts:
             found = await self._receive_ready(topic, group, max_messages, lease or 0.0, deadline)
             if found or connection.left_s(until) <= 0:
                 return list(map(_to_received_message, found))
-            await receiving.look(connection, self._partitions_to_ask(topic, group), until)
+            await receiving.wait_for_messages(connection, self._partitions_to_ask(topic, group), until)
             deadline = connection.deadline(timeout)
 
     async def _receive_ready(

@@ -19,7 +19,7 @@ from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.replication.isr import Committed, InSync, Member
 from millpond_broker.observe.logs import JsonLines
 from millpond_broker.replication import troubles as troubles_module
-from millpond_broker.replication.troubles import FEW_LOOKS_MIN, Troubles
+from millpond_broker.replication.troubles import FEW_CHECKS_MIN, Troubles
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.space import FREE_BYTES_MIN, WatchedFiles
 from tests.integration.broker.disk_use import used_bytes
@@ -125,13 +125,13 @@ def test_too_few_replicas_in_sync_are_trouble_once_it_lasts(tmp_path: Path) -> N
     partition: Any = SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, lost_records=())
     syncer: Any = SimpleNamespace(pending_seconds=0.0)
     troubles, files = Troubles(), WatchedFiles(OsFiles())
-    for _ in range(FEW_LOOKS_MIN):
-        troubles.look([partition], syncer, files)
+    for _ in range(FEW_CHECKS_MIN):
+        troubles.check_states([partition], syncer, files)
         assert troubles.current == ()
-    troubles.look([partition], syncer, files)
+    troubles.check_states([partition], syncer, files)
     (trouble,) = troubles.current
     assert trouble.kind is TroubleKind.TOO_FEW_IN_SYNC
     assert trouble.text.endswith("(orders-3): 1 in sync, 2 needed")
     partition.leader = None
-    troubles.look([partition], syncer, files)
+    troubles.check_states([partition], syncer, files)
     assert troubles.current == ()

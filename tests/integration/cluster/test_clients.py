@@ -102,6 +102,6 @@ async def test_records_sent_while_the_cluster_is_down_arrive_once_and_in_order(
     assert not load.failures, "within delivery_timeout none fails"
     assert load.longest_wait > DOWN_SECONDS
     assert told, "it was told while nobody was there"
-    assert len(told) < 2 * DOWN_SECONDS / (DOWN_SECONDS / 4), "not for each partition, and not at each look"
+    assert len(told) < 2 * DOWN_SECONDS / (DOWN_SECONDS / 4), "not for each partition, and not at each check"
     assert f"the leader of {topic}-" in str(told[0])
     await load.audit(three.bootstrap)

@@ -152,7 +152,7 @@ async def test_a_consumer_outlasts_what_its_client_would_not_wait_for(
         reading = asyncio.ensure_future(values(consumer, 1))
         await until(lambda: "; reading waits until this is resolved" in caplog.text)
         done, _ = await asyncio.wait((reading,), timeout=3.5)
-        assert not done, "longer than the client's own time-out, and than it is between two looks"
+        assert not done, "longer than the client's own time-out, and than it is between two checks"
         broker.append(0, b"b")
         await broker.start()
         assert await reading == [b"b"]

@@ -151,7 +151,7 @@ class SimMetadataLog:
         term = max(entry.term for entry in self._voters.log if entry.index <= self._image.version)
         return Snapshot(self._image.version, term, command_codec.encode_snapshot(self._image))
 
-    def look_elsewhere(self) -> None:
+    def switch_source(self) -> None:
         """All there is, is here."""
 
     async def failed(self) -> None:

@@ -52,7 +52,7 @@ class Replacer(Keeper):
             return commands
 
         stage.patches.enter_context(patch.object(balancer.Balancer, "plan", judged))
-        stage.patches.enter_context(patch.multiple(balancer, SETTLE_MS=SETTLE_MS, LOOK_MS=SETTLE_MS))
+        stage.patches.enter_context(patch.multiple(balancer, SETTLE_MS=SETTLE_MS, IDLE_PASS_MS=SETTLE_MS))
         stage.patches.enter_context(patch.object(settings, "REPLACE_AFTER_MS_MIN", 0))
 
     async def once(self, client: Client) -> None:

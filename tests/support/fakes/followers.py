@@ -92,7 +92,7 @@ class Following(Cluster):
     async def follows_no_leader(self, broker_id: int) -> int:
         """Have it follow a voter that does not lead; which."""
         while (followed := self.followed(broker_id)) in (None, self.voters.leader):
-            self.opened[broker_id].look_elsewhere()
+            self.opened[broker_id].switch_source()
             await asyncio.sleep(0.3)
         assert followed is not None
         return followed

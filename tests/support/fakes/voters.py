@@ -163,7 +163,7 @@ class MemoryLog:
     def snapshot(self) -> Snapshot:
         return Snapshot(self.image.version, 1, encode_snapshot(self.image))
 
-    def look_elsewhere(self) -> None:
+    def switch_source(self) -> None:
         """All there is, is here."""
 
     async def failed(self) -> None:

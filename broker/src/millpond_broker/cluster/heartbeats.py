@@ -178,7 +178,7 @@ class Heartbeats:
         self._under_way = 0
         self._behind = MetadataLag()
         self._answered_at = self._clock.monotonic()
-        self._looks_again_at = float("-inf")
+        self._next_switch_at = float("-inf")
         self._is_proven = True
         """Whether this broker's own answers as the controller count: it has not been paused since it was last
         confirmed in that role.
@@ -305,11 +305,11 @@ class Heartbeats:
         now = self._clock.monotonic()
         behind_seconds = self._behind.since(version, now)
         doubted_seconds = max(behind_seconds, now - self._answered_at)
-        if doubted_seconds > LATE_SECONDS_MAX and now >= self._looks_again_at:
-            self._looks_again_at = now + SESSION_SECONDS
+        if doubted_seconds > LATE_SECONDS_MAX and now >= self._next_switch_at:
+            self._next_switch_at = now + SESSION_SECONDS
             why = "behind" if behind_seconds > LATE_SECONDS_MAX else "unanswered"
             event(_log, logging.INFO, "metadata_doubted", why=why, seconds=round(doubted_seconds, 1))
-            self._metadata.log.look_elsewhere()
+            self._metadata.log.switch_source()
         if behind_seconds <= SESSION_SECONDS:
             return True
         self._lease.end()

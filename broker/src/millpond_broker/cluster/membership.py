@@ -227,9 +227,9 @@ class Membership:
         """Return once no other broker could take over: because none is running, according to the metadata or
         to their answers, or because too few voters are running to change the metadata.
         """
-        looks = 0
-        while looks < LEFT_ROUNDS and self._other_running_brokers(self.metadata.image):
-            looks = 0 if await self._can_hand_over() else looks + 1
+        failed_checks = 0
+        while failed_checks < LEFT_ROUNDS and self._other_running_brokers(self.metadata.image):
+            failed_checks = 0 if await self._can_hand_over() else failed_checks + 1
             await asyncio.sleep(LEFT_PAUSE_SECONDS)
 
     def _other_running_brokers(self, image: MetadataImage) -> frozenset[int]:

@@ -260,9 +260,9 @@ class PartitionKeys:
         rules.check_placed([read.key for read in reads], self.partition.name)
         for read in reads:
             read.log_end = log.log_end
-        self._look(client, reads)
+        self._answer_or_park(client, reads)
 
-    def _look(self, client: Client, reads: Sequence[Read]) -> None:
+    def _answer_or_park(self, client: Client, reads: Sequence[Read]) -> None:
         now_ms, index, results = self._now_ms(), self.index, list[KeyResult]()
         self._delete_expired((read.key for read in reads), now_ms)
         for read in reads:
@@ -285,7 +285,7 @@ class PartitionKeys:
         self.partition.watch(self)
         if expires_in_ms is not None:
             seconds = min(_TIMER_SECONDS_MAX, (expires_in_ms + 1) / 1000)
-            read.timer = self._loop.call_later(seconds, self._look_again, [read.digest])
+            read.timer = self._loop.call_later(seconds, self._retry_parked, [read.digest])
 
     def unpark(self, read: Read) -> None:
         """Let a read wait no longer."""
@@ -300,17 +300,17 @@ class PartitionKeys:
     def wake(self) -> None:
         """The high watermark has moved, or the index was dropped."""
         if self.index.changed or self.has_ended:
-            self._loop.call_soon(self._look_at_changes)  # it may append, and the partition may be doing so
+            self._loop.call_soon(self._retry_changed)  # it may append, and the partition may be doing so
         elif self._waiting:
             self.partition.watch(self)
 
-    def _look_at_changes(self) -> None:
+    def _retry_changed(self) -> None:
         changed, self.index.changed = self.index.changed, {}
-        self._look_again(self._waiting if self.has_ended else changed)
+        self._retry_parked(self._waiting if self.has_ended else changed)
         if self._waiting:
             self.partition.watch(self)
 
-    def _look_again(self, digests: Iterable[bytes]) -> None:
+    def _retry_parked(self, digests: Iterable[bytes]) -> None:
         by_client: dict[Client, list[Read]] = {}
         for read in [read for digest in digests for read in self._waiting.get(digest, ())]:
             self.unpark(read)
@@ -320,7 +320,7 @@ class PartitionKeys:
                 self._ready()
                 if self.cold_offsets(read.key for read in reads):  # the client's next request waits for them
                     raise BrokerNotReady(reason="the record of a key is not in memory")
-                self._look(client, reads)
+                self._answer_or_park(client, reads)
             except MillpondError as error:
                 client.deliver(self, [KeyResult(read.id, KeyOutcome.FAILED, error=error) for read in reads])
 
@@ -363,7 +363,7 @@ class PartitionKeys:
         results = [it for it in results if not self._passes_to_owner(client, it, writes[it.id - first_id])]
         self._hold(client, results, end, arrived_at)
         if self.index.changed:
-            self._look_at_changes()  # now, so that the commit answers the waiting readers too
+            self._retry_changed()  # now, so that the commit answers the waiting readers too
 
     def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
         """Let the owner of jobs decide a conditional write that was refused because its key is protected."""
@@ -393,7 +393,7 @@ class PartitionKeys:
         waiting = WaitingCaller(self._loop.create_future())
         self._when_true(waiting.settle, self._log_end, arrived_at)
         if self.index.changed:
-            self._look_at_changes()
+            self._retry_changed()
         return waiting.done
 
     # --- in the background ------------------------------------------------------------------------------
@@ -408,7 +408,7 @@ class PartitionKeys:
         if not is_current(self.index, log):
             catch_up(self.index, log, self.read_log, self._is_cached)
             if self.index.changed and is_current(self.index, log):
-                self._look_at_changes()
+                self._retry_changed()
             return not self._is_cold
         now_ms = self._clock.retention_ms()
         if expiring is None and self.index.entries.next_expiry_ms <= now_ms:

@@ -114,7 +114,7 @@ class MetadataLog(Protocol):
     def snapshot(self) -> Snapshot:
         """Return the current image as bytes for `command_codec.decode_snapshot`."""
 
-    def look_elsewhere(self) -> None:
+    def switch_source(self) -> None:
         """Switch to another voter as the source of metadata, if possible. Call this when the local image is
         outdated or the controller does not answer (rule 44).
         """

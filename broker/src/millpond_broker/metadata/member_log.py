@@ -255,9 +255,9 @@ class MemberLog:
         # The term is 0, because no voter starts from this snapshot.
         return Snapshot(self._image.version, 0, encode_snapshot(self._image))
 
-    def look_elsewhere(self) -> None:
+    def switch_source(self) -> None:
         self._doubt_until = self._loop.time() + DOUBT_SECONDS
-        self._observer.look_elsewhere()
+        self._observer.switch_source()
         self._wake.set()
 
     async def failed(self) -> None:

@@ -100,9 +100,9 @@ class Observer:
         else:
             self._wanted.clear()
             self.leader = None  # the value is no longer updated
-            self.look_elsewhere()
+            self.switch_source()
 
-    def look_elsewhere(self) -> None:
+    def switch_source(self) -> None:
         """Follow another voter, because the current one is outdated."""
         if self._stream is not None:
             self._stream.close()

@@ -77,7 +77,7 @@ class VoterLogBase(ABC):
     def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
         return self._watchers.add(callback)
 
-    def look_elsewhere(self) -> None:  # noqa: B027 - empty on purpose
+    def switch_source(self) -> None:  # noqa: B027 - empty on purpose
         """Do nothing: a voter has no other source than its own log."""
 
     async def failed(self) -> None:

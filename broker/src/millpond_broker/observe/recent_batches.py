@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 BATCHES_MAX: Final = 10_000
 """How many batches are remembered: a megabyte of memory, and the last seconds of a busy broker."""
-LOOKED_AT_MAX: Final = 1000
+SEARCHED_MAX: Final = 1000
 """How many batches of one partition a query searches: about 50 µs of work."""
 
 
@@ -46,7 +46,7 @@ class RecentBatches:
             self._by_partition.setdefault(batch.partition, deque()).append(batch)
             if len(self._known) > BATCHES_MAX:
                 self._forget_oldest()
-        latest = islice(reversed(self._by_partition.get(partition, ())), LOOKED_AT_MAX)
+        latest = islice(reversed(self._by_partition.get(partition, ())), SEARCHED_MAX)
         last = next((each for each in latest if each.base_offset <= offset), None)
         return last if last is not None and offset < last.next_offset else None
 

@@ -123,14 +123,14 @@ class Cleaner:
 
     async def run(self, partitions: Callable[[], Iterable[Partition]]) -> None:
         """Compact the logs that are due, until cancelled."""
-        look_at = self._clock.monotonic() + POLL_SECONDS
+        check_at = self._clock.monotonic() + POLL_SECONDS
         while True:
             await next_tick(min(SOON_SECONDS, POLL_SECONDS))
             now = self._clock.monotonic()
             self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
             due = [partition for partition in partitions() if _lag_seconds_max(partition) < math.inf]
-            if now >= look_at:
-                look_at = now + POLL_SECONDS
+            if now >= check_at:
+                check_at = now + POLL_SECONDS
                 due += filter(_is_compacted, partitions())
             for partition in due:
                 # Compaction lags and tombstone lifetimes depend on the wall clock (rule 45).

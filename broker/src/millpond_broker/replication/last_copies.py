@@ -77,7 +77,7 @@ class LastCopies:
         """Find the files of earlier starts. It blocks. Raises OSError."""
         self.paths = copies_in(self._files, self._data_dir)
 
-    async def look_again(self, *, has_journal_damage: bool) -> None:
+    async def refresh_paths(self, *, has_journal_damage: bool) -> None:
         """Drop the `paths` that an administrator has removed, and add those that other threads have made."""
         known = self.paths
         if not (known or has_journal_damage or self._has_rescued):

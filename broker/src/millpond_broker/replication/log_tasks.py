@@ -323,7 +323,7 @@ class LogWork:
 
     async def forget_removed_copies(self) -> None:
         """Bring the list of files that wait for an administrator up to date."""
-        await self.last_copies.look_again(has_journal_damage=self._syncer.journal.has_found_damage)
+        await self.last_copies.refresh_paths(has_journal_damage=self._syncer.journal.has_found_damage)
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
         where, name = self.directory_of(partition), partition.name

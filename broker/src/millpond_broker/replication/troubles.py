@@ -1,7 +1,7 @@
 """The problems of this broker, collected in one place.
 
-Code that notices an event reports it (`report`, `clear`); states are checked once a second (`look`). The log,
-`/readyz`, the metrics and `cluster status` read `current`.
+Code that notices an event reports it (`report`, `clear`); states are checked once a second (`check_states`).
+The log, `/readyz`, the metrics and `cluster status` read `current`.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ LOW_SHARE: Final = 10
 """A disk is low once less than this fraction of the space that the logs can have is free."""
 POLL_SECONDS: Final = 1.0
 """How often states are checked, so what is shown is at most this old."""
-FEW_LOOKS_MIN: Final = 3
+FEW_CHECKS_MIN: Final = 3
 """How many checks in a row must find too few in-sync replicas before that is reported: it happens for a
 moment when brokers stop or leaders change."""
-DOUBT_LOOKS: Final = 3600
+DOUBT_CHECKS: Final = 3600
 """For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
 _WARNINGS: Final = (
     TroubleKind.ELECTION_IN_DOUBT,
@@ -62,7 +62,7 @@ class Troubles:
         # found it.
         self._few: dict[Key, int] = {}
         self._unreached: dict[int, int] = {}  # likewise, by broker id
-        self._looks = 0
+        self._checks = 0
         # The elections in doubt, at most one for each partition, with the last check that reports each.
         self._doubts: dict[Problem, int] = {}
         self._current: tuple[Trouble, ...] = ()
@@ -88,12 +88,12 @@ class Troubles:
         """Warn that a partition has got a leader that may lack acknowledged records (rule 5)."""
         name = _partition_label(partition)
         event(_log, logging.WARNING, "election_in_doubt", log=name, leader_epoch=leader_epoch)
-        self._doubts[Problem(TroubleKind.ELECTION_IN_DOUBT, name, "")] = self._looks + DOUBT_LOOKS
+        self._doubts[Problem(TroubleKind.ELECTION_IN_DOUBT, name, "")] = self._checks + DOUBT_CHECKS
 
-    def look(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
+    def check_states(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
         """Check the disk and all partitions. There may be thousands, most of them without problems."""
-        self._looks += 1
-        self._doubts = {problem: until for problem, until in self._doubts.items() if self._looks <= until}
+        self._checks += 1
+        self._doubts = {problem: until for problem, until in self._doubts.items() if self._checks <= until}
         seen = [*_disk_problems(syncer, files), *self._doubts]
         few: dict[Key, int] = {}
         for partition in partitions:
@@ -101,8 +101,8 @@ class Troubles:
             if log is None or log.corruption is not None or log.failure is not None or partition.lost_records:
                 seen += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
-                few[partition.key] = looks = self._few.get(partition.key, 0) + 1
-                if looks > FEW_LOOKS_MIN:
+                few[partition.key] = checks = self._few.get(partition.key, 0) + 1
+                if checks > FEW_CHECKS_MIN:
                     seen.append(_too_few_in_sync_problem(partition, leader.in_sync.committed))
         self._few = few
         if seen != self._seen:
@@ -134,7 +134,7 @@ class Troubles:
         come back.
         """
         self._unreached = {each: self._unreached.get(each, 0) + 1 for each in sorted(unreached)}
-        if names := [f"broker {each}" for each, looks in self._unreached.items() if looks > FEW_LOOKS_MIN]:
+        if names := [f"broker {each}" for each, checks in self._unreached.items() if checks > FEW_CHECKS_MIN]:
             self.report(TroubleKind.PEER_UNREACHABLE, reason=", ".join(names))
         else:
             self.clear(TroubleKind.PEER_UNREACHABLE)

@@ -193,7 +193,7 @@ class TransactionService:
             ids=[_transactional_id_message(each) for each in found if sees_all or each.principal == own],
             open=[
                 _open_transaction_message(each)
-                for each in self._transactions.open.look()
+                for each in self._transactions.open.find_all()
                 if sees_topic(each.partition.name.topic)
             ],
         )

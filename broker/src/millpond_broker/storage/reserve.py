@@ -29,7 +29,7 @@ RESERVE_BYTES_MAX: Final = 1 << 30
 SEGMENTS_PER_RESERVE: Final = 16
 """Space is freed in whole segments, so the reserve has to hold a segment of each of several partitions."""
 SEGMENT_BYTES_MIN: Final = 64 << 10
-LOOKS_PER_RESERVE: Final = 64
+REFRESHES_PER_RESERVE: Final = 64
 """The free space is read again whenever this fraction of the reserve has been written."""
 FLOOR_MS: Final = 2 * 86_400_000
 """If results have waited for so long, earlier ones with the default `keep` have expired in vain."""
@@ -54,7 +54,7 @@ def segment_bytes_max(reserve_bytes: int) -> int | None:
 
 
 class Reserve:
-    """Knows how far a disk is from its reserve. Its owner calls `look` about once a second."""
+    """Knows how far a disk is from its reserve. Its owner calls `refresh` about once a second."""
 
     def __init__(
         self, files: Files, path: Path, size_bytes: int, place: str, now_ms: Callable[[], int]
@@ -69,7 +69,7 @@ class Reserve:
         self._admitted_bytes = 0
         self._floor: _Floor | None = None
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Read the free space again."""
         self._admitted_bytes = 0
         if self.size_bytes:
@@ -95,8 +95,8 @@ class Reserve:
     def has_room(self, size_bytes: int) -> bool:
         """Count a write of this size, and return whether it may be anything. Otherwise, call `check`."""
         self._admitted_bytes += size_bytes
-        if self.is_reached or self._admitted_bytes * LOOKS_PER_RESERVE > self.size_bytes > 0:
-            self.look()
+        if self.is_reached or self._admitted_bytes * REFRESHES_PER_RESERVE > self.size_bytes > 0:
+            self.refresh()
         return not self._has_less_than(self.size_bytes + size_bytes) or not self.size_bytes
 
     def check(self, size_bytes: int, need: Need) -> None:

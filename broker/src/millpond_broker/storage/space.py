@@ -50,7 +50,7 @@ class WatchedFiles:
         """
         return self.not_opened is not None or len(self.open_files) > self.descriptors_max // 4
 
-    def look(self, path: Path) -> None:
+    def refresh(self, path: Path) -> None:
         """Check whether free space and descriptors are available again. `path` is any existing directory on
         the disk.
         """

@@ -196,8 +196,8 @@ class TransactionCoordinator:
         following: Transaction = await self._ask(request)
         if left_open is None:
             return following
-        if (looking := self._checks.get(left_open.producer_id)) is not None:
-            await asyncio.wait([looking], timeout=POLL_SECONDS_MAX)
+        if (check := self._checks.get(left_open.producer_id)) is not None:
+            await asyncio.wait([check], timeout=POLL_SECONDS_MAX)
         return following
 
     async def end(self, request: r.End) -> Transaction | None:
@@ -342,13 +342,13 @@ class TransactionCoordinator:
                 self._tell(effect)
 
     def _start_check_on_brokers(self, producer_id: int) -> None:
-        self._checks[producer_id] = looking = self._has_ended(producer_id)
+        self._checks[producer_id] = check = self._has_ended(producer_id)
 
-        def looked(_done: object) -> None:
-            if self._checks.get(producer_id) is looking:
+        def forget_check(_done: object) -> None:
+            if self._checks.get(producer_id) is check:
                 del self._checks[producer_id]
 
-        looking.add_done_callback(looked)
+        check.add_done_callback(forget_check)
 
     def _tell(self, decision: Decision) -> None:
         if decision.transaction in self._announcing:

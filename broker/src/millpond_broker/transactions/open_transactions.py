@@ -84,7 +84,7 @@ class OpenTransactions:
             await event_or_tick(self._wake, POLL_SECONDS)
             self._wake.clear()
             looked, self._scanned = self._scanned, asyncio.get_running_loop().create_future()
-            found, now = self.look(), self._clock.monotonic()
+            found, now = self.find_all(), self._clock.monotonic()
             if due := [each for each in found if each.ask_at <= now]:
                 await self._resolve(due, now)
             looked.set_result(None)
@@ -133,7 +133,7 @@ class OpenTransactions:
         for topic, seconds in oldest.items():
             yield "transaction_open_seconds", {"topic": topic}, round(seconds, 1)
 
-    def look(self) -> list[OpenTransaction]:
+    def find_all(self) -> list[OpenTransaction]:
         """Return all transactions that are open in partitions that this broker leads, oldest first."""
         known, now, ended = self._known, self._clock.monotonic(), self._ended
         self._known, self._ended = {}, {}

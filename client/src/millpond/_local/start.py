@@ -46,8 +46,8 @@ def start_all(
             for broker in list(starting):
                 if is_stopping():
                     return False
-                look = time.monotonic() + POLL_SECONDS
-                if (yield from broker.wait_until_ready(min(look, until))):
+                poll_until = time.monotonic() + POLL_SECONDS
+                if (yield from broker.wait_until_ready(min(poll_until, until))):
                     starting.remove(broker)
                 elif time.monotonic() >= until:
                     raise broker.kill_after_start_timeout(seconds_max)

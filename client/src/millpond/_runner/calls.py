@@ -106,7 +106,7 @@ class ThreadCalls:
                     continue
             overdue_at = math.inf if call.limit_s is None else self._loop.time() + call.limit_s
             self._running[call] = overdue_at
-            self._look_by(overdue_at)
+            self._check_by(overdue_at)
             self._inbox.put(item)
 
     def _start_thread(self, call: Call) -> None:
@@ -116,7 +116,7 @@ class ThreadCalls:
         threading.Thread(target=self._run, name=f"millpond-runner-{self._threads + 1}", daemon=True).start()
         self._threads += 1
 
-    def _look_by(self, overdue_at: float) -> None:
+    def _check_by(self, overdue_at: float) -> None:
         timer = self._timer
         if overdue_at < (math.inf if timer is None else timer.when()):
             if timer is not None:
@@ -129,7 +129,7 @@ class ThreadCalls:
             del self._running[call]
             self._abandoned[call] = None
             call.end(None, call.time_limit_error())
-        self._look_by(min(self._running.values(), default=math.inf))
+        self._check_by(min(self._running.values(), default=math.inf))
         self._start_waiting()
 
     def _collect(self) -> None:

@@ -114,18 +114,18 @@ class Process:
 
     async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
         """Pass on the process's messages until it has ended. Return how, as in "was killed by SIGSEGV"."""
-        frames, looking = Frames(), self._loop.call_later(POLL_SECONDS, lambda: None)
+        frames, poll_timer = Frames(), self._loop.call_later(POLL_SECONDS, lambda: None)
 
-        def look() -> None:
-            nonlocal looking
+        def poll_process() -> None:
+            nonlocal poll_timer
             if self._process.poll() is not None:
                 with suppress(OSError):  # what it has said can still be read
                     self._writer.get_extra_info("socket").shutdown(socket.SHUT_RD)
             elif self._kill_at is not None and self._loop.time() >= self._kill_at:
                 self.kill()
-            looking = self._loop.call_later(POLL_SECONDS, look)
+            poll_timer = self._loop.call_later(POLL_SECONDS, poll_process)
 
-        look()
+        poll_process()
         try:
             with suppress(ConnectionError):
                 while data := await self._reader.read(READ_BYTES):
@@ -136,7 +136,7 @@ class Process:
             while (status := self._process.poll()) is None:  # noqa: ASYNC110 - it is ending, or is killed
                 await asyncio.sleep(REAP_SECONDS)
         finally:
-            looking.cancel()
+            poll_timer.cancel()
         if not was_told_to_end:  # what its jobs have started would go on beside their next attempts
             self._family.kill()
         if status >= 0:

@@ -45,7 +45,7 @@ class ThreadHandlers(Handlers):
         self._threads = 0
         self._ahead = 0
         self._counted, self._counted_at = 0, self._loop.time()
-        self._looking: asyncio.TimerHandle | None = None
+        self._release_timer: asyncio.TimerHandle | None = None
         self._awaited: dict[int, Future[Any]] = {}
         """By thread: what it waits for on the event loop."""
 
@@ -73,12 +73,12 @@ class ThreadHandlers(Handlers):
             self._inbox.put(message)
         while len(self.executors) < min(concurrency, self._given - done) and self._start_thread():
             pass
-        if self._given - done > len(self.executors) and self._looking is None:
-            self._looking = self._loop.call_later(GIVE_BACK_SECONDS, self._release_inbox_if_slow, done)
+        if self._given - done > len(self.executors) and self._release_timer is None:
+            self._release_timer = self._loop.call_later(GIVE_BACK_SECONDS, self._release_inbox_if_slow, done)
 
     def _release_inbox_if_slow(self, done_before: int) -> None:
         """Release the messages in the inbox if the threads have become too slow to start them soon."""
-        self._looking = None
+        self._release_timer = None
         done = self._count_done()
         soon = (done - done_before) * SOON_SECONDS / GIVE_BACK_SECONDS
         spare = self._given - done - self._work.concurrency - soon
@@ -115,8 +115,8 @@ class ThreadHandlers(Handlers):
 
     async def finish(self, grace: float) -> None:
         self._is_finishing = True
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._release_timer is not None:
+            self._release_timer.cancel()
         with suppress(Empty):
             while True:
                 if (message := self._inbox.get_nowait()) is not None:

@@ -32,11 +32,11 @@ class _Alarm:
     def __init__(self, link: Link, seconds: float, limit: asyncio.Timeout) -> None:
         self._link, self._seconds, self._limit = link, seconds, limit
         self._loop = asyncio.get_running_loop()
-        self.timer = self._loop.call_later(seconds, self._look, self._loop.time())
+        self.timer = self._loop.call_later(seconds, self._check_progress, self._loop.time())
 
-    def _look(self, since: float) -> None:
+    def _check_progress(self, since: float) -> None:
         if (at := self._link.progress_at) > since:
-            self.timer = self._loop.call_at(at + self._seconds, self._look, at)
+            self.timer = self._loop.call_at(at + self._seconds, self._check_progress, at)
         else:
             self._limit.reschedule(self._loop.time())
 

@@ -122,14 +122,16 @@ def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, R
     return found, error
 
 
-async def look(connection: Connection, places: Sequence[QueuePartition], deadline: Deadline) -> None:
+async def wait_for_messages(
+    connection: Connection, places: Sequence[QueuePartition], deadline: Deadline
+) -> None:
     """Wait until one of these partitions has messages, or until the deadline. Takes none.
 
     An error only ends the wait. The caller asks for messages next, and that call retries or raises: it has
     the client's timeout, while this deadline may be shorter than a fail-over.
     """
 
-    async def look_at(place: QueuePartition) -> None:
+    async def wait_at(place: QueuePartition) -> None:
         with suppress(MillpondError):
             await poll(place)
 
@@ -143,13 +145,13 @@ async def look(connection: Connection, places: Sequence[QueuePartition], deadlin
             if answer.has_more:
                 return
 
-    looking = [connection.start(look_at(place), f"look at {place.partition}") for place in places]
+    waits = [connection.start(wait_at(place), f"look at {place.partition}") for place in places]
     try:
-        await asyncio.wait(looking, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in looking:
+        for task in waits:
             task.cancel()
-        await asyncio.gather(*looking, return_exceptions=True)
+        await asyncio.gather(*waits, return_exceptions=True)
 
 
 async def settle(

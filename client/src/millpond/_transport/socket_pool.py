@@ -23,8 +23,8 @@ from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
 WAIT_SECONDS: Final = 0.5
 """How long a caller waits on a pooled socket. The normal path then takes over, and notices silent brokers."""
-LOOK_SECONDS: Final = 0.1
-"""How often it looks meanwhile whether its broker still leads."""
+LEADER_CHECK_SECONDS: Final = 0.1
+"""How often it checks meanwhile whether its broker still leads."""
 VALUE_BYTES_MAX: Final = 15 << 10
 """With its framing, such a value fits one record of TLS, and the buffer of an idle socket."""
 FIRST_ID: Final = 1 << 61
@@ -215,7 +215,7 @@ class Exchange:
             self._pooled.close()
 
     def _next_wait_seconds(self) -> float:
-        return min(LOOK_SECONDS, self._until - _system.monotonic()) if self._is_awaited() else 0.0
+        return min(LEADER_CHECK_SECONDS, self._until - _system.monotonic()) if self._is_awaited() else 0.0
 
     def _take(self, message: memoryview) -> None:
         """Read a message, and set `is_answered` if it has the answer."""

@@ -40,11 +40,11 @@ AT_ONCE: Final = 16
 """The most groups that are described concurrently."""
 SCHEDULED_MAX: Final = 10_000
 """The most scheduled messages that brokers list."""
-FIRST_LOOK: Final = 10_000
+FIRST_SEARCH_RECORDS: Final = 10_000
 """How many records at the end of a partition are searched for a key first. Each further step goes back four
 times as far.
 """
-LOOK_MAX: Final = 1_000_000
+SEARCH_RECORDS_MAX: Final = 1_000_000
 CLOCKS_APART_MS: Final = 60_000
 """How far the clock of a producer may be ahead of that of a broker."""
 NOT_READABLE: Final = "it cannot be read yet"
@@ -298,12 +298,12 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         self, partition: TopicPartition, key: bytes, log: OffsetAnswer, deadline: Deadline
     ) -> Stored | None:
         """Return a partition's last record with this key, searching backwards one range at a time."""
-        end, size = log.high_watermark, FIRST_LOOK
+        end, size = log.high_watermark, FIRST_SEARCH_RECORDS
         while end > log.log_start:
             start = max(log.log_start, end - size)
             if (found := await self._find_last_in_range(partition, key, start, end, deadline)) is not None:
                 return found
-            end, size = start, min(4 * size, LOOK_MAX)
+            end, size = start, min(4 * size, SEARCH_RECORDS_MAX)
         return None
 
     async def _find_last_in_range(

@@ -159,7 +159,7 @@ class Scope:
                 if not self.leave_out_deleted():
                     raise
             except MillpondError as error:
-                self.outage.look(error)
+                self.outage.note_error(error)
                 if all(
                     self.is_readable(TopicPartition(each.topic.name, each.partition)) for each in questions
                 ):

@@ -258,7 +258,7 @@ class _BackupRun:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
                 continue
             if hold is Hold.KEPT:
-                cut.end_at_first_look()
+                cut.end_at_first_reading()
             wanted = self._plan_copies(cut)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
             if is_dry:

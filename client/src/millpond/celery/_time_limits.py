@@ -19,7 +19,7 @@ from kombu.asynchronous import get_event_loop
 STALL_SECONDS: Final = 0.5
 """A shorter call is part of the task's work, so a task that sends in an endless loop meets its limit."""
 CHECK_SECONDS: Final = 0.1
-"""The least time between two looks at a clock."""
+"""The least time between two readings of a clock."""
 
 
 class Stalls:

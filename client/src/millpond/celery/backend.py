@@ -29,7 +29,7 @@ Meta = dict[str, Any]
 RETRY_SECONDS: Final = 0.5
 CHECK_SECONDS: Final = 0.5
 """How often a caller that waits for one result looks at the others: its parents, or the rest of its group."""
-LAST_LOOK_SECONDS: Final = 5.0
+LAST_READ_SECONDS: Final = 5.0
 """The time for a read at the end of a wait, so that even `timeout=0` finds a result that is there."""
 CHORD_SECONDS_MIN: Final = 7 * 86_400
 """A chord keeps its members' results at least this long, unless `result_chord_expires` is set."""
@@ -199,7 +199,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
                 with suppress(TimeoutError):
                     table.wait(keys[-1], versions[task_ids[-1]], timeout=seconds)
             left = min(self._address.timeout, until - time.monotonic())
-            return table.get_many(keys, timeout=max(LAST_LOOK_SECONDS, left))
+            return table.get_many(keys, timeout=max(LAST_READ_SECONDS, left))
 
         try:
             entries = session_of(self._address).with_table("results", read)

@@ -43,7 +43,7 @@ from millpond_broker.storage.log import LogOptions
 TRIM_SECONDS: Final = 5.0
 """How often the groups' threads look for letters to delete."""
 TRIM_WORK_SECONDS: Final = 0.1
-"""How long one look may keep such a thread from its workers."""
+"""How long one scan may keep such a thread from its workers."""
 SWEEP_SECONDS: Final = 3600.0
 """How often they look behind a letter that stays, which may cost the copy of a segment."""
 _SEGMENT_BYTES: Final = 8 << 20
@@ -51,7 +51,7 @@ _SEGMENT_BYTES: Final = 8 << 20
 _TOGETHER_BYTES: Final = 4 << 20
 """The most in one batch of several letters. It is more than in a broker, where a batch holds up the loop."""
 _READ_BYTES: Final = 1 << 20
-_LOOK_BYTES: Final = 64 << 10
+_SCAN_BYTES: Final = 64 << 10
 """Decoding so much leaves most of TRIM_WORK_SECONDS."""
 _TOPIC: Final = TOPIC + DEAD_LETTERS
 
@@ -113,7 +113,7 @@ class DeadLetters:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether the log takes no more letters. The next look for old ones reports it."""
+        """Whether the log takes no more letters. The next scan for old ones reports it."""
         return self.log is not None and self.log.log.corruption is not None
 
     def post(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
@@ -164,10 +164,10 @@ class DeadLetters:
         return [] if self.log is None else self.log.read_remaining(offset, bytes_max)
 
     def _from(self, offset: int) -> Iterator[RawRecord]:
-        bytes_max = 1  # most looks end at the first letter
+        bytes_max = 1  # most scans end at the first letter
         while records := self.read(offset, bytes_max):
             yield from records
-            offset, bytes_max = records[-1].offset + 1, _LOOK_BYTES
+            offset, bytes_max = records[-1].offset + 1, _SCAN_BYTES
 
     @property
     def has_deleted(self) -> bool:

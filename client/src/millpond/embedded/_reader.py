@@ -121,7 +121,7 @@ class Reader:
     def _read(self, group: str, number: int, position: int) -> tuple[int, list[RawRecord]]:
         """Read records from `position`, or from the log start if that is later. Returns the position too."""
         with self._store.tracked_call():
-            self._store.intake.look()
+            self._store.intake.poll()
             position = self._clamp_to_log_start(group, number, position)
             records = self._store.data[number].read(position, _READ_BYTES)
             return position, [
@@ -137,7 +137,7 @@ class Reader:
             left = None if timeout is None else idle_since + timeout - time.monotonic()
             if self._store.arrivals.wait(arrivals, POLL_SECONDS if left is None else min(left, POLL_SECONDS)):
                 return not self._store.closing
-            if self._store.shield.run(self._store.intake.look):  # other processes have produced records
+            if self._store.shield.run(self._store.intake.poll):  # other processes have produced records
                 return True
             if left is not None and left <= 0:
                 return False

@@ -19,7 +19,7 @@ def open_with_reserve(path: Path, config: Mapping[str, str | int]) -> Queue:
     check_open_files(1)
     queue = Queue(OsFiles(), path.absolute(), 1, parse_config(config, "commit"), _is_of_app=True)
     reserve_of(queue).size_bytes = size_bytes
-    reserve_of(queue).look()
+    reserve_of(queue).refresh()
     return queue
 
 

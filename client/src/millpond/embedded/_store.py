@@ -227,7 +227,7 @@ class Store:
     def take_in_spooled(self) -> bool:
         """Append spooled and due scheduled records. Return whether there were any. Raises ClientClosed."""
         with self.tracked_call():
-            return self.intake.look()
+            return self.intake.poll()
 
     def backup(self, to: Path) -> None:
         """Copy all logs to another directory. Raises as `Queue.backup`."""

@@ -72,7 +72,7 @@ class Writer:
         """Wait for the disk if `flush` requires it, and wake consumers. Returns the failed tickets."""
         failed = self._store.commits.wait(tickets) if self._store.config.flush == "commit" else {}
         self._store.arrivals.notify()
-        self._store.work.look()
+        self._store.work.wake_groups()
         self._store.upkeep.retain_if_due()
         return failed
 

@@ -106,7 +106,7 @@ class Handling:
         return self._taker.is_ending or self._group.failure is not None
 
     async def wait(self) -> None:
-        self._group.look()
+        self._group.wake()
         await self._waiters.wait()
 
     def wake_all(self) -> None:

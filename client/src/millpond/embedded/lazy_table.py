@@ -45,7 +45,7 @@ class LazyTable(Generic[Key, Value]):
         self._keys = keys
         self._coding = coding
         self._call = call
-        self._look = look
+        self._poll_spool = look
         self._arrivals = arrivals
         self._record_bytes_max = record_bytes_max
 
@@ -86,7 +86,7 @@ class LazyTable(Generic[Key, Value]):
             while expires_at is None or time.time() < expires_at:
                 if not (left := deadline.left_s(time.monotonic())):
                     raise _late("waiting for a change of a key", deadline)
-                if self._arrivals.wait(seen, min(left, POLL_SECONDS)) or self._look():
+                if self._arrivals.wait(seen, min(left, POLL_SECONDS)) or self._poll_spool():
                     break
 
     def set(

@@ -10,7 +10,7 @@ The log has four kinds of records, and the scheduler's whole state is read from 
 
 Of the messages with one id, that with the highest number counts. A recurring message keeps its number.
 
-There is no thread: whoever looks for records posts what is due (`Intake.look`).
+There is no thread: whoever looks for records posts what is due (`Intake.poll`).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 
 MESSAGES_MAX: Final = 1_000
-"""The most messages that are posted, or moved, in one step. The rest follow at the next `Intake.look`."""
+"""The most messages that are posted, or moved, in one step. The rest follow at the next `Intake.poll`."""
 SPARE_RECORDS: Final = 1_000
 """How many obsolete records may stay in the log, in addition to one for each waiting message."""
 PRODUCER_ID_BITS: Final = 62

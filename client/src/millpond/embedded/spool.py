@@ -58,7 +58,7 @@ class Intake:
         self._arrivals = arrivals
         self._due = 0.0
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Call `take_in`, at most once every POLL_SECONDS. Returns whether any records were appended."""
         now = time.monotonic()
         if now < self._due:

@@ -63,7 +63,7 @@ class Table(Mapping[Key, Value]):
             )
         self._partitions = partitions
         self._arrivals = arrivals
-        self._look = look
+        self._poll_spool = look
         self._produce = produce
         self._reading = reading
         self._encoders: dict[str, Encode] = {
@@ -152,7 +152,7 @@ class Table(Mapping[Key, Value]):
         if threading.current_thread() is self._thread:
             raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
         deadline = _deadline(timeout)
-        self._look()
+        self._poll_spool()
         ends = [partition.readable_end for partition in self._partitions]
         starts = [partition.bounds()[0] for partition in self._partitions]
         self._arrivals.notify()  # retention wakes nobody
@@ -174,7 +174,7 @@ class Table(Mapping[Key, Value]):
             while self._error is None:
                 seen = self._arrivals.count
                 if not self._apply_new_records() and not self._arrivals.wait(seen, POLL_SECONDS):
-                    self._look()
+                    self._poll_spool()
         except MillpondError as error:
             if not isinstance(error, ClientClosed):
                 _logger.error("the table is no longer updated: %s", str(error))  # noqa: TRY400 - a traceback would not help

@@ -174,7 +174,7 @@ class Upkeep:
     def retain(self) -> None:
         """Delete the records that are past the retention limits, in all logs of messages."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
-        self._reserve.look()
+        self._reserve.refresh()
         self._uptime.note(_now_ms(), round(1000 * time.monotonic()), is_serving=True)
         for place, partition in self._places.messages.items():
             needs = self._needs(place) if self._has_limit else Needs({}, 0)
@@ -203,7 +203,7 @@ class Upkeep:
         seconds = COMPACTION_SECONDS if self._config.compaction_lag_ms_max is None else SOON_SECONDS
         with suppress(_CompactionStopped):
             while not self._stopping.wait(seconds):
-                self._reserve.look()
+                self._reserve.refresh()
                 for partition in self._data:
                     has_news = partition.log.compacted.cleaned_to < partition.log.log_end
                     self._try_to_compact(partition, is_forced=self._reserve.is_near and has_news)

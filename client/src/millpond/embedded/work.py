@@ -284,7 +284,7 @@ class Group:
         self._outcomes.append((taker, ticket, job))
         self._wake.notify()
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wake the group's thread, so that it checks for new records and idle workers."""
         self._wake.notify()
 
@@ -361,7 +361,7 @@ class Group:
             self._take_outcome(*self._outcomes.popleft(), now_ms)
         for taker in leaving:  # after their last outcomes were taken
             self._disconnect(taker, now_ms)
-        has_news = home.intake.look()
+        has_news = home.intake.poll()
         questions = len(self._questions)  # later ones may be about records that the tables do not know yet
         self._add_new_places(
             now, has_letters=any(self._questions[at][0] == LETTERS for at in range(questions))

@@ -250,10 +250,10 @@ class WorkQueues:
             return group.ask(place, function)
         return function(idle_table(progress, self.sources()[place], has_letters=place != LETTERS))
 
-    def look(self) -> None:
+    def wake_groups(self) -> None:
         """Wake all groups, because there are new records."""
         for group in self._current_groups():
-            group.look()
+            group.wake()
 
     def _current_groups(self) -> Iterator[Group]:
         return iter(list(self._groups.values()))

@@ -132,7 +132,7 @@ class Worker(Generic[Key, Value]):
     def _pause(self, is_paused: bool) -> None:
         """Release the messages that have not started and take no more, or take them again."""
         self._taker.is_paused = is_paused
-        self._group.look()
+        self._group.wake()
 
     def _flush(self) -> None:
         """Wait until the outcomes so far are durable. Raises OperationTimeout, and the group's failure."""
@@ -148,7 +148,7 @@ class Worker(Generic[Key, Value]):
             if (job := self._take_message()) is not None:
                 return job
             self._group.check()
-            self._group.look()
+            self._group.wake()
             self._taker.arrivals.wait(seen, POLL_SECONDS)
         raise StopIteration
 
@@ -161,7 +161,7 @@ class Worker(Generic[Key, Value]):
         taker, group = self._taker, self._group
         taker.wanted = max(self._concurrency, min(max_messages, READY_MAX))
         if not taker.ready:
-            group.look()
+            group.wake()
         deadline = time.monotonic() + in_seconds(timeout)
         found: list[Message[Key | MaybeNone, Value | MaybeNone]] = []
         while True:  # ready messages may turn out to have expired
@@ -192,7 +192,7 @@ class Worker(Generic[Key, Value]):
             threading.current_thread().name,
         )
         if not self._taker.ready:
-            self._group.look()
+            self._group.wake()
         return job
 
     def _deserialized(self, raw: Job) -> Job:

@@ -449,7 +449,7 @@ class BoundTopic(Generic[K, V]):
             pass
         with self._lock:
             size = inner.measure(record[0], record[1], record[2])
-        waiter = RoomWaiter(size, done.release, only_look=False)
+        waiter = RoomWaiter(size, done.release, only_notify=False)
         try:
             with self._lock:
                 accumulator.join(waiter)

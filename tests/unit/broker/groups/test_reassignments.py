@@ -8,7 +8,7 @@ from millpond_broker.observe.metrics import Histogram
 
 
 class Clock:
-    """It goes forward a second at each look."""
+    """It goes forward a second at each reading."""
 
     seconds = 0.0
 

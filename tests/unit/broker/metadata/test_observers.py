@@ -79,7 +79,7 @@ def test_commands_are_sent_while_they_are_kept_and_the_image_whole_where_they_ar
         followed = cluster.followed(4)
         assert followed is not None
         cluster.network.cut = {4}
-        cluster.opened[4].look_elsewhere()
+        cluster.opened[4].switch_source()
         last = decide(cluster, topic(9))
         for voter in (1, 2, 3):
             cluster.voters.logs[voter].kept_from = last + 1
@@ -278,7 +278,7 @@ def test_a_removed_voter_serves_no_observers_and_names_the_current_voters() -> N
     async def story(cluster: Following) -> None:
         log = await cluster.open(4, configured=(3,))
         while cluster.followed(4) != 3:
-            log.look_elsewhere()
+            log.switch_source()
             await asyncio.sleep(0.3)
         decide(cluster, RemoveVoter(3))
         await until(lambda: cluster.followed(4) in (1, 2), seconds=1.0)

@@ -207,5 +207,5 @@ async def test_a_log_that_may_never_have_existed_is_not_called_lost_for_certain(
         await node.up()
         await recovering(cluster)
         troubles = Troubles()
-        troubles.look([node.partition()], node.partitions.syncer, WatchedFiles(node.files))
+        troubles.check_states([node.partition()], node.partitions.syncer, WatchedFiles(node.files))
         assert "nothing if the topic was created just before a crash" in troubles.current[0].text

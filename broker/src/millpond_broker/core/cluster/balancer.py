@@ -27,7 +27,7 @@ from millpond_broker.core.metadata.topic_changes import tally
 SETTLE_MS: Final = 30_000
 """How long all brokers must have run, and been well, before anything moves. A rolling restart has shorter
 pauses."""
-LOOK_MS: Final = 5000
+IDLE_PASS_MS: Final = 5000
 """The time between two passes that nothing has called for."""
 PASS_MS_MIN: Final = 200
 REORDERED_MAX: Final = 100
@@ -61,7 +61,7 @@ class Balancer:
         if (reason := self._why_rest(image, live, absent - gone, now_ms)) is not None:
             status, self._passed = f"resting: {reason}", None
         elif self._passed and now_ms - self._passed[0] < (
-            LOOK_MS if self._passed[1] is image.topics else PASS_MS_MIN
+            IDLE_PASS_MS if self._passed[1] is image.topics else PASS_MS_MIN
         ):
             return []
         else:

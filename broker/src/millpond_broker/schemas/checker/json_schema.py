@@ -91,9 +91,9 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     )
     if _covers(new, old, sides):
         return []
-    looks = [COMPARISONS_MAX]
+    comparisons_left = [COMPARISONS_MAX]
     found = []
-    for path in _narrowed_parts(new, old, sides, "#", looks):
+    for path in _narrowed_parts(new, old, sides, "#", comparisons_left):
         found.append(f"{path} does not accept every value of the writer's schema")
         if len(found) == REASONS_MAX:
             break
@@ -149,7 +149,7 @@ def _inline_references(value: Any, used: Any) -> Any:
 
 
 def _narrowed_parts(
-    new: Any, old: Any, sides: tuple[_Side, _Side], path: str, looks: list[int]
+    new: Any, old: Any, sides: tuple[_Side, _Side], path: str, comparisons_left: list[int]
 ) -> Iterator[str]:
     """Yield the paths of the innermost subschemas of `new` that reject values which `old` accepts."""
     if not isinstance(new, dict) or not isinstance(old, dict):
@@ -157,9 +157,9 @@ def _narrowed_parts(
         return
     is_below = False
     for name, part, before in _common_subschemas(new, old):
-        if looks[0] <= 0:
+        if comparisons_left[0] <= 0:
             return
-        looks[0] -= 1
+        comparisons_left[0] -= 1
         if not _covers(_with_definitions(part, new), _with_definitions(before, old), sides):
             is_below = True
             yield from _narrowed_parts(
@@ -167,7 +167,7 @@ def _narrowed_parts(
                 _with_definitions(before, old),
                 sides,
                 f"{path}/{name}",
-                looks,
+                comparisons_left,
             )
     if not is_below:
         yield f"{path} ({changes})" if (changes := "; ".join(_changes(new, old))) else path

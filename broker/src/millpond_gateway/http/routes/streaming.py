@@ -127,15 +127,15 @@ async def _generate_events(
 ) -> AsyncIterator[bytes]:
     event_id = EventId(topic_mark_of(topic.topic_id), positions)
     yield b"retry: 2000\nid: %s\n\n" % encode_event_id(event_id)
-    looks = 0
+    empty_polls = 0
     try:
         while not gateway.cluster.stopping.is_set():
             polled = await poll_with_positions(consumer, PIECE, POLL_SECONDS)
             _check_not_deleted(client, topic)
             records = [each.record for each in polled]
-            looks = 0 if records else looks + 1
-            if looks >= KEEP_ALIVE_POLLS:
-                looks = 0
+            empty_polls = 0 if records else empty_polls + 1
+            if empty_polls >= KEEP_ALIVE_POLLS:
+                empty_polls = 0
                 yield b": nothing new\n\n"
             events = []
             for (record, after), message in zip(polled, await messages_of(gateway, records), strict=True):

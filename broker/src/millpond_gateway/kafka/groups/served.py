@@ -219,7 +219,7 @@ class ServedGroup:
         self._delegates = delegates
         self._loop: Final = asyncio.get_running_loop()
         self._moving_until = 0.0
-        self._looked_at = self._loop.time()
+        self._checked_at = self._loop.time()
 
     @property
     def any_delegate(self) -> MemberDelegate | None:
@@ -438,7 +438,7 @@ class ServedGroup:
     def expire_members(self) -> None:
         """Drop members that are silent, or late in giving up partitions. Call it several times a second."""
         now = self._loop.time()
-        pause, self._looked_at = now - self._looked_at, now
+        pause, self._checked_at = now - self._checked_at, now
         for member in list(self.members.values()):
             if pause > PAUSE_SECONDS:
                 member.expires_at += pause

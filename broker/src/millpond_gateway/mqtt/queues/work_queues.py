@@ -42,7 +42,7 @@ from millpond_gateway.shared.cluster import Cluster
 
 SETTLE_SECONDS: Final = 30.0
 """How long an outcome may take to become durable, before the client has to send it again."""
-LOOK_SECONDS: Final = 5.0
+ABANDONED_CHECK_SECONDS: Final = 5.0
 """How often a full queue is checked for abandoned groups."""
 
 _log: Final = logging.getLogger("millpond")
@@ -62,7 +62,7 @@ class WorkQueues:
             cluster, self._catalog, self._maker, self._start_task, creates=creates
         )
         self._storing = QueueWriter(cluster, self._catalog, self._maker, self._start_task, creates=creates)
-        self._looked_at: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
         self._running: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -199,9 +199,11 @@ class WorkQueues:
     def _look_for_abandoned_groups(self, topic: str) -> None:
         """Check whether a queue is full only for a group whose gateway was killed. The rate is limited."""
         now = asyncio.get_running_loop().time()
-        self._looked_at = {name: at for name, at in self._looked_at.items() if now - at < LOOK_SECONDS}
-        if topic not in self._looked_at:
-            self._looked_at[topic] = now
+        self._checked_at = {
+            name: at for name, at in self._checked_at.items() if now - at < ABANDONED_CHECK_SECONDS
+        }
+        if topic not in self._checked_at:
+            self._checked_at[topic] = now
             self._start_task(self._maker.disregard_abandoned_groups(topic), "mqtt-abandoned")
 
     async def _handle_settlement(self, client: Client, address: Address, publish: Publish) -> Answer:

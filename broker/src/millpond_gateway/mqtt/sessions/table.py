@@ -32,7 +32,7 @@ SESSIONS: Final = "mqtt.sessions"
 CLIENT: Final = b"c/"
 POOL: Final = b"g/"
 TAKE: Final = b"t/"
-LOOK: Final = b"l/"
+SYNC_MARKER: Final = b"l/"
 UPTIME: Final = b"u/"
 TAKE_SECONDS: Final = 2.0
 """How long another pool may take to hand over a session. Then it is taken as the cluster knows it."""
@@ -108,7 +108,7 @@ class Sessions:
         self._background = background
         self._turns: dict[str, _NamedLock] = {}
         self._changed: dict[str, asyncio.Event] = {}
-        self._looking: asyncio.Task[object] | None = None
+        self._marker_write: asyncio.Task[object] | None = None
         self._saving: dict[str, asyncio.Task[object]] = {}
         self._own = b'{"hub":"%s"' % peers.own.encode()
 
@@ -254,14 +254,16 @@ class Sessions:
         """Wait until this pool has read everything that any pool stored before the call. Calls may share a
         write.
         """
-        if self._looking is None:
-            self._looking = self._background.start_for_result(self._write_sync_marker(), "mqtt-look")
-        await result_of(self._looking)
+        if self._marker_write is None:
+            self._marker_write = self._background.start_for_result(
+                self._write_sync_marker(), "mqtt-sync-marker"
+            )
+        await result_of(self._marker_write)
 
     async def _write_sync_marker(self) -> None:
         async with self._named_lock("look/"):
-            self._looking = None
-            await self.table.delete(LOOK + self._peers.own.encode())
+            self._marker_write = None
+            await self.table.delete(SYNC_MARKER + self._peers.own.encode())
 
     async def _fit_to_log(self, client_id: str, stored: StoredSession) -> StoredSession:
         """Return a session without the offsets of records that the log has lost. Waits for the pool to reach

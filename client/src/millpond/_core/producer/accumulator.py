@@ -90,14 +90,14 @@ class AccumulatorOptions:
 
 
 class RoomWaiter:
-    """A task or thread that waits for buffer space. Once `granted`, it owns the bytes; with `only_look` it is
-    only told that they are free.
+    """A task or thread that waits for buffer space. Once `granted`, it owns the bytes; with `only_notify` it
+    is only told that they are free.
     """
 
-    def __init__(self, size_bytes: int, wake: Callable[[], None], *, only_look: bool) -> None:
+    def __init__(self, size_bytes: int, wake: Callable[[], None], *, only_notify: bool) -> None:
         self.size_bytes = size_bytes
         self.wake = wake
-        self.only_look = only_look
+        self.only_notify = only_notify
         self.granted = False
 
 
@@ -148,7 +148,7 @@ class Accumulator:
         self._refused_bytes = 1
         """Size of the last record that did not fit into the buffer."""
         self._turns = 0
-        """How many `only_look` waiters were told of room, and may take it ahead of those behind them."""
+        """How many `only_notify` waiters were told of room, and may take it ahead of those behind them."""
 
     # --- ticks ------------------------------------------------------------------------------------------
 
@@ -238,9 +238,9 @@ class Accumulator:
         """Queue a waiter for `size_bytes`. With None it waits until the last refused record would fit, and
         takes no room.
         """
-        only_look = size_bytes is None
+        only_notify = size_bytes is None
         size = min(self._refused_bytes, self.options.buffer_bytes) if size_bytes is None else size_bytes
-        waiter = RoomWaiter(size, wake, only_look=only_look)
+        waiter = RoomWaiter(size, wake, only_notify=only_notify)
         self.join(waiter)
         return waiter
 
@@ -270,7 +270,7 @@ class Accumulator:
     def leave(self, waiter: RoomWaiter) -> None:
         """Remove a waiter that no longer needs the room."""
         if waiter.granted:
-            if waiter.only_look:
+            if waiter.only_notify:
                 self.grant()  # the next waiter's turn
             else:
                 self._granted.remove(waiter)
@@ -293,15 +293,15 @@ class Accumulator:
         return bool(self._waiters)
 
     def grant(self) -> None:
-        """Grant room to waiters while there is any. An `only_look` waiter ends the round: it sends next."""
+        """Grant room to waiters while there is any. An `only_notify` waiter ends the round: it sends next."""
         while self._waiters and self._waiters[0].size_bytes <= self.free_bytes:
             waiter = self._waiters.popleft()
             waiter.granted = True
-            if not waiter.only_look:
+            if not waiter.only_notify:
                 self._granted.add(waiter)
                 self.free_bytes -= waiter.size_bytes
             waiter.wake()
-            if waiter.only_look:
+            if waiter.only_notify:
                 self._turns += 1
                 break
 

@@ -53,9 +53,9 @@ class Cut:
         else:
             self.check(key, reader)
 
-    def end_at_first_look(self) -> None:
-        """Note that no commit was under way at the first look (rule 60). Later records are not copied: they
-        may come from a transaction that is left out, as do the messages that it has scheduled.
+    def end_at_first_reading(self) -> None:
+        """Note that no commit was under way at the first reading (rule 60). Later records are not copied:
+        they may come from a transaction that is left out, as do the messages that it has scheduled.
         """
         self._is_held = True
         for key, log in self.ends.items():
@@ -76,7 +76,7 @@ class Cut:
 
 
 async def find_cut(connection: Connection, before: Logs, questions: Sequence[OffsetQuestion]) -> Cut:
-    """Find the offsets at which a snapshot of these partitions ends. `before` is the first look, by
+    """Find the offsets at which a snapshot of these partitions ends. `before` is the first reading, by
     `written_ends`. Raises the errors of `find_ends`.
     """
     ends = await find_ends(connection, questions, connection.deadline(None))

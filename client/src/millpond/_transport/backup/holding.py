@@ -82,7 +82,7 @@ class _Coordinators:
             elif not (isinstance(error, MillpondError) and is_transient(error)):
                 raise error
             elif timeout is None:
-                self._outage.look(error)
+                self._outage.note_error(error)
         return None if errors else answers
 
     async def _ask(self, number: int, seconds: float, timeout: float | None) -> object:

@@ -27,7 +27,7 @@ class Outage:
         self.down: Final[set[TopicPartition]] = set()
         self._connection = connection
 
-    def look(self, error: MillpondError) -> None:
+    def note_error(self, error: MillpondError) -> None:
         """After a transient error, mark all partitions without a live leader as down."""
         if not is_transient(error):
             return
@@ -53,7 +53,7 @@ class Outage:
         try:
             yield
         except MillpondError as error:
-            self.look(error)
+            self.note_error(error)
             is_down = (self.affects(each) if isinstance(each, str) else each in self.down for each in needed)
             if not is_transient(error) or not any(is_down):
                 raise

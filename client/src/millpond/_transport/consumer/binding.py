@@ -169,7 +169,7 @@ class Binding:
                 self._member.group,
             )
         self.bind(producer)
-        self._reader.look()
+        self._reader.check_ended()
         if self._staged_in is not writes:
             self._staged_in, self._staged = writes, {}
         self._aborted.pop(producer.id, None)

@@ -72,7 +72,7 @@ class GroupEnd:
         ends = found.to_resume_from()
         stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
         if self._fetcher.cursors and not self._hand.finished:
-            return  # batches fetched meanwhile are cut at the earlier end; `look` comes back after them
+            return  # batches fetched meanwhile are cut at the earlier end; `watch` comes back after them
         for key, offset in stops.items():
             if offset > ends[key].log_start:
                 partition = questions[key].topic.topic_id, key.partition
@@ -81,11 +81,11 @@ class GroupEnd:
         self._fetcher.stop_later({key: at for key, at in stops.items() if at > ends[key].log_start})
         self._moves, self._is_reached = moves, False
 
-    async def look(self) -> None:
+    async def watch(self) -> None:
         """Keep `is_reached` up to date."""
         while True:
             if not self.is_reached and self._hand.finished and self._member.is_joined:
-                await (self._look_at_others() if self._moves == self._fetcher.ends_moved else self._move_on())
+                await (self._check_others() if self._moves == self._fetcher.ends_moved else self._move_on())
             await asyncio.sleep(POLL_SECONDS)
 
     def void(self) -> None:
@@ -100,7 +100,7 @@ class GroupEnd:
             self._fetcher.fail(error)
         self._changed()
 
-    async def _look_at_others(self) -> None:
+    async def _check_others(self) -> None:
         reading = self._share.reading
         others = [partition for partition in self.stops if partition not in reading]
         done = await self._fully_read_partitions(others) if others else set()

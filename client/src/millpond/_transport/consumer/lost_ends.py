@@ -12,8 +12,8 @@ from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
 from millpond._transport.connection import Connection
 from millpond.wire.record import TopicPartition
 
-LOOK_SECONDS: Final = 1.0
-"""The time between two looks at the cursors, and the time that a leader has to answer."""
+CHECK_SECONDS: Final = 1.0
+"""The time between two checks of the cursors, and the time that a leader has to answer."""
 
 EndOf = Callable[[Cursor], int | None]
 OnLost = Callable[[Cursor, int], None]
@@ -26,7 +26,7 @@ async def watch_ends(connection: Connection, fetcher: Fetcher, end_of: EndOf, on
     they still lead before they tell offsets (rule 49).
     """
     while True:
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(CHECK_SECONDS)
         doubtful: dict[TopicPartition, Cursor] = {}
         questions = {}
         for key, cursor in fetcher.cursors.items():
@@ -38,7 +38,7 @@ async def watch_ends(connection: Connection, fetcher: Fetcher, end_of: EndOf, on
         if not questions:
             continue
         ends = {key: end_of(cursor) for key, cursor in doubtful.items()}
-        answers, _ = await ask_leaders(connection, questions, LOOK_SECONDS)
+        answers, _ = await ask_leaders(connection, questions, CHECK_SECONDS)
         for key, log in answers.items():
             end = end_of(doubtful[key])
             is_unchanged = end == ends[key]  # a later end may be newer than the answer

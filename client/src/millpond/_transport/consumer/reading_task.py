@@ -59,7 +59,7 @@ class ReadingTask:
         """Register the calling task as the reader. Tasks that it starts share its records."""
         if self._is_thread or self._has_left:
             return
-        self.look()
+        self.check_ended()
         task = _calling_task()
         if task is None and self._is_claimed and self._task is not None and self._scope.has_caller:
             return  # a go-between of the task that reads
@@ -73,7 +73,7 @@ class ReadingTask:
         self._scope = Hand()
         self._scope.enter()
 
-    def look(self) -> None:
+    def check_ended(self) -> None:
         """Handle the end of the reading task. If it failed or was cancelled, its records are redelivered."""
         task = self._task
         if task is None or not task.done():
@@ -88,7 +88,7 @@ class ReadingTask:
         self._interrupt()
 
     def _on_task_done(self, _task: object) -> None:
-        self.look()
+        self.check_ended()
 
     def forget(self) -> None:
         """Stop watching the reading task."""
@@ -105,13 +105,13 @@ class ReadingTask:
     @property
     def is_caller(self) -> bool:
         """Whether the caller is processing the delivered records, or no reading task or thread is known."""
-        self.look()
+        self.check_ended()
         return self._scope.has_caller or not (self._is_thread or self._task is not None)
 
     @property
     def has_finished(self) -> bool:
         """Whether the delivered records count as processed if the caller ends without an error."""
-        self.look()
+        self.check_ended()
         return self._is_known and self._task in (None, asyncio.current_task())
 
 

@@ -85,7 +85,7 @@ async def _search(
     ahead = LookAhead(connection, asked, search.see)
     pause, until = POLL_SECONDS, min(deadline.at, connection.loop.time() + SEARCH_SECONDS)
     while True:
-        # Whatever was committed at the earlier look lies wholly before the ends of this one.
+        # Whatever was committed at the earlier reading lies wholly before the ends of this one.
         later = await written_ends(connection, asked, with_time_for_one_attempt(connection, deadline))
         if _ends_of(later) == _ends_of(first):
             return WholeEnds(first)

@@ -69,7 +69,7 @@ class _Stream:
         """Set once its connection is in the socket pool. It is done when a caller has closed that."""
         self._probed_at = 0.0
 
-    def look_for_life(self, now: float, *, may_probe: bool) -> float:
+    def check_liveness(self, now: float, *, may_probe: bool) -> float:
         """Count moving bytes as an answer, and fail a silent connection. Returns when to repeat."""
         session, pump = self.session, self.pump
         if pump is None or not session.outstanding or session.failed is not None:
@@ -112,7 +112,7 @@ class ProduceStreams:
         """Wakes the supervisor."""
         self._wake_at = 0.0
         """When the supervisor runs next if it is not woken."""
-        self._look_seconds = min(REPAIR_SECONDS, sender.options.stall_s)
+        self._check_seconds = min(REPAIR_SECONDS, sender.options.stall_s)
         """The longest sleep of the supervisor while batches are unsettled. No new batch is due sooner."""
         self._defect: InternalError | None = None
         """The error that ended the supervisor, if any."""
@@ -139,7 +139,7 @@ class ProduceStreams:
             unplaced = self._sender.place_new(self._connection.view)
         for stream in self._streams.values():
             stream.writer.flush()
-        if unplaced or self._wake_at > self._now() + self._look_seconds:
+        if unplaced or self._wake_at > self._now() + self._check_seconds:
             self._wake.set()
 
     async def close(self, seconds: float | None) -> None:
@@ -164,7 +164,7 @@ class ProduceStreams:
         for stream in self._streams.values():
             stream.writer.wake()
             if stream.connecting is not None and not self._sender.accumulator.unsettled:
-                stream.connecting.cancel()  # it only looks whether an avoided broker is back
+                stream.connecting.cancel()  # it only checks whether an avoided broker is back
         await until_ended(self._ending, self._ended, patience if seconds is None else min(patience, seconds))
 
     # --- the supervisor ---------------------------------------------------------------------------------
@@ -199,7 +199,9 @@ class ProduceStreams:
                     self._sender.repair(self._streams, now)
                     repair_at = now + REPAIR_SECONDS
                 may_probe = self._sender.options.answered  # or leaving would lose what counts as sent
-                looks = [stream.look_for_life(now, may_probe=may_probe) for stream in self._streams.values()]
+                next_checks = [
+                    stream.check_liveness(now, may_probe=may_probe) for stream in self._streams.values()
+                ]
                 self._sender.tick(now)
                 self._sender.avoid_stuck_brokers(view, now)
                 self._sender.place_new(view)
@@ -208,7 +210,7 @@ class ProduceStreams:
                     self._deduct_search(session.broker, view)
                 self._wake_at = self._sender.wake_at()
                 if self._sender.accumulator.unsettled:
-                    self._wake_at = min(self._wake_at, repair_at, now + self._look_seconds, *looks)
+                    self._wake_at = min(self._wake_at, repair_at, now + self._check_seconds, *next_checks)
             for session in sessions:
                 self._streams[session.number] = _Stream(
                     session, self._serialized_requests(session), self._loop

@@ -154,7 +154,7 @@ class WorkerStreams:
         self._unfair = ""
         """Why the worker does not get the fair turns that it asks for."""
         self._told_at = -TELL_AGAIN_SECONDS
-        self._looking: asyncio.TimerHandle | None = None
+        self._prefetch_timer: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
 
     def name_process(self, name: str) -> None:
@@ -190,8 +190,8 @@ class WorkerStreams:
         """End all streams and tasks."""
         self._closing = True
         self.hurry()
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._prefetch_timer is not None:
+            self._prefetch_timer.cancel()
         await until_ended(self._writers, self._wake, 2 * HALF_CLOSE_SECONDS)
         await self._tasks.stop()
 
@@ -222,14 +222,14 @@ class WorkerStreams:
                     running.add_done_callback(partial(self._on_stream_ended, stream))
                 if any(stream.start for stream in tier.streams.values()):
                     self.hurry()
-            look_at = now + self._seconds_until_next_check(now)
+            check_at = now + self._seconds_until_next_check(now)
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(look_at):
+                async with asyncio.timeout_at(check_at):
                     await self._wake.wait()
             now = self._loop.time()
             if prefetcher.has_suspects:
                 self._progress()  # its time may have come
-            if now < look_at + LATE_SECONDS:
+            if now < check_at + LATE_SECONDS:
                 prefetcher.give_back(now)
             if prefetcher.is_ordered:
                 prefetcher.begin(now)
@@ -410,8 +410,8 @@ class WorkerStreams:
         self._receive_notices(stream, response, now.s)
         if response.leased or response.settled:
             self._progress()
-            if self._looking is None:
-                self._looking = self._loop.call_later(AHEAD_SECONDS, self._check_prefetched)
+            if self._prefetch_timer is None:
+                self._prefetch_timer = self._loop.call_later(AHEAD_SECONDS, self._check_prefetched)
 
     def _receive_notices(self, stream: Stream, response: pb.WorkResponse, now: float) -> None:
         if response.cancelled:
@@ -439,7 +439,7 @@ class WorkerStreams:
 
     def _check_prefetched(self) -> None:
         """Wake the supervisor if prefetched messages may have waited too long."""
-        self._looking = None
+        self._prefetch_timer = None
         if self._prefetcher.ready:
             self._wake.set()
 

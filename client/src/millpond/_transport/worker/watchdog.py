@@ -24,7 +24,7 @@ from millpond import _system
 BLOCKED_SECONDS: Final = 2.0
 """The time for which a loop must not have run to be named."""
 POLL_SECONDS: Final = 0.5
-"""Between two looks of the thread."""
+"""The time between two checks by the thread."""
 BEAT_SECONDS: Final = 1.0
 """Between two signs of life of a loop, at most."""
 
@@ -85,13 +85,13 @@ class _Watchdog:
         thread.join(1.0)
 
     def _run(self, end: threading.Event) -> None:
-        looked_at = time.monotonic()
+        checked_at = time.monotonic()
         while not end.wait(POLL_SECONDS):
             now = time.monotonic()
-            if now - looked_at > 2 * POLL_SECONDS:  # the process or the machine stood still
+            if now - checked_at > 2 * POLL_SECONDS:  # the process or the machine stood still
                 for pulse in list(self.pulses):
                     pulse.at = max(pulse.at, now)
-            looked_at = now
+            checked_at = now
             for pulse in list(self.pulses):
                 if (
                     not pulse.is_told

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 MEASURE_SECONDS: Final = 2.0
 """How long `status` waits to hear what brokers refuse: no longer than for their state."""
 WAIT_PAUSE_SECONDS: Final = 0.5
-"""The time between two looks of `wait`."""
-LOOK_SECONDS_MIN: Final = 1.0
-"""What a look of `wait` may take even if less time is left, so that it can get an answer."""
+"""The time between two polls of `wait`."""
+POLL_TIMEOUT_SECONDS_MIN: Final = 1.0
+"""What a poll of `wait` may take even if less time is left, so that it can get an answer."""
 
 
 @click.group("cluster", cls=CommandGroup)
@@ -175,7 +175,7 @@ def _why_wait(common: CommonOptions, deadline: float, brokers_min: int, *, racks
     """Return the cluster's worst problem, or None if it is healthy and has all that was asked for."""
 
     def timeout() -> float:
-        seconds_left = max(deadline - time.monotonic(), LOOK_SECONDS_MIN)
+        seconds_left = max(deadline - time.monotonic(), POLL_TIMEOUT_SECONDS_MIN)
         return min(seconds_left, common.timeout or TIMEOUT_SECONDS)
 
     async def work(client: Client) -> ClusterStatus:

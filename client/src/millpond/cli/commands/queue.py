@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from millpond.client import Client
 
 STATES: Final = ("ready", "leased", "waiting", "dead")
-LOOKED_INTO_MAX: Final = 50
+DESCRIBED_MAX: Final = 50
 """The most queues in a list for which the workers' own settings are fetched."""
 DELAYS_SHOWN_MAX: Final = 30
 POLL_SECONDS: Final = 3.0
@@ -132,8 +132,10 @@ def list_queues(common: CommonOptions, topic: str | None) -> None:
 
     async def work(client: Client) -> tuple[list[QueueListing], list[Any]]:
         found = await client.admin.list_queues(topic)
-        looks = [] if common.as_objects else found[:LOOKED_INTO_MAX]
-        asked = (client.admin.describe_queue(each.topic, each.group, timeout=POLL_SECONDS) for each in looks)
+        to_describe = [] if common.as_objects else found[:DESCRIBED_MAX]
+        asked = (
+            client.admin.describe_queue(each.topic, each.group, timeout=POLL_SECONDS) for each in to_describe
+        )
         return found, await asyncio.gather(*asked, return_exceptions=True)
 
     found, described = with_client(common, work)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from millpond_broker.core.cluster.balancer import LOOK_MS, SETTLE_MS, Balancer
+from millpond_broker.core.cluster.balancer import IDLE_PASS_MS, SETTLE_MS, Balancer
 from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.room import LogSize, Room
 from millpond_broker.core.cluster.sessions import Session
@@ -50,7 +50,7 @@ class Bench:
         self.cluster.image = replace(self.cluster.image, topics=topics)
 
     def step(self):
-        self.now += LOOK_MS
+        self.now += IDLE_PASS_MS
         for command in self.balancer.plan(self.cluster.image, self.live, self.now):
             assert not self.cluster.must(command).value
         assert sum(bool(each.adding) for each in self.topic.partitions) <= MOVES_AT_ONCE
@@ -114,7 +114,7 @@ def test_it_rests_during_and_after_unrest(cause):
     assert cause in bench.step()
     bench.rooms = {}
     bench.change(2, version=version)
-    assert all(bench.step().startswith("resting") for _ in range(SETTLE_MS // LOOK_MS - 1))
+    assert all(bench.step().startswith("resting") for _ in range(SETTLE_MS // IDLE_PASS_MS - 1))
     assert bench.step() == "moving replicas"
 
 
@@ -173,7 +173,7 @@ def without_broker_5(*in_sync):
 
 def plan_moves(bench):
     """Return the numbers of the partitions whose moves begin."""
-    bench.now += LOOK_MS
+    bench.now += IDLE_PASS_MS
     commands = bench.balancer.plan(bench.cluster.image, bench.live, bench.now)
     for command in commands:
         bench.cluster.must(command)

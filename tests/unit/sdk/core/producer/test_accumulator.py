@@ -195,7 +195,7 @@ def test_waiters_for_room_are_served_in_order() -> None:
 def test_an_interrupted_wait_for_room_leaves_no_room_taken(is_granted: bool) -> None:
     accumulator = intake(Clock(), buffer_bytes=1000).accumulator
     first = accumulator.wait_for_room(1000, lambda: None)
-    interrupted = RoomWaiter(600, lambda: None, only_look=False)
+    interrupted = RoomWaiter(600, lambda: None, only_notify=False)
     accumulator.join(interrupted)
     if is_granted:
         accumulator.leave(first)
@@ -213,7 +213,7 @@ def test_an_interrupted_waiter_does_not_affect_room_granted_to_others() -> None:
     accumulator = intake(Clock(), buffer_bytes=1000).accumulator
     other = accumulator.wait_for_room(300, lambda: None)
     assert other.granted
-    accumulator.abandon(RoomWaiter(600, lambda: None, only_look=False))
+    accumulator.abandon(RoomWaiter(600, lambda: None, only_notify=False))
     assert accumulator.free_bytes == 700
     accumulator.leave(other)
     assert accumulator.free_bytes == 1000
