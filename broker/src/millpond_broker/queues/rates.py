@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError
-from millpond.wire.turns import PATIENCE_SECONDS
+from millpond.wire.turns import STARVATION_SECONDS
 from millpond_broker.core.cluster.companions import companions_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.messages import Answer, Request
@@ -31,7 +31,7 @@ IDLE_SECONDS: Final = 10.0
 """A broker stops asking after this long without a message."""
 OWN: Final = 0.02
 """The part of a rate that always follows the partitions, so that a rare message need not wait for a share.
-It is more, up to half, if a low priority would otherwise wait for longer than PATIENCE_SECONDS.
+It is more, up to half, if a low priority would otherwise wait for longer than STARVATION_SECONDS.
 """
 
 
@@ -93,7 +93,7 @@ class Rates:
             return queue.bucket, rate * layout.share
         if not queue.is_asking:
             self._has_news.set()
-        own = min(0.5, max(OWN, layout.topics / (rate * PATIENCE_SECONDS)))
+        own = min(0.5, max(OWN, layout.topics / (rate * STARVATION_SECONDS)))
         given = queue.share if now < queue.share_until else 0.0
         return queue.bucket, rate * (own * layout.share + (1 - own) * given)
 

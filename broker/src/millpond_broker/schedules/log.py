@@ -52,7 +52,7 @@ RELEASE_BYTES: Final = 3072
 BACKLOG_MESSAGES: Final = 1000
 TRIM_POLL_SECONDS: Final = 1.0
 """The time between two checks of whether the log can be trimmed."""
-PATIENCE_SECONDS: Final = 60.0
+TRIM_DELAY_SECONDS_MAX: Final = 60.0
 """While more than BACKLOG_MESSAGES are due, trimming the log is put off for up to this long: most of the
 messages that it would rewrite are about to be posted.
 """
@@ -343,11 +343,11 @@ class ScheduledLog(MachineHost):
     # --- trimming -------------------------------------------------------------------------------------
 
     async def _write_snapshots_when_due(self) -> None:
-        patient_since, has_waited = self._clock.monotonic(), False
+        backlog_since, has_waited = self._clock.monotonic(), False
         while True:
             if self.messages.pending.backlog <= BACKLOG_MESSAGES:
-                patient_since = self._clock.monotonic()
-            elif self._clock.monotonic() - patient_since < PATIENCE_SECONDS:
+                backlog_since = self._clock.monotonic()
+            elif self._clock.monotonic() - backlog_since < TRIM_DELAY_SECONDS_MAX:
                 has_waited = True
                 await asyncio.sleep(TRIM_POLL_SECONDS)
                 continue

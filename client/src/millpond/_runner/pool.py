@@ -114,13 +114,13 @@ class ProcessHandlers(Handlers):
         try:
             await asyncio.sleep(RESTART_SECONDS[min(self._failed_starts, len(RESTART_SECONDS) - 1)])
             async with Process.started(self._setup) as child.process:
-                patience = self._loop.call_later(
+                start_timer = self._loop.call_later(
                     START_SECONDS, lambda: None if child.is_ready else self._kill(child)
                 )
                 try:
                     how = await child.process.listen(lambda items: self._on_child_message(child, *items))
                 finally:
-                    patience.cancel()
+                    start_timer.cancel()
         except OSError as error:
             how = f"could not be started: {error}"
         finally:

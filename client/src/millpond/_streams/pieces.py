@@ -15,7 +15,7 @@ from millpond._streams.notices import FAST, LAST_PIECE, PIECE, RECEIVING
 from millpond.wire.errors import InvalidRequest
 
 PIECE_BYTES: Final = 32 << 10
-"""Takes 2.6 s at 100 kbit/s, about half of the shortest patience of a stream."""
+"""Takes 2.6 s at 100 kbit/s, about half of the shortest time-out of a stream."""
 SAMPLE_BYTES: Final = 512 << 10
 SAMPLE_SECONDS: Final = 0.125
 """A link is fast once it has carried SAMPLE_BYTES within this time."""

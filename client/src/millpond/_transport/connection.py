@@ -26,7 +26,7 @@ from millpond._transport.authorization import Authorization, with_certificate_hi
 from millpond._transport.channel import NOTHING, Link, may_have_arrived
 from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
-from millpond._transport.patience import silence_limit
+from millpond._transport.silence import silence_limit
 from millpond._transport.tls import ClientTls
 from millpond._transport.watch import METADATA, RETRY, Watch
 from millpond.v1 import metadata_pb2

@@ -119,7 +119,7 @@ class Detours:
             began = clock()
             is_there = await self._answers(link, broker, dial)
             # The direct way needs as many round trips, after a first handshake that may run out of time.
-            directly = partial(self._answers, link, broker, patience_s=2 * (clock() - began))
+            directly = partial(self._answers, link, broker, retry_for_s=2 * (clock() - began))
             # The tunnel is asked again, since the broker itself may just have stalled or stopped.
             if is_there and not await directly() and await self._answers(link, broker, dial):
                 link.go_through(dial)
@@ -176,7 +176,7 @@ class Detours:
         return next((its for its in there if link.broker_id in (0, its)), None)
 
     async def _answers(
-        self, link: Link, broker: int, dial: Dial | None = None, *, patience_s: float = 0.0
+        self, link: Link, broker: int, dial: Dial | None = None, *, retry_for_s: float = 0.0
     ) -> bool:
         # Where a balancer chooses, a new connection says nothing about the one that calls would take.
         is_new = dial is not None or not link.is_misled
@@ -184,7 +184,7 @@ class Detours:
         probe.cluster_id = self._view().cluster_id
         try:
             probe.go_through(dial)
-            answer = await _describe(probe, HANDSHAKE_SECONDS_MAX if dial else PROBE_SECONDS, patience_s)
+            answer = await _describe(probe, HANDSHAKE_SECONDS_MAX if dial else PROBE_SECONDS, retry_for_s)
         except ClientClosed:
             raise
         except MillpondError:
@@ -212,10 +212,10 @@ async def _close_after(link: Link, ended: asyncio.Event) -> None:
         await link.close()
 
 
-async def _describe(link: Link, seconds: float, patience_s: float) -> Any:
-    """Ask who is there. Unless that is refused, ask again for `patience_s`, while a handshake goes on."""
+async def _describe(link: Link, seconds: float, retry_for_s: float) -> Any:
+    """Ask who is there. Unless that is refused, ask again for `retry_for_s`, while a handshake goes on."""
     clock = asyncio.get_running_loop().time
-    until = clock() + patience_s
+    until = clock() + retry_for_s
     while True:
         try:
             return await link.call(METADATA, "Describe", _NO_TOPICS, max(seconds, until - clock()))

@@ -40,8 +40,8 @@ from millpond._streams.notices import (
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport.channel import MESSAGE_BYTES_MAX, NOTHING, WRITE_ERRORS, Link, read_within
-from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
+from millpond._transport.silence import silence_limit
 from millpond._transport.socket_pool import SocketPool
 from millpond._transport.watch import METADATA
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout

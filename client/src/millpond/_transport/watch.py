@@ -22,8 +22,8 @@ from millpond._core.retry import Backoff
 from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import ALIVE
 from millpond._transport.channel import NOTHING, Link
-from millpond._transport.patience import WholeMessages
 from millpond._transport.search import Found, Search
+from millpond._transport.silence import WholeMessages
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -62,7 +62,7 @@ _WATCH: Final = metadata_pb2.WatchRequest(idle_ms=IDLE_MS).SerializeToString()
 _log: Final = logging.getLogger("millpond")
 
 
-def patience_s(idle_s: float) -> float | None:
+def silence_timeout_s(idle_s: float) -> float | None:
     """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
     return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None
 
@@ -183,19 +183,19 @@ class Watch:
     async def _watch(self, found: Found) -> bool:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
         address, heard, is_useless = found.address, False, True
-        patience: float | None = WATCH_FIRST_SECONDS + self._extra_s
+        timeout_s: float | None = WATCH_FIRST_SECONDS + self._extra_s
         version, current_at = -1, self._loop.time()
         link = self._link(address)
         call = link.raw_watch(METADATA, "Watch", _WATCH)
         updates = WholeMessages(call, link, can_write=False)
         try:
-            while (data := await updates.read(patience)) is not grpc.aio.EOF:
+            while (data := await updates.read(timeout_s)) is not grpc.aio.EOF:
                 if data == ALIVE:
                     self._on_greeting()
                     continue
                 update = metadata_pb2.MetadataUpdate.FromString(data)
                 if not heard:
-                    patience = patience_s(update.idle_ms / 1000)
+                    timeout_s = silence_timeout_s(update.idle_ms / 1000)
                 if update.HasField("changed"):
                     if found.cluster_id not in (update.changed.cluster_id, b""):
                         self.search.tried[address] = Unreached.OTHER_CLUSTER
@@ -212,7 +212,7 @@ class Watch:
                 self.search.tried[address] = "the broker ended the metadata watch"
         except TimeoutError:
             is_useless = False  # `read` has left the connection, unless it is only slow
-            self.search.tried[address] = f"connected, but no answer within {patience:g} s"
+            self.search.tried[address] = f"connected, but no answer within {timeout_s:g} s"
         except grpc.aio.AioRpcError as error:
             self.search.failed(link, failure := link.error_of(error, "Watch"))
             is_useless = isinstance(failure, BrokerNotReady)

@@ -61,7 +61,7 @@ def outage_seconds() -> float:
     return LAST_CHANCE_SECONDS if is_in_task() and not _traced.top.acks_late else OUTAGE_SECONDS
 
 
-def is_patient() -> bool:
+def waits_out_outages() -> bool:
     """Whether this thread waits out an outage: it runs a task, or sends for a worker or beat."""
     return is_in_task() or (_sending.get() is not None and (_is_unattended.get() or bool(_running)))
 
@@ -71,7 +71,7 @@ def for_caller(address: Address, *, is_backend: bool = False) -> Address:
 
     A task's thread also waits for the backend, in which a chord begins before anything is sent.
     """
-    seconds = outage_seconds() if is_patient() or (is_backend and _running) else _sending.get() or 0
+    seconds = outage_seconds() if waits_out_outages() or (is_backend and _running) else _sending.get() or 0
     return replace(address, timeout=seconds) if seconds > address.timeout else address
 
 

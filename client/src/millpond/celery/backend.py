@@ -69,7 +69,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         return session_of(for_caller(self._address, is_backend=True)).with_table("results", call)
 
     @waiting()
-    def _patiently(self, call: Callable[[Table], T]) -> T:
+    def _call_through_outages(self, call: Callable[[Table], T]) -> T:
         """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
         until = time.monotonic() + outage_seconds()
         while True:
@@ -118,7 +118,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
                 else:
                     return
 
-        self._patiently(store)
+        self._call_through_outages(store)
         return result
 
     # --- waiting ----------------------------------------------------------------------------------------
@@ -241,7 +241,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         if not group_id or not task_id:
             return
         part = ensure_bytes(self.encode([task_id, state, self.encode_result(result, state)]))
-        parts = self._patiently(
+        parts = self._call_through_outages(
             lambda table: self._chord(table, group_id).join(str(task_id), request.group_index, part)
         )
         if parts is None:
@@ -255,7 +255,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
                 error if isinstance(error, exceptions.ChordError) else _chord_error("Join error:", error)
             )
             self.chord_error_from_stack(body, failure)
-        self._patiently(lambda table: self._chord(table, group_id).finish())
+        self._call_through_outages(lambda table: self._chord(table, group_id).finish())
 
     def count_succeeded(self, request: Any) -> None:
         """Count a member that Celery skips. It may have ended between its result and its count."""
@@ -270,7 +270,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
                 raise _chord_error(f"Dependency {task_id} raised", self.exception_to_python(result))
             results[task_id] = result
         group_key = self.get_key_for_group(group_id)
-        if (shape := self._patiently(lambda table: self._chord(table, group_id).shape(group_key))) is None:
+        if (
+            shape := self._call_through_outages(lambda table: self._chord(table, group_id).shape(group_key))
+        ) is None:
             return list(results.values())
 
         def filled(node: Any) -> Any:

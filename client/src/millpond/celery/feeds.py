@@ -161,7 +161,7 @@ class Feed:
 
     def _main(self) -> None:
         try:
-            if (take := self._open_patiently()) is not None:
+            if (take := self._open_through_outages()) is not None:
                 while room := self._wait_for_room():
                     self._pass_on(take(room))
         except Exception as error:  # kombu's thread raises it, unless closing the source has caused it
@@ -174,7 +174,7 @@ class Feed:
     def _report(self, error: Exception) -> None:
         self._inbox.put([partial(fail, error)], is_urgent=True)
 
-    def _open_patiently(self) -> Callable[[int], list[Arrival]] | None:
+    def _open_through_outages(self) -> Callable[[int], list[Arrival]] | None:
         while not self._is_stopped:
             try:
                 return self._open()

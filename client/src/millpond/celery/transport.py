@@ -21,7 +21,7 @@ from kombu.utils import json, uuid
 
 import millpond
 from millpond.celery import _options, exchanges, queues
-from millpond.celery._outages import for_caller, is_patient, waiting
+from millpond.celery._outages import for_caller, waiting, waits_out_outages
 from millpond.celery._replies import ReplyFeed, replies_of
 from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
@@ -396,7 +396,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         if self._pid != os.getpid():
             self._pid, self.inbox, self._hub = os.getpid(), Inbox(), None
             self._avail_channels.clear()
-        if is_patient():
+        if waits_out_outages():
             with waiting():
                 session_of(for_caller(self.address))
         else:

@@ -38,7 +38,7 @@ T = TypeVar("T")
 CLIENT_ID: Final = "millpond-cli"
 TIMEOUT_SECONDS: Final = 15.0
 """Long enough for a broker to start, and short enough to wait for."""
-PATIENT_SECONDS: Final = 120.0
+LONG_TIMEOUT_SECONDS: Final = 120.0
 """The timeout of each call in commands that ask brokers for much, or run at night on a busy machine."""
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
 
@@ -91,9 +91,9 @@ def common_with(timeout_help: str) -> Callable[[Callable[..., Any]], Callable[..
     return decorate
 
 
-def patient(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Like `common`, for a slow command whose calls may take `PATIENT_SECONDS` by default."""
-    each = f"[default: {TIMEOUT_SECONDS:g}, and then {PATIENT_SECONDS:g} for each answer]"
+def common_with_long_timeout(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Like `common`, for a slow command whose calls may take `LONG_TIMEOUT_SECONDS` by default."""
+    each = f"[default: {TIMEOUT_SECONDS:g}, and then {LONG_TIMEOUT_SECONDS:g} for each answer]"
     return common_with(f"How many seconds to wait for the cluster.  {each}")(function)
 
 
@@ -209,12 +209,12 @@ def with_client(
     common: CommonOptions,
     work: Callable[[Client], Awaitable[T]],
     *,
-    patience: float = TIMEOUT_SECONDS,
+    call_timeout_s: float = TIMEOUT_SECONDS,
     has_program: bool = False,
     reach: Callable[[float], contextlib.AbstractAsyncContextManager[Client]] | None = None,
 ) -> T:
     """Connect, do the work, close, and return the result. Ctrl-C cancels the work and raises
-    KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls may take `patience` seconds once
+    KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls may take `call_timeout_s` once
     there is a connection. `has_program`: the user's code runs here, and logging is set up beside it. `reach`,
     if given, is called with the timeout and connects in place of the options' cluster.
     """
@@ -246,7 +246,7 @@ def with_client(
                     reach(timeout) if reach else connect(bootstrap, client_id=CLIENT_ID, timeout=timeout)
                 ) as client:
                     if common.timeout is None:
-                        client.connection.timeout = patience
+                        client.connection.timeout = call_timeout_s
                     async with suggesting(client):
                         return await work(client)
         except Exception:  # a failure while a signal ends the work is a result of the signal

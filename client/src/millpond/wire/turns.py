@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-PATIENCE_SECONDS: Final = 30.0
+STARVATION_SECONDS: Final = 30.0
 """A priority that has waited this long for a turn is next, whatever its weight. Only every other turn is
 given in this way: with long jobs all priorities are always overdue, and the weights must still count.
 """
@@ -29,7 +29,7 @@ class Turns:
         self._since = since = {name: self._since.get(name, now) for name in left}
         while len(left) > 1 and len(turns) < count:
             chosen = min(left, key=since.__getitem__)
-            self._was_overdue = now - since[chosen] >= PATIENCE_SECONDS and not self._was_overdue
+            self._was_overdue = now - since[chosen] >= STARVATION_SECONDS and not self._was_overdue
             if not self._was_overdue:
                 for name in left:
                     self._credits[name] += self.weights[name]

@@ -56,7 +56,7 @@ async def test_a_caller_who_gives_up_takes_nothing_from_others() -> None:
 
 
 async def test_a_topic_occupies_one_process_and_others_get_another():
-    pool = CheckerPool(ProcessChecker, patience_s=0)
+    pool = CheckerPool(ProcessChecker, grow_after_s=0)
 
     async def borrowed(topic_id):
         async with pool.lend(topic_id) as checker:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta, timezone
 import click
 import pytest
 
-from millpond.cli.commands.consume import patience_s
+from millpond.cli.commands.consume import outage_timeout_s
 from millpond.cli.session import CommonOptions
 from millpond.cli.values import as_time, headers_of, position_of, separator_of, settings_of, time_of
 from millpond.cli.worker_options import WORKER_OPTIONS
@@ -133,7 +133,7 @@ def test_consume_with_follow_waits_for_the_cluster_unless_a_timeout_is_given(
     timeout: float | None, follow: bool, expected: float
 ) -> None:
     common = CommonOptions(bootstrap="b:1", timeout=timeout)
-    assert patience_s(common, follow=follow) == expected
+    assert outage_timeout_s(common, follow=follow) == expected
 
 
 def test_grace_is_any_number_of_seconds_or_a_span() -> None:

@@ -41,7 +41,7 @@ def test_more_retries_than_can_be_open_hold_up_nothing_and_outlast_the_process(
 
 
 def test_an_overdue_priority_has_a_turn_whatever_its_weight(directory: Path, monkeypatch) -> None:
-    monkeypatch.setattr(turns, "PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(turns, "STARVATION_SECONDS", 0.0)
     with embedded.open(directory, partitions=1) as queue:
         for priority in ("high", "low"):
             queue.produce_many([(None, priority.encode())] * 100, priority=priority)

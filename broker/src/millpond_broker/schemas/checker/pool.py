@@ -12,21 +12,21 @@ from millpond_broker.schemas.checker.process import SchemaChecker
 
 PROCESSES_MAX: Final = 4
 """Each takes some 40 MiB, and stays once it has started."""
-PATIENCE_SECONDS: Final = 0.5
+GROW_AFTER_SECONDS: Final = 0.5
 """How long a batch waits for a running process before another starts, which takes about as long."""
 
 
 class CheckerPool:
     """Lends checkers. A topic has at most one at a time."""
 
-    def __init__(self, make: Callable[[], SchemaChecker], patience_s: float = PATIENCE_SECONDS) -> None:
+    def __init__(self, make: Callable[[], SchemaChecker], grow_after_s: float = GROW_AFTER_SECONDS) -> None:
         self._all = [make() for _ in range(PROCESSES_MAX)]
         self._unused = self._all[1:]
         self._idle: asyncio.LifoQueue[SchemaChecker] = asyncio.LifoQueue(PROCESSES_MAX)
         """The one that was used last goes first, since it has the most schemas loaded."""
         self._idle.put_nowait(self._all[0])
         self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        self._patience_s = patience_s
+        self._grow_after_s = grow_after_s
 
     @asynccontextmanager
     async def lend(self, topic_id: bytes) -> AsyncIterator[SchemaChecker]:
@@ -42,7 +42,7 @@ class CheckerPool:
     async def _take(self) -> SchemaChecker:
         if self._unused and self._idle.empty():
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._grow_after_s):
                     return await self._idle.get()
             if self._unused:
                 return self._unused.pop()

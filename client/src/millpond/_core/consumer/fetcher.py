@@ -235,16 +235,16 @@ class Fetcher:
         ]
         return min(waiting, default=None)
 
-    def overdue(self, now: float, patience_s: float) -> MillpondError | None:
-        """The error that has kept a partition from receiving records for `patience_s` seconds.
+    def overdue(self, now: float, timeout_s: float) -> MillpondError | None:
+        """The error that has kept a partition from receiving records for `timeout_s` seconds.
 
         It is returned once. Then the time starts again for all partitions that were overdue, so that a
         cluster that is down causes one error and not one for each partition.
         """
-        error = self.lasting_error(now, patience_s)
+        error = self.lasting_error(now, timeout_s)
         if error is not None:
             for cursor in self.cursors.values():
-                if cursor.trouble is not None and now - cursor.troubled_at >= patience_s:
+                if cursor.trouble is not None and now - cursor.troubled_at >= timeout_s:
                     cursor.troubled_at = now
         return error
 

@@ -17,7 +17,7 @@ from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdi
 from millpond._core.worker.ready import Now, lease_of
 from millpond._core.worker.tier import HUNGRY_SECONDS, REFILL, Leased, Request, Stream, Tier
 from millpond.wire.ranges import ranges_of
-from millpond.wire.turns import PATIENCE_SECONDS
+from millpond.wire.turns import STARVATION_SECONDS
 
 AHEAD_SECONDS: Final = 0.2
 """Messages that cannot start within this time are released, so that other workers get them."""
@@ -96,7 +96,7 @@ class Prefetcher:
         self._favourite: Tier | None = None
         """The tier with a backlog that is asked next, when handlers are too slow to ask for all tiers."""
         self._overdue: Tier | None = None
-        """The tier that is next whatever its weight; see PATIENCE_SECONDS."""
+        """The tier that is next whatever its weight; see STARVATION_SECONDS."""
         self._overdue_from = 0
         """How many messages must have reached handlers before a tier can be overdue again."""
 
@@ -391,7 +391,7 @@ class Prefetcher:
         if (
             self._overdue is None
             and served >= self._overdue_from
-            and now - tier.served_at >= PATIENCE_SECONDS
+            and now - tier.served_at >= STARVATION_SECONDS
         ):
             self._favourite = self._overdue = tier
             self._overdue_from = served + 2

@@ -239,8 +239,8 @@ class Stream:
 
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
-        is_patient = not self.is_answered and self.broker in self.tier.overrun
-        return now - self.heard_at >= (OVERRUN_SECONDS if is_patient else SILENT_SECONDS)
+        may_be_overrun = not self.is_answered and self.broker in self.tier.overrun
+        return now - self.heard_at >= (OVERRUN_SECONDS if may_be_overrun else SILENT_SECONDS)
 
 
 class Tier:

@@ -92,14 +92,14 @@ async def _wait_for_open_transactions(
     """Poll until no transaction is open below the ends in `written`. Give up at the time `until`, or after
     OPEN_SECONDS if the open transactions block no other records.
     """
-    pause, patience = POLL_SECONDS, min(until, connection.loop.time() + OPEN_SECONDS)
+    pause, open_until = POLL_SECONDS, min(until, connection.loop.time() + OPEN_SECONDS)
     while True:
         await asyncio.sleep(pause)
         pause = min(2 * pause, POLL_SECONDS_MAX)
         logs = await list_offsets(connection, asked, with_time_for_one_attempt(connection, deadline))
         short = _blocked_partitions(written, logs)
         is_held_up = any(logs[key].held_records for key in short)
-        if not short or connection.loop.time() >= (until if is_held_up else patience):
+        if not short or connection.loop.time() >= (until if is_held_up else open_until):
             return logs
 
 

@@ -60,7 +60,7 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
 
     Raises ClusterUnavailable if no broker answers.
     """
-    patience = connection.deadline(min(BEHIND_SECONDS, connection.left_s(deadline)))
+    behind_deadline = connection.deadline(min(BEHIND_SECONDS, connection.left_s(deadline)))
     older: ClusterMetadata | None = None
 
     def accept(answer: ClusterMetadata) -> bool:
@@ -72,7 +72,7 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
         return False
 
     def should_stop_waiting() -> bool:
-        return older is not None and (older.out_of_touch or connection.left_s(patience) <= 0)
+        return older is not None and (older.out_of_touch or connection.left_s(behind_deadline) <= 0)
 
     try:
         found = await connection.call_any(
@@ -142,24 +142,24 @@ async def wait_for_all_leaders(connection: Connection, version: int, deadline: D
 
 
 async def _confirm(connection: Connection, broker: int, version: int) -> None:
-    """Ask a broker until it has this version. Its link may be slow, so a long failure buys more patience."""
+    """Ask a broker until it has this version. A late failure extends the time-out: the link may be slow."""
     now = asyncio.get_running_loop().time
-    patience_s = EVERYWHERE_SECONDS
+    timeout_s = EVERYWHERE_SECONDS
     while True:
         began = now()
-        if await _wait_for_broker_version(connection, broker, version, patience_s):
+        if await _wait_for_broker_version(connection, broker, version, timeout_s):
             return
-        patience_s = max(patience_s, 2 * (now() - began))
+        timeout_s = max(timeout_s, 2 * (now() - began))
         await asyncio.sleep(POLL_SECONDS)
 
 
 async def _wait_for_broker_version(
-    connection: Connection, broker: int, version: int, patience_s: float = EVERYWHERE_SECONDS
+    connection: Connection, broker: int, version: int, timeout_s: float = EVERYWHERE_SECONDS
 ) -> bool:
     with suppress(MillpondError):
         link = connection.link(broker)
         while True:
-            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, patience_s)
+            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, timeout_s)
             if answer.version >= version:
                 return True
             await asyncio.sleep(POLL_SECONDS)

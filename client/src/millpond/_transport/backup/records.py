@@ -15,8 +15,8 @@ from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import FETCH
 from millpond._transport.convert import error_of
-from millpond._transport.patience import WholeMessages
 from millpond._transport.retry import Retry
+from millpond._transport.silence import WholeMessages
 from millpond._transport.stream_pump import half_close, status_of
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch

@@ -159,13 +159,13 @@ class ProduceStreams:
         """
         if self._acks == produce_pb2.ACKS_NONE:
             self._end_seconds = UNREAD_SECONDS
-        patience = self._end_seconds + 1.0
+        wait_s = self._end_seconds + 1.0
         self._ending.update(self._streams)
         for stream in self._streams.values():
             stream.writer.wake()
             if stream.connecting is not None and not self._sender.accumulator.unsettled:
                 stream.connecting.cancel()  # it only checks whether an avoided broker is back
-        await until_ended(self._ending, self._ended, patience if seconds is None else min(patience, seconds))
+        await until_ended(self._ending, self._ended, wait_s if seconds is None else min(wait_s, seconds))
 
     # --- the supervisor ---------------------------------------------------------------------------------
 

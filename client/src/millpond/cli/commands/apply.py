@@ -13,7 +13,7 @@ from millpond.cli import DRIFT
 from millpond.cli.app import Command
 from millpond.cli.hints import described
 from millpond.cli.output import counted, printable, say
-from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.cli.session import LONG_TIMEOUT_SECONDS, CommonOptions, common_with_long_timeout, with_client
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError
 from millpond.wire.text_files import NotText, text_of
@@ -41,7 +41,7 @@ KEPT_SHOWN_MAX: Final = 20
     "--delete", is_flag=True, help="Also delete the topics and queues that FILE lacks, with their data."
 )
 @click.option("--lower-retention", is_flag=True, help="Allow changes by which data are removed sooner.")
-@patient
+@common_with_long_timeout
 def command(
     common: CommonOptions, file: BinaryIO, *, dry_run: bool, prune: bool, delete: bool, lower_retention: bool
 ) -> int:
@@ -78,7 +78,7 @@ def command(
             print(done if changes else "nothing to change")
         return DRIFT if dry_run and changes else 0
 
-    return with_client(common, work, patience=PATIENT_SECONDS)
+    return with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
 
 
 def _text_in(file: BinaryIO, name: str) -> str:

@@ -15,7 +15,14 @@ from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, say
 from millpond.cli.progress import record_bar
-from millpond.cli.session import CLIENT_ID, ENCRYPTION, PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.cli.session import (
+    CLIENT_ID,
+    ENCRYPTION,
+    LONG_TIMEOUT_SECONDS,
+    CommonOptions,
+    common_with_long_timeout,
+    with_client,
+)
 
 if TYPE_CHECKING:
     from millpond.backup import Saved
@@ -38,7 +45,7 @@ if TYPE_CHECKING:
     help="Read a stopped broker's data directory, not a cluster. Needs room for a copy of it in TMPDIR.",
 )
 @click.option("--dry-run", is_flag=True, help="Only say what would be copied.")
-@patient
+@common_with_long_timeout
 def command(
     common: CommonOptions,
     where: str,
@@ -83,7 +90,9 @@ def command(
                     stopped=directory.lacks if directory else None,
                 )
 
-    saved = with_client(common, work, patience=PATIENT_SECONDS, reach=directory.reach if directory else None)
+    saved = with_client(
+        common, work, call_timeout_s=LONG_TIMEOUT_SECONDS, reach=directory.reach if directory else None
+    )
     for note in (*saved.notes, *(f"incomplete: {text}" for text in saved.missing)):
         say(f"millpond: {note}")
     _print_backup_result(common, where, saved, dry_run=dry_run)
@@ -105,7 +114,7 @@ class _StoppedDataDirectory:
         if "://" not in target and Path(target).resolve().is_relative_to(path.resolve()):
             raise click.UsageError("the backups cannot be inside the data directory")
         self._path = path
-        self._patience = PATIENT_SECONDS if common.timeout is None else common.timeout
+        self._timeout_s = LONG_TIMEOUT_SECONDS if common.timeout is None else common.timeout
         self.lacks: Stopped | None = None
 
     @asynccontextmanager
@@ -118,7 +127,7 @@ class _StoppedDataDirectory:
             raise click.UsageError(_system.NEEDS_POSIX.format("millpond backup --data-dir"))
         from millpond_broker.stopped import served_copy  # noqa: PLC0415 - the server, for this option only
 
-        async with served_copy(self._path, lambda line: say(f"millpond: {line}"), self._patience) as copy:
+        async with served_copy(self._path, lambda line: say(f"millpond: {line}"), self._timeout_s) as copy:
             self.lacks = Stopped(absent=copy.absent, doubts=copy.doubts)
             async with connect(
                 copy.address, client_id=CLIENT_ID, timeout=timeout, token=copy.token, tls=False, tracing=False

@@ -143,7 +143,7 @@ def command(
     options: dict[str, Any] = {
         "start": start,
         "buffer_bytes": BUFFER_BYTES,
-        "trouble_timeout": patience_s(common, follow=follow),
+        "trouble_timeout": outage_timeout_s(common, follow=follow),
         "isolation": isolation,
         "stop": until if until is not None else None if follow else "end",
         "partitions": partitions or None,
@@ -174,7 +174,7 @@ def _check_exclusions(
         raise click.UsageError("--until and --follow exclude each other")
 
 
-def patience_s(common: CommonOptions, *, follow: bool) -> float:
+def outage_timeout_s(common: CommonOptions, *, follow: bool) -> float:
     """Return how many seconds to wait for a cluster that cannot be reached. With --follow, there is no limit
     by default.
     """

@@ -11,7 +11,7 @@ from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import record_bar
-from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.cli.session import LONG_TIMEOUT_SECONDS, CommonOptions, common_with_long_timeout, with_client
 from millpond.wire.errors import UnknownTopic
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 @click.option(
     "--dry-run", is_flag=True, help="Only check that everything can be read, and report any conflicts."
 )
-@patient
+@common_with_long_timeout
 def command(
     common: CommonOptions,
     where: str,
@@ -69,7 +69,7 @@ def command(
     from millpond.backup import list_snapshots, opened, restore  # noqa: PLC0415 - help needs none of it
 
     async def listed() -> Sequence[Listed]:
-        async with opened(where, timeout=common.timeout or PATIENT_SECONDS) as store:
+        async with opened(where, timeout=common.timeout or LONG_TIMEOUT_SECONDS) as store:
             return await list_snapshots(store)
 
     async def work(client: Client) -> Restored:
@@ -96,7 +96,7 @@ def command(
         _restore_rights(common, where, snapshot, dry_run=dry_run)
         return 0
     try:
-        restored = with_client(common, work, patience=PATIENT_SECONDS)
+        restored = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
     except UnknownTopic as error:  # the usual advice, to create the topic, would block a restore
         if error.topic not in topic:
             raise
@@ -115,7 +115,7 @@ def _restore_rights(common: CommonOptions, where: str, snapshot: str | None, *, 
         async with opened(where, timeout=client.connection.timeout) as store:
             return await restore_rights(client, store, snapshot=snapshot, dry_run=dry_run)
 
-    restored = with_client(common, work, patience=PATIENT_SECONDS)
+    restored = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
     for note in restored.notes:
         say(f"millpond: {note}")
     if common.as_objects:

@@ -10,7 +10,7 @@ import click
 from millpond.cli.app import Command
 from millpond.cli.output import counted, print_table
 from millpond.cli.records import json_of, json_of_headers
-from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.cli.session import LONG_TIMEOUT_SECONDS, CommonOptions, common_with_long_timeout, with_client
 
 if TYPE_CHECKING:
     from millpond.admin.trace import MessageTrace
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 @click.argument("partition", required=False, metavar="[PARTITION")
 @click.argument("offset", required=False, type=click.IntRange(min=0), metavar="OFFSET | ID]")
 @click.option("--key", metavar="KEY", help="The newest message with this key.")
-@patient
+@common_with_long_timeout
 def command(
     common: CommonOptions, topic: str, partition: str | None, offset: int | None, key: str | None
 ) -> None:
@@ -51,7 +51,7 @@ def command(
     async def work(client: Client) -> MessageTrace:
         return await client.admin.trace(topic, **place)
 
-    found = with_client(common, work, patience=PATIENT_SECONDS)
+    found = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
     if common.as_objects:
         common.print_object(_trace_as_json(found))
         return
