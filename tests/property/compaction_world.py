@@ -144,7 +144,7 @@ class World:
             self.disk.fail_next_sync(DIRECTORY)
             act()
             self.disk.heal()
-            self.mend()
+            self.repair()
             return
         self.interrupted(act, self.random.randrange(40), kills=stop < 0.14)
 
@@ -186,7 +186,7 @@ class World:
             self.log.append([batch], self.epoch)
         except (StorageFull, StorageFailed):
             self.cut_model(end)
-            self.mend()
+            self.repair()
 
     def _record(self, offset: int) -> Written:
         random = self.random
@@ -202,14 +202,14 @@ class World:
                 pending.sync()
             except OSError as error:
                 self.log.sync_failed(pending, error)
-                self.mend()
+                self.repair()
                 return
             self.log.confirm(pending)
         self.confirmed = self.log.durable_end
         self.committed = self.random.randint(self.committed, self.confirmed)
         self.log.note_high_watermark(self.committed)
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Open a log again that failed."""
         self.disk.capacity_bytes = None
         self.disk.heal()
@@ -231,7 +231,7 @@ class World:
         try:
             self.log.truncate(offset)
         except (StorageFull, StorageFailed):
-            self.mend()
+            self.repair()
         self.cut_model(self.log.log_end)
 
     def remembered(self) -> frozenset[int]:
@@ -254,7 +254,7 @@ class World:
                     self.random.randint(self.log.log_start, max(self.log.log_start, self.committed))
                 )
             except (StorageFull, StorageFailed):
-                self.mend()
+                self.repair()
 
     def close(self) -> None:
         """In order."""
@@ -303,7 +303,7 @@ class World:
                 elif not log.put_cleaned(job, result):
                     break
         except MillpondError:
-            self.mend()
+            self.repair()
         except (OSError, LogDamaged) as error:
             if isinstance(error, LogDamaged):
                 raise Violation("damaged log", error) from error
@@ -311,7 +311,7 @@ class World:
             self.log.postponed.catch_up()
         except OSError as error:
             self.log.fail(error)
-            self.mend()
+            self.repair()
         self.disk.heal()
         remove_outputs(self.disk, DIRECTORY)
 

@@ -27,7 +27,7 @@ RUN = (
     "millpond_broker.core.groups.machine",
     "millpond_broker.core.replication.follower",
     "millpond_broker.rpc.produce",
-    "millpond_broker.replication.repair",
+    "millpond_broker.replication.replica_repair",
     "millpond_broker.storage.recovery",
 )
 """Modules of the product that a run is about, among others."""

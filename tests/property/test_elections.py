@@ -170,7 +170,7 @@ def test_a_leader_that_nobody_reaches_hands_over_until_it_is_reached(followers, 
         await asyncio.sleep(60)
         assert state_of(world, "orders").leader_epoch == epoch
         assert sorted(troubles(world, "peer_unreachable")) == others
-        world.network.mend_all()
+        world.network.repair_all()
         await within(10, lambda: state_of(world, "orders").leader == leader)
         assert await values_of(client, "orders") == [*VALUES, b"next"]
 
@@ -228,7 +228,7 @@ def test_a_whole_leader_is_not_relieved_by_a_shorter_log(config):
         world.network.block(leader, [follower])
         await comes_back(world, follower)
         await asyncio.sleep(45)
-        world.network.mend_all()
+        world.network.repair_all()
         await nothing_is_lost(world, client)
 
     play(story)
@@ -259,7 +259,7 @@ def test_the_wait_for_a_whole_copy_begins_when_it_goes():
         world.hosts[leader].kill()
         world.network.break_between(leader, follower)
         await asyncio.sleep(10)
-        world.network.mend_all()
+        world.network.repair_all()
         start(world, leader)
         await nothing_is_lost(world, client)
 
@@ -283,7 +283,7 @@ def test_a_leader_whose_streams_open_but_carry_nothing_hands_over():
         await led_beside_the_controller(world, client)
         leader = await alone_in_sync(world, client)
         await within(10, lambda: state_of(world, "orders").leader != leader)
-        world.network.mend_all()
+        world.network.repair_all()
         await within(20, lambda: state_of(world, "orders").leader == leader)
 
     play(story)
@@ -341,7 +341,7 @@ def test_a_replica_that_was_out_of_sync_is_no_witness():
         start(world, 6)
         await comes_back(world, 5)
         await asyncio.sleep(20)
-        world.network.mend_all()
+        world.network.repair_all()
         await nothing_is_lost(world, client)
 
     play(story, brokers=6)
@@ -443,7 +443,7 @@ def test_a_last_member_that_is_back_from_an_old_snapshot_does_not_lead():
     play(story, brokers=6)
 
 
-def test_a_last_member_that_lost_records_in_its_mending_waits_for_the_other_logs():
+def test_a_last_member_that_lost_records_in_its_repair_waits_for_the_other_logs():
     async def story(world, client):
         await placed(world, client, [4, 5, 6])
         await client.admin.alter_topic("orders", min_insync=1)
@@ -452,7 +452,7 @@ def test_a_last_member_that_lost_records_in_its_mending_waits_for_the_other_logs
             world.hosts[broker].kill()
         await within(15, lambda: state_of(world, "orders").isr == (4,))
         last = replica(world, 4, "orders")
-        last.mended_at, last.has_lost = 0, True
+        last.repaired_at, last.has_lost = 0, True
         world.hosts[4].broker._running_replicas().give_up(last, leaves=True)
         await asyncio.sleep(10)
         assert state_of(world, "orders").is_offline

@@ -8,7 +8,7 @@ import pytest
 
 from millpond.errors import CorruptBatch, InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.core.cluster.internal_topics import topic_id_of
-from millpond_broker.replication import mender
+from millpond_broker.replication import segment_repairer
 from millpond_broker.storage.segment import segment_path
 from tests.property.damaging import damage, restart
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -157,7 +157,7 @@ def test_the_other_scheduled_messages_are_posted_once_the_loss_is_accepted(lost)
     play(story)
 
 
-def test_a_last_replica_that_finds_a_torn_write_behind_mended_damage_leads_without_a_restart():
+def test_a_last_replica_that_finds_a_torn_write_behind_repaired_damage_leads_without_a_restart():
     async def story(world, client):
         await fill(client)
         await damage(world, {1: (1,), 2: (3,), 3: (5,)}, is_torn=True)
@@ -174,8 +174,8 @@ def test_a_lender_that_cannot_read_just_now_has_not_said_no(monkeypatch):
     async def story(world, client):
         await fill(client)
         with monkeypatch.context() as patch:
-            patch.setattr(mender, "lend", no_descriptors)
-            patch.setattr(mender, "lend_after_damage", no_descriptors)
+            patch.setattr(segment_repairer, "lend", no_descriptors)
+            patch.setattr(segment_repairer, "lend_after_damage", no_descriptors)
             await damage(world, {1: (1,), 2: (3,), 3: (5,)})
             with pytest.raises(InvalidRequest, match="Too many open files"):
                 await client.admin.give_up_damaged("orders", partition=0)
@@ -277,7 +277,7 @@ def lost_in_queues(world):
     return sum(value for name, _, value in broker.gauges() if name == "queue_lost_total")
 
 
-def test_a_last_replica_whose_sync_fails_beside_damage_can_still_be_mended():
+def test_a_last_replica_whose_sync_fails_beside_damage_can_still_be_repaired():
     async def story(world, client):
         await fill(client, replicas=1)
         await asyncio.sleep(2)

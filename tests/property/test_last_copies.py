@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from millpond_broker.replication import mender
+from millpond_broker.replication import segment_repairer
 from millpond_broker.replication import troubles as troubles_module
 from millpond_broker.storage.set_aside import copies_in
 from tests.sim.cluster.disks import forgettable
@@ -195,5 +195,5 @@ def test_a_damaged_replica_that_is_copied_anew_sets_aside_what_the_leader_lacks(
         assert await values_of(client, "orders") == VALUES[:-2]
         await within(5, lambda: not any(name.endswith(".aside") for name in disk.list(log.directory)))
 
-    monkeypatch.setattr(mender, "ATTEMPTS_BEFORE_COPY", 0)
+    monkeypatch.setattr(segment_repairer, "ATTEMPTS_BEFORE_COPY", 0)
     play(story)

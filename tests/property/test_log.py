@@ -255,7 +255,7 @@ class LogMachine(RuleBasedStateMachine):
         pending = self.log.begin_sync()
         if pending is not None:
             self.finish(pending)
-            self.mend()
+            self.repair()
 
     @rule(sizes=st.lists(st.sampled_from([0, 20, 600]), min_size=2, max_size=4))
     def takes_small_appends(self, sizes: list[int]) -> None:
@@ -272,8 +272,8 @@ class LogMachine(RuleBasedStateMachine):
         last = self.log.segments()[-1]
         assert segment_bases(self.disk, DIRECTORY)[last.base_offset] == last.size_bytes
 
-    def mend(self) -> None:
-        """A descriptor may tell, late, of a failure that a reopening has mended: conservative, and mended
+    def repair(self) -> None:
+        """A descriptor may tell, late, of a failure that a reopening has repaired: conservative, and repaired
         again.
         """
         if self.log.failure is not None:
@@ -291,7 +291,7 @@ class LogMachine(RuleBasedStateMachine):
     @rule()
     def ends_a_sync(self) -> None:
         self.finish(self.syncs.pop(0))
-        self.mend()
+        self.repair()
 
     @rule(part=st.floats(0, 1), bytes_max=st.sampled_from([1, 700, 1 << 20]))
     def reads(self, part: float, bytes_max: int) -> None:

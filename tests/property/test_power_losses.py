@@ -57,9 +57,9 @@ def test_nothing_is_lost_and_two_whole_copies_take_writes(forgetful, trace, thir
             world.hosts[broker].start()
         if is_blocked and forgetful and third_lags:  # nobody reaches the only whole copy
             await asyncio.sleep(45)
-            world.network.mend_all()
+            world.network.repair_all()
         await send(client, [b"next"])
-        world.network.mend_all()
+        world.network.repair_all()
         await within(60, world.is_whole)
         for topic in TOPICS:
             assert await values_of(client, topic) == [*VALUES, b"next"], topic

@@ -77,7 +77,7 @@ def flip_a_bit(path: Path) -> int:
 
 
 def is_flipped(path: Path, position: int) -> bool:
-    """Whether a batch up to there fails its checksums. Mending writes new frames, so bytes cannot tell."""
+    """Whether a batch up to there fails its checksums. A repair writes new frames, so bytes cannot tell."""
     try:
         with suppress(FileNotFoundError), closing(OsFiles().open(path)) as file:
             list(scan(file, 0, file.size()))

@@ -60,7 +60,7 @@ async def test_a_log_that_failed_is_led_again_in_a_later_epoch_only(monkeypatch:
     lead = Partition.lead
 
     def noted(partition: Partition, log: Log, term: LeaderTerm) -> None:
-        if partition.name.topic == "mended":
+        if partition.name.topic == "repaired":
             terms.append((term.leader_epoch, log.generation))
         lead(partition, log, term)
 
@@ -68,7 +68,7 @@ async def test_a_log_that_failed_is_led_again_in_a_later_epoch_only(monkeypatch:
     disk = SimFiles(Random(7))
     async with serving(Path("/data"), files=disk) as served, RawClient(served.address) as client:
         other = await client.create_topic("another")
-        topic = await client.create_topic("mended")
+        topic = await client.create_topic("repaired")
         await client.send(topic, batch([b"kept"]))
         growing = asyncio.ensure_future(
             client.call(
@@ -80,7 +80,7 @@ async def test_a_log_that_failed_is_led_again_in_a_later_epoch_only(monkeypatch:
         served.disk.hold()
         while not served.disk.waiting:  # the new partition's log is being opened
             await asyncio.sleep(0)
-        disk.fail_next_sync(Path(f"/data/partitions/mended-0-{topic.hex()}/00000000000000000000.log"))
+        disk.fail_next_sync(Path(f"/data/partitions/repaired-0-{topic.hex()}/00000000000000000000.log"))
         (failed,) = await client.send(topic, batch([b"lost"]))
         assert code_of(failed.error) == "STORAGE_FAILED"
         served.disk.release()

@@ -206,11 +206,11 @@ async def test_after_a_failed_sync_the_partition_comes_back_with_what_was_acknow
     """
     disk = SimFiles(Random(7))
     async with serving(Path("/data"), files=disk) as served, RawClient(served.address) as client:
-        topic = await client.create_topic("mended")
+        topic = await client.create_topic("repaired")
         await client.send(topic, batch([b"kept"]))
         before = image_of(await describe(client))
         # Name the segment, or the checkpoint of a high watermark could meet the fault first.
-        disk.fail_next_sync(Path(f"/data/partitions/mended-0-{topic.hex()}/00000000000000000000.log"))
+        disk.fail_next_sync(Path(f"/data/partitions/repaired-0-{topic.hex()}/00000000000000000000.log"))
         (failed,) = await client.send(topic, batch([b"lost"]))
         assert code_of(failed.error) == "STORAGE_FAILED"
         assert failed.error.facts["outcome"] == "unknown"

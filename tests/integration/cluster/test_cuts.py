@@ -48,7 +48,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NetworkedCluster
 
 
 @pytest.fixture(autouse=True)
-def mended(three: NetworkedCluster) -> Iterator[None]:
+def repaired(three: NetworkedCluster) -> Iterator[None]:
     """A test that failed half-way leaves the others their network."""
     yield
     three.network.heal()

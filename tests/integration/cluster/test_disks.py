@@ -53,7 +53,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
 
 
 @pytest.fixture(autouse=True)
-def mended(three: FaultyCluster, all_run: None) -> Iterator[None]:
+def repaired(three: FaultyCluster, all_run: None) -> Iterator[None]:
     """A test that failed half-way leaves the others their disks."""
     yield
     for number in (1, 2, 3):
@@ -147,7 +147,7 @@ async def test_a_follower_without_room_is_done_without_until_there_is_some(
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 @pytest.mark.parametrize("runs", [True, False], ids=["runs", "down"])
-async def test_a_flipped_bit_is_mended_from_the_others(
+async def test_a_flipped_bit_is_repaired_from_the_others(
     three: FaultyCluster, client: Client, segmented: str, *, leads: bool, runs: bool
 ) -> None:
     """Rule 15, in a segment that nobody writes to any more: the replica gives up its seat once somebody reads

@@ -176,7 +176,7 @@ def test_a_count_of_jobs_stops_at_its_limit(gateway, cluster, name):
 
 
 async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged(gateway, cluster, name):
-    path, mended = f"/v1/apps/{name}", []
+    path, fixed = f"/v1/apps/{name}", []
 
     def ids(query):
         return sorted(each["id"] for each in rows(gateway, f"{path}/search?limit=2&{query}", "jobs"))
@@ -195,7 +195,7 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
         assert gateway.ok("GET", f"{path}/jobs/{jobs[0].id}/message")["id"].startswith(f"tasks.{name}.queue-")
         (summary,) = gateway.ok("GET", f"/v1/summaries/apps?search={name}")["apps"]
         assert (summary["dead"], summary["scheduled"], summary["workers"]) == (5, 3, 1)
-        mended.append(True)
+        fixed.append(True)
         retry = f"{path}/bulk?action=retry&state=failed&failure={even['failure']}"
         assert [count(gateway, f"{retry}&dry_run=true"), count(gateway, retry)] == [3, 3]
         assert [job.result(timeout=WAIT_SECONDS) for job in jobs[::2]] == [0, 2, 4]
@@ -222,7 +222,7 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
 
         @app.task(name="shop.convert", retries=0)
         def convert(n: int) -> int:
-            if mended:
+            if fixed:
                 return n
             if n % 2:
                 raise ValueError(f"odd {n}")

@@ -110,7 +110,7 @@ def test_a_website_learns_who_its_visitors_are(example: Example, sync_client) ->
 
 
 @pytest.mark.parametrize("example", ["emails"], indirect=True)
-def test_emails_that_failed_are_sent_once_the_program_is_mended(example: Example, sync_client) -> None:
+def test_emails_that_failed_are_sent_once_the_program_is_fixed(example: Example, sync_client) -> None:
     example.environment["SMTP"] = f"127.0.0.1:{free_ports(1)[0]}"
     inbox, program = example.directory / "inbox.txt", example.directory / "mailer.py"
     sync_client.admin.create_topic("signups")
@@ -123,9 +123,9 @@ def test_emails_that_failed_are_sent_once_the_program_is_mended(example: Example
             until(lambda: inbox.exists() and sync_client.admin.peek("signups", "mailer", state="dead") != [])
         assert [line for line in inbox.read_text().splitlines() if "Dear" in line] == ["Dear Ann,"]
         page, text = (EXAMPLES / "emails" / "README.md").read_text(), program.read_text()
-        wrong, mended = "customer['name']", "customer.get('name', 'customer')"
-        assert f"replace `{wrong}` by `{mended}`" in page
-        program.write_text(text.replace(wrong, mended))
+        wrong, fixed = "customer['name']", "customer.get('name', 'customer')"
+        assert f"replace `{wrong}` by `{fixed}`" in page
+        program.write_text(text.replace(wrong, fixed))
         with example.running(*worker):
             assert sync_client.admin.redrive("signups", "mailer", reason="KeyError: 'name'") == 1
             until(lambda: "Dear customer," in inbox.read_text())

@@ -37,7 +37,7 @@ app = App("shop")
 
 @app.task(retries=0)
 def mail() -> None:
-    if not Path("mended").exists():
+    if not Path("fixed").exists():
         raise OSError("connection refused")
 """
 
@@ -223,7 +223,7 @@ def test_failed_jobs_are_found_and_retried_and_their_data_kept_shorter(start, tm
         job = operator.follow("python -c 'import shop; print(shop.mail.enqueue().id)'").strip()
         listing, retry = recipe("runbook.md", "tasks retry").splitlines()
         block_until(lambda: job in operator.follow(listing))
-        (tmp_path / "mended").touch()
+        (tmp_path / "fixed").touch()
         operator.follow(retry)
         assert job in operator.follow(listing), "it has only counted"
         operator.follow(retry.replace("--dry-run", ""))

@@ -237,8 +237,8 @@ async def test_a_registered_schema_with_a_default_that_does_not_fit_stays_usable
         value_serializer=Avro(client_of_three, document, register=True)
     ) as producer:
         await producer.send(name, {"a": 1})
-    mended = Schema(text=json.dumps(record("Old", a="int")), kind="AVRO")
-    assert (await admin.register_schema(f"{name}-value", mended)).version == 2
+    fixed = Schema(text=json.dumps(record("Old", a="int")), kind="AVRO")
+    assert (await admin.register_schema(f"{name}-value", fixed)).version == 2
 
 
 async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(

@@ -60,7 +60,7 @@ def note(name: str) -> None:
 @app.task(run_in="process", retries=[3600])
 def steps_in_pool(version: int) -> int:
     current().step("first", note, "first")
-    if not Path("mended").exists():
+    if not Path("fixed").exists():
         os._exit(9)
     current().sleep("nap", 0.01)
     return current().wait("number", int)

@@ -102,11 +102,11 @@ def test_a_running_job_has_the_time_of_its_start(real):
 
 @pytest.mark.parametrize("real", ["cluster"], indirect=True)
 def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
-    is_mended = threading.Event()
+    is_fixed = threading.Event()
 
     @real.app.task
     def second() -> None:
-        if not is_mended.is_set():
+        if not is_fixed.is_set():
             raise Fail("not yet")
 
     for interval in ("PING_SECONDS", "IDLE_PING_SECONDS"):
@@ -114,7 +114,7 @@ def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
     real.start()
     job = second.enqueue()
     real.until_state(job, "failed")
-    is_mended.set()
+    is_fixed.set()
     job.retry()
     job.result(WAIT)
 
@@ -150,11 +150,11 @@ async def test_a_batch_that_collects_errors_continues_after_a_purge(real, millpo
 
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_a_continuation_has_the_results_from_before_a_late_retry(millpond_tasks, is_adopted):
-    app, mended = App("shop"), []
+    app, fixed = App("shop"), []
 
     @app.task(unique=True)
     def member(number: int) -> int:
-        if number and not mended:
+        if number and not fixed:
             raise Fail("not yet")
         return number
 
@@ -169,7 +169,7 @@ def test_a_continuation_has_the_results_from_before_a_late_retry(millpond_tasks,
         millpond_tasks.drain()
         millpond_tasks.advance(2)
     millpond_tasks.advance(hours=48)
-    mended.append(True)
+    fixed.append(True)
     batch.jobs[1].retry()
     assert batch.then.result(60) == [0, 1]
 

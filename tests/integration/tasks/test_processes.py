@@ -64,7 +64,7 @@ def test_steps_in_a_pool_outlast_a_crash_and_a_debounced_call(real, tmp_path):
         real.until_state(job, "retrying")
         task.using(id="edit", debounce=3600).enqueue(2)
         assert (job.info().arguments, len(job.info().steps)) == ({"version": 1}, 1)
-        (tmp_path / "mended").touch()
+        (tmp_path / "fixed").touch()
         other = task.enqueue(3)
         real.until(lambda: other.info().waits_for == "signal")
         other.signal("number", 7)

@@ -120,22 +120,22 @@ async def test_the_tools_of_queues_work_on_jobs(millpond_cluster, client, name):
     broken = [True]
 
     @app.task(retries=0)
-    def mend() -> str:
+    def fix() -> str:
         assert not broken, "it is broken"
-        return "mended"
+        return "fixed"
 
     try:
-        purged = await mend.aenqueue()
+        purged = await fix.aenqueue()
         await client.admin.purge(topic, topic)
         with pytest.raises(JobFailed, match="expired"):
             await purged.aresult(WAIT)
         async with app.running(), TaskAdmin(client, name) as tasks:
-            job = app.job((await tasks.enqueue("mend", {})).id)
+            job = app.job((await tasks.enqueue("fix", {})).id)
             assert (await tasks.wait(job.id, WAIT)).state == "failed"
             assert name in await list_apps(client)
             broken.clear()
             await until(lambda: client.admin.redrive(topic, topic, reason="AssertionError: it is broken"))
-            assert await job.aresult(WAIT) == "mended"
+            assert await job.aresult(WAIT) == "fixed"
     finally:
         app.close()
 

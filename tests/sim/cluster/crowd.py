@@ -95,11 +95,11 @@ class Crowd(ABC, Generic[P]):
         for pair in pairs:
             self._world.network.cut(*pair)
 
-        def mend() -> None:
+        def repair() -> None:
             for pair in pairs:
-                self._world.network.mend(*pair)
+                self._world.network.repair(*pair)
 
-        self._world.loop.call_later(seconds, mend)
+        self._world.loop.call_later(seconds, repair)
 
     def die(self, member: P) -> None:
         """It ends where it stands."""

@@ -1,7 +1,7 @@
 """Faults of disks that only a whole cluster can bear, and what is promised about them.
 
 rot         a bit turns in every replica of a partition, each in other records. Nothing may be lost, and
-            a run is not over before all of it is mended (rule 48)
+            a run is not over before all of it is repaired (rule 48)
 held-up     a disk that stays full stops no partition whose other replicas are enough (rule 40). Judged
             where no other fault can delay the controller
 """
@@ -75,7 +75,7 @@ class Disks:
         self._lacking: dict[Key, tuple[float, int]] = {}
         if self._rots:
             world.scrub_pause_ms = self._random.choice((1000, 5000))
-            world.is_mended = lambda: not any(map(self._is_rotten, list(self._spots)))
+            world.is_repaired = lambda: not any(map(self._is_rotten, list(self._spots)))
 
     # --- rot --------------------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from millpond_broker.core.replication import follower, follower_progress, leader
 from millpond_broker.core.replication import isr as in_sync
 from millpond_broker.core.replication.messages import Acknowledgement, Serving
 from millpond_broker.core.storage import producer_state
-from millpond_broker.replication import full_disk, mender, partition, replica_manager, scrubber
+from millpond_broker.replication import full_disk, partition, replica_manager, scrubber, segment_repairer
 from millpond_broker.storage import group_commit, journal, missing
 from tests.sim.cluster.disks import ROT, STAYS_FULL
 from tests.sim.cluster.firewall import BLOCKED
@@ -324,8 +324,8 @@ MUTANTS: Final = (
         also=_IGNORES_THE_ELR,
     ),
     Mutant(
-        "a damaged replica is not mended, but copies the leader's log (rule 48)",
-        mender.Mender,
+        "a damaged replica is not repaired, but copies the leader's log (rule 48)",
+        segment_repairer.SegmentRepairer,
         "takes",
         lambda *_, can_copy: False,
         ("stuck",),

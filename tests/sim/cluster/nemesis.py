@@ -1,6 +1,6 @@
 """Faults, drawn from the seed: which kinds a run has, when they strike, and how long they last.
 
-A quarter of the time is quiet. Whatever was broken is mended by itself after a while, and all by `heal`.
+A quarter of the time is quiet. Whatever was broken is repaired by itself after a while, and all by `heal`.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class Nemesis:
         self._is_over = True
         self._doomed.clear()
         self.world.note("heal")
-        self.world.network.mend_all()
+        self.world.network.repair_all()
         self._usual_delays()
         for host in self.world.hosts.values():
             host.disk.heal()
@@ -240,11 +240,11 @@ class Nemesis:
         for pair in pairs:
             self.world.network.cut(*pair)
 
-        def mend() -> None:
+        def repair() -> None:
             for pair in pairs:
-                self.world.network.mend(*pair)
+                self.world.network.repair(*pair)
 
-        self._for_a_while(mend)
+        self._for_a_while(repair)
 
     def _delay(self, _host: BrokerHost) -> None:
         delay, jitter = self.random.choice(((0.01, 0.01), (0.05, 0.02), (0.2, 0.2)))
@@ -274,11 +274,11 @@ class Nemesis:
         for pair in pairs:
             self.world.network.stall(*pair, Purpose.REPLICATION.value)
 
-        def mend() -> None:
+        def repair() -> None:
             for pair in pairs:
                 self.world.network.stall(*pair, "")
 
-        self._after(self.random.choice(STALL_SECONDS), mend)
+        self._after(self.random.choice(STALL_SECONDS), repair)
 
     def _break(self, host: BrokerHost) -> None:
         """Its connections, again and again."""
@@ -340,10 +340,10 @@ class Nemesis:
         """In some cases for so long that it is avoided (rule 54), lags, or gives up what it leads."""
         host.speed.stall, seconds = self.random.choice(((0.02, 3.0), (0.2, 8.0), (1.0, 5.0), (4.0, 14.0)))
 
-        def mend() -> None:
+        def repair() -> None:
             host.speed.stall = 0.0
 
-        self._after(seconds, mend)
+        self._after(seconds, repair)
 
     def _sync_fails(self, host: BrokerHost) -> None:
         host.disk.fail_next_sync(written=self.random.random())
@@ -352,10 +352,10 @@ class Nemesis:
         """Nothing of its disk comes back for longer than a leader is given (rule 40)."""
         host.speed.stall = self.random.uniform(6.0, 10.0)
 
-        def mend() -> None:
+        def repair() -> None:
             host.speed.stall = 0.0
 
-        self._after(0.05, mend)  # for the calls that begin until then
+        self._after(0.05, repair)  # for the calls that begin until then
 
     def _read_fails(self, host: BrokerHost) -> None:
         """A segment cannot be read for a while; on any disk, since what it holds comes back."""
@@ -380,10 +380,10 @@ class Nemesis:
         used_bytes = host.disk.capacity_bytes - host.disk._room()
         host.disk.capacity_bytes = used_bytes + self.random.randrange(20_000)
 
-        def mend() -> None:
+        def repair() -> None:
             host.disk.capacity_bytes = None
 
-        self._for_a_while(mend)
+        self._for_a_while(repair)
 
     def _flip(self, _host: BrokerHost) -> None:
         """A bit turns in some file of a log: mostly in what was synced of a segment, else anywhere."""

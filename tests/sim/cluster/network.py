@@ -345,11 +345,11 @@ class Network:
     # --- links ------------------------------------------------------------------------------------------
 
     def cut(self, source: int, target: int) -> None:
-        """Let nothing arrive in this direction until `mend`."""
+        """Let nothing arrive in this direction until `repair`."""
         self._links[source, target].is_cut = True
         self.note(f"cut {source}>{target}", None)
 
-    def mend(self, source: int, target: int) -> None:
+    def repair(self, source: int, target: int) -> None:
         """What was held back arrives, on connections that have not been given up."""
         self._links[source, target].is_cut = False
         self.note(f"mend {source}>{target}", None)
@@ -374,13 +374,13 @@ class Network:
             if (end.peer_id, end.host_id) == (source, target):
                 end.plan()
 
-    def mend_all(self) -> None:
+    def repair_all(self) -> None:
         """Every link and port."""
         self.blocked.clear()
         for pair, link in self._links.items():
             if link.is_cut or link.stalled_kind:
                 link.stalled_kind = ""
-                self.mend(*pair)
+                self.repair(*pair)
 
     def _look(self) -> None:
         """Ends that hear nothing give up, once their patience is over."""

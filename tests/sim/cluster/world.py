@@ -82,7 +82,7 @@ class World:
         """The settings of a broker, by its id and that pause."""
         self.rotted: set[tuple[bytes, int]] = set()
         """The partitions, as (topic id, number), that rot has struck."""
-        self.is_mended: Callable[[], bool] = lambda: True
+        self.is_repaired: Callable[[], bool] = lambda: True
         """Whether all damage is gone that the brokers have to find by themselves."""
         self.forgetful: set[tuple[int, tuple[bytes, int]]] = set()
         """The replicas, as (broker, partition), whose disks have forgotten confirmed writes."""
@@ -152,7 +152,7 @@ class World:
         return all(host.is_ready for host in self._machines)
 
     def is_whole(self) -> bool:
-        """Every broker is unfenced, and every replica in sync and mended."""
+        """Every broker is unfenced, and every replica in sync and repaired."""
         if not self.is_ready():
             return False
         if any(broker.state is not BrokerState.RUNNING for broker in self.image.brokers.values()):
@@ -165,7 +165,7 @@ class World:
                 for topic in self.image.topics.values()
                 for state in topic.partitions
             )
-            and self.is_mended()
+            and self.is_repaired()
         )
 
     def look(self) -> None:

@@ -78,7 +78,7 @@ def outstanding(model: Model) -> Iterator[Anomaly]:
 
 
 def wrong(model: Model, *, is_calm: bool) -> Iterator[Anomaly]:
-    """What no waiting mends."""
+    """What no waiting cures."""
     for act in model.acts:
         yield from _wrong_with_act(model, act, is_calm=is_calm)
     for entry, who in model.given.items():

@@ -147,7 +147,7 @@ def the_leader_of_the_keys_is_cut_off(stage: Stage) -> None:
                 world.network.break_between(*pair)
             for pair in (leader, other), (other, leader):
                 world.network.cut(*pair)
-                world.loop.call_later(4.0, world.network.mend, *pair)
+                world.loop.call_later(4.0, world.network.repair, *pair)
 
     world.loop.call_later(0.4, cut)
 

@@ -41,7 +41,7 @@ class DiskHost(Protocol):
     def flip(self, random: Random) -> bool:
         """Turn a bit of what is on the disk, while it is down; whether there was one."""
 
-    def mend_disk(self) -> None:
+    def repair_disk(self) -> None:
         """End every fault of the disk that has not struck."""
 
 
@@ -125,11 +125,11 @@ class Nemesis:
         self._over = True
         self.world.note("heal")
         for pair in self.world.links:
-            self.world.mend(*pair)
+            self.world.repair(*pair)
         self._usual_delays()
         for host in list(self.world.hosts.values()):  # one that cannot start is replaced by a new one
-            if hasattr(host, "mend_disk"):
-                host.mend_disk()
+            if hasattr(host, "repair_disk"):
+                host.repair_disk()
             if host.process is None and not host.is_gone:
                 self.world.start(host.host_id)
 
@@ -174,14 +174,14 @@ class Nemesis:
         for pair in pairs:
             self.world.cut(*pair, silent=silent)
 
-        def mend() -> None:
+        def repair() -> None:
             if self.random.random() < 0.5:  # what was held back comes late, or never
                 for pair in pairs:
                     self.world.break_link(*pair)
             for pair in pairs:
-                self.world.mend(*pair)
+                self.world.repair(*pair)
 
-        self._for_a_while(mend)
+        self._for_a_while(repair)
         return True
 
     def _between(self, some: Sequence[int]) -> list[tuple[int, int]]:
@@ -206,7 +206,7 @@ class Nemesis:
     def _stall(self, _host: Host) -> bool:
         pair = self.random.choice(list(self.world.links))
         self.world.cut(*pair, silent=True)
-        self.world.after(self.random.random() * 2.0, lambda: self.world.mend(*pair))
+        self.world.after(self.random.random() * 2.0, lambda: self.world.repair(*pair))
         return True
 
     def _delay(self, _host: Host) -> bool:
@@ -288,7 +288,7 @@ class Nemesis:
 
     def _disk_full(self, host: Host) -> bool:
         _disk(host).fill_disk(self.random)
-        self._for_a_while(_disk(host).mend_disk, 10.0)
+        self._for_a_while(_disk(host).repair_disk, 10.0)
         return True
 
     def _compact(self, host: Host) -> bool:

@@ -74,14 +74,14 @@ def _cut(group: Group, some: Sequence[int], others: Sequence[int]) -> None:
                 group.world.cut(other, one, silent=True)
 
 
-def _mend(group: Group, some: Sequence[int], others: Sequence[int]) -> None:
+def _repair(group: Group, some: Sequence[int], others: Sequence[int]) -> None:
     """Whatever was held back is lost, the links are made anew."""
     for one in some:
         for other in others:
             for pair in ((one, other), (other, one)):
                 if one != other:
                     _lose(group, *pair)
-                    group.world.mend(*pair)
+                    group.world.repair(*pair)
 
 
 def _lose(group: Group, source: int, target: int) -> None:
@@ -109,7 +109,7 @@ def tail_of_deposed(group: Group) -> None:
     new = _leader(group, others)
     _ask(group, new, 12)
     _run(group, 1.0)
-    _mend(group, [old], others)
+    _repair(group, [old], others)
     group.world.links[new, old].jitter = 0.05
     _run(group, 2.0)
 
@@ -123,7 +123,7 @@ def long_tail(group: Group) -> None:
     new = _leader(group, others)
     _ask(group, new, 400)
     _run(group, 1.0)
-    _mend(group, [old], others)
+    _repair(group, [old], others)
 
 
 def late_answers(group: Group) -> None:
@@ -137,9 +137,9 @@ def late_answers(group: Group) -> None:
     group.world.cut(old, slow, silent=True)
     _cut(group, [slow], rest)
     between = _leader(group, rest)
-    _mend(group, [slow], rest)
+    _repair(group, [slow], rest)
     _run(group, 1.0)
-    _mend(group, [old], rest)
+    _repair(group, [old], rest)
     _run(group, 1.0)
     between = _leader(group, rest)
     _process(group, between).voter._library.transferLeadership(Node(old))
@@ -150,7 +150,7 @@ def late_answers(group: Group) -> None:
     _cut(group, [friend], [slow])
     _ask(group, old, 3)
     _run(group, 0.05)
-    group.world.mend(slow, old)
+    group.world.repair(slow, old)
     _run(group, 0.5)
     group.world.end(old, "kill")
     group.world.hosts[old].is_gone = True  # until all is healed
@@ -198,7 +198,7 @@ def unheard_leader(group: Group) -> None:
         one = next(host_id for host_id in group.founders if host_id != leader)
         group.world.cut(leader, one, silent=True)
         _run(group, 1.5)
-        group.world.mend(leader, one)
+        group.world.repair(leader, one)
         _run(group, 1.5)
     check_flaps(group.judge.elected.changes - before, FLAP_SECONDS)
 
@@ -214,9 +214,9 @@ def one_ahead_in_term(group: Group) -> None:
     _until(group, lambda: any(library.term > term for library in terms.values()))
     ahead = next(other for other in others if terms[other].term > term)
     _cut(group, [ahead], group.founders)
-    _mend(group, [leader], [other for other in others if other != ahead])
+    _repair(group, [leader], [other for other in others if other != ahead])
     _run(group, 0.6)
-    _mend(group, [ahead], group.founders)
+    _repair(group, [ahead], group.founders)
 
 
 def two_at_once(group: Group) -> None:
@@ -253,7 +253,7 @@ def wiped_under_its_id(group: Group) -> None:
     host.is_gone = False
     _cut(group, [leader], [wiped])
     group.world.start(wiped)
-    _mend(group, [third], [wiped])
+    _repair(group, [third], [wiped])
     _run(group, 5.0)
     # If those two have made a leader, it takes commands now.
     for process in group.voters():
@@ -303,7 +303,7 @@ def forgotten_acknowledgement(group: Group) -> None:
     host = group.world.hosts[leader]
     host.is_gone = True
     group.world.end(follower, "power")
-    _mend(group, [third], [follower])
+    _repair(group, [third], [follower])
     _run(group, 3.0)
     for process in group.voters():
         if process.voter.term:

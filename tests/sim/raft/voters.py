@@ -283,7 +283,7 @@ class VoterHost(Host):
         self.disk.flip_bit(home / name, random.randrange(size * 8))
         return True
 
-    def mend_disk(self) -> None:
+    def repair_disk(self) -> None:
         self.disk.heal()
         self.disk.capacity_bytes = None
         self.disk._operations_left = None

@@ -298,13 +298,13 @@ class World:
     # --- links ------------------------------------------------------------------------------------------
 
     def cut(self, source: int, target: int, *, silent: bool = False) -> None:
-        """Let nothing arrive in this direction until `mend`."""
+        """Let nothing arrive in this direction until `repair`."""
         link = self.links[source, target]
         link.cut, link.silent = True, silent
         link.down_since = self.now
         self.note(f"cut {source}>{target}")
 
-    def mend(self, source: int, target: int) -> None:
+    def repair(self, source: int, target: int) -> None:
         """What was held back arrives, if the link did not break."""
         link = self.links[source, target]
         link.cut = link.silent = False

@@ -28,12 +28,12 @@ class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
         self.released_until_ms, self.has_released = 0, False
-        self.is_mended = False
+        self.is_fixed = False
 
     # --- bodies -----------------------------------------------------------------------------------------
 
     def child(self, job):
-        if job.id[-1] in "0123" and not self.is_mended:  # it is slow, and so outlives a parent
+        if job.id[-1] in "0123" and not self.is_fixed:  # it is slow, and so outlives a parent
             return AttemptOutcome("snooze", seconds=30)
         return (
             AttemptOutcome("fail", error=("Error", "", ""))
@@ -100,7 +100,7 @@ class Run(steps.Run):
                 await jobs.retry(job, step=steps_back)
                 self.world.counts["retries from a step" if steps_back else "retries"] += 1
 
-    async def mend(self):
+    async def fix(self):
         jobs = self.process().jobs
         for job in self.jobs:
             with suppress(InvalidRequest):  # it is done, or a job of a caller that died has its key
@@ -153,9 +153,9 @@ class Run(steps.Run):
         world.fault_rate = 0
         world.run(200_000)
         self.check_waits()
-        self.is_mended = True
+        self.is_fixed = True
         for _ in range(3):
-            world.start(self.mend())
+            world.start(self.fix())
             world.run(120_000)
         self.check_ends()
 

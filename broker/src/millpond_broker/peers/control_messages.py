@@ -159,7 +159,7 @@ FeatureQuestion = Coordinate | PostBatch | SchemaQuery | Transact | AskAboutJobs
 
 @dataclass(frozen=True, slots=True)
 class Borrow:
-    """Asks another replica for its undamaged batches from an offset on (`core/storage/mending.py`)."""
+    """Asks another replica for its undamaged batches from an offset on (`core/storage/segment_repair.py`)."""
 
     topic_id: bytes
     partition: int

@@ -25,7 +25,7 @@ from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import BatchHeader, parse_header
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.doubt import SharedEndSearch, predates_doubt
-from millpond_broker.core.storage.mending import Loan
+from millpond_broker.core.storage.segment_repair import Loan
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Borrow
 from millpond_broker.peers.others import OtherBrokers

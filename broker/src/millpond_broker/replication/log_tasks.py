@@ -24,8 +24,8 @@ from millpond_broker.storage.directory import DataDirectory, partition_of, remov
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.mending import Mending
 from millpond_broker.storage.missing import Missing, go_on, inventory_entry_of, open_log
+from millpond_broker.storage.segment_repair import SegmentRepair
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -64,10 +64,10 @@ class Clear:
 
 
 @dataclass(frozen=True, slots=True)
-class Mend:
+class ReplaceSegment:
     """Replace the damaged segment by the repaired one, and open the log again (rule 48)."""
 
-    mending: Mending
+    repair: SegmentRepair
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class Delete:
     """The partition's latest election in doubt, if its topic still exists (rule 5)."""
 
 
-Work = Open | Reopen | Truncate | Clear | Mend | SkipMissing | Delete
+Work = Open | Reopen | Truncate | Clear | ReplaceSegment | SkipMissing | Delete
 
 
 class LogWork:
@@ -285,8 +285,8 @@ class LogWork:
         if isinstance(work, SkipMissing):
             await self._skip_missing_records(partition, log)
             return
-        if isinstance(work, Mend):
-            await self._mend(partition, log, work.mending)
+        if isinstance(work, ReplaceSegment):
+            await self._replace_segment(partition, log, work.repair)
             return
         cuts_committed = isinstance(work, Truncate) and work.offset < log.high_watermark
         if cuts_committed and log.options.compaction is not None:
@@ -369,17 +369,17 @@ class LogWork:
                 corruption=None if report.corruption is None else report.corruption.reason,
             )
 
-    async def _mend(self, partition: Partition, log: Log, mending: Mending) -> None:
+    async def _replace_segment(self, partition: Partition, log: Log, repair: SegmentRepair) -> None:
         await self._disk.run(log.leave)
         try:
-            await self._disk.run(mending.put_in_place)
+            await self._disk.run(repair.put_in_place)
         except OSError as error:  # opening the log completes the repair, or finds the damage again
             event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
         else:
             event(
-                _log, logging.WARNING, "log_mended", log=str(partition.name), batches=mending.borrowed_batches
+                _log, logging.WARNING, "log_mended", log=str(partition.name), batches=repair.borrowed_batches
             )
-            for first, end in mending.given_up:
+            for first, end in repair.given_up:
                 event(
                     _log,
                     logging.ERROR,

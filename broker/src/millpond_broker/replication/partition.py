@@ -256,8 +256,8 @@ class Partition:
         self.corrupt_in: int | None = None
         # Where the records end that this replica has taken from a backup, and the steady time of that.
         self.restored = (0, 0)
-        # The offset at which the log was mended last (rule 48).
-        self.mended_at: int | None = None
+        # The offset at which the log was repaired last (rule 48).
+        self.repaired_at: int | None = None
         # The greatest floor that the metadata have had for this replica: it has given up every ISR and ELR
         # membership from before that partition epoch. The metadata drop the floor when the replica is in sync
         # again.

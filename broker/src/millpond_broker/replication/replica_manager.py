@@ -70,13 +70,13 @@ from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX, KeyWi
 from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.last_copies import LastCopies, known_in
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
-from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
-from millpond_broker.replication.mender import Mender
+from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Open, ReplaceSegment, Truncate, Work
 from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
 from millpond_broker.replication.producer_loans import ProducerLoans
 from millpond_broker.replication.recovered import Recovered, log_report, partitions_relying_on
-from millpond_broker.replication.repair import ReplicaRepair
+from millpond_broker.replication.replica_repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
+from millpond_broker.replication.segment_repairer import SegmentRepairer
 from millpond_broker.replication.troubles import Troubles
 from millpond_broker.replication.upkeep import IsNeeded, Upkeep
 from millpond_broker.storage.directory import DataDirectory, partition_of
@@ -178,7 +178,7 @@ class ReplicaManager:
         self._held: dict[Key, Partition] = {}
         # The partitions whose logs the controller wants to know, with their partition epochs.
         self._compared: dict[Partition, int] = {}
-        self.mender, self.producer_loans = self._make_borrowers(others)
+        self.segment_repairer, self.producer_loans = self._make_borrowers(others)
         self._upkeep, self.scrubber = self._make_upkeep(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock, self._rate_of_move)
         self._followers = StreamsToFollowers(
@@ -243,8 +243,8 @@ class ReplicaManager:
             recovering_epoch=self._recovering_epoch_of,
         )
 
-    def _make_borrowers(self, others: OtherBrokers) -> tuple[Mender, ProducerLoans]:
-        mender = Mender(
+    def _make_borrowers(self, others: OtherBrokers) -> tuple[SegmentRepairer, ProducerLoans]:
+        segment_repairer = SegmentRepairer(
             self._files,
             others,
             work=self._work,
@@ -255,7 +255,7 @@ class ReplicaManager:
             lenders=self._replicas_to_borrow_from,
             place_again=self._place_again,
         )
-        return mender, ProducerLoans(others, self._disk, self._clock, self._lenders_of_producers)
+        return segment_repairer, ProducerLoans(others, self._disk, self._clock, self._lenders_of_producers)
 
     def _lenders_of_producers(self, key: Key) -> list[int]:
         """Return all other replicas: one that is away may have the only copy."""
@@ -366,7 +366,7 @@ class ReplicaManager:
             tasks.create_task(self._requests.run(), name="requests")
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
-            tasks.create_task(self.mender.run(), name="mender")
+            tasks.create_task(self.segment_repairer.run(), name="segment repairer")
             tasks.create_task(self.producer_loans.run(), name="producer loans")
             tasks.create_task(self.cold_reads.run(), name="cold reads")
             first = int.from_bytes(self._options.incarnation)
@@ -399,7 +399,7 @@ class ReplicaManager:
 
     async def lend(self, asked: Borrow) -> Coordinated:
         """Return batches or producer state to another replica that lacks them."""
-        lender = self.producer_loans if asked.wants_keys else self.mender
+        lender = self.producer_loans if asked.wants_keys else self.segment_repairer
         return await lender.lend(self._held.get((asked.topic_id, asked.partition)), asked)
 
     async def reached(self, version: int) -> None:
@@ -574,7 +574,7 @@ class ReplicaManager:
         elif partition.corrupt_in is not None:
             self._stand_by(partition, state)
             self._repair.start_over(partition, partition.log, state)
-        elif self._is_being_mended(partition, partition.log, state):
+        elif self._is_being_repaired(partition, partition.log, state):
             self._stand_by(partition, state)
             self._repair.give_up_if_corrupt(partition, state)
         elif self._repair.handle_unreported_loss(partition, state):
@@ -586,7 +586,7 @@ class ReplicaManager:
         else:
             self._stand_by(partition, state)
             self._repair.give_up_if_corrupt(partition, state)
-            self._repair.lead_again_if_mended(
+            self._repair.lead_again_if_repaired(
                 partition, partition.log, state, is_compared=partition in self._compared
             )
 
@@ -605,16 +605,16 @@ class ReplicaManager:
             )
         return settings
 
-    def _is_being_mended(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
+    def _is_being_repaired(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         me = self._options.broker_id
         if log.corruption is None or log.failure is not None:
             return False
         if set(state.replicas) == {me}:
-            if not self.mender.may_give_up(partition):
+            if not self.segment_repairer.may_give_up(partition):
                 return False
             if partition.leader is not None:
                 self.give_up(partition, leaves=False)  # it leads again in the next epoch (rule 12)
-        return self.mender.takes(partition, log, can_copy=state.leader not in (None, me))
+        return self.segment_repairer.takes(partition, log, can_copy=state.leader not in (None, me))
 
     def _follows_same_epoch(self, partition: Partition, state: PartitionImage) -> bool:
         following = partition.following
@@ -851,7 +851,7 @@ class ReplicaManager:
                 del self._held[partition.key]
             self._compared.pop(partition, None)
         elif log is not None and log.failure is None and partition.state is not State.CLOSED:
-            if isinstance(work, Open | Mend) and self._me() is not None:
+            if isinstance(work, Open | ReplaceSegment) and self._me() is not None:
                 partition.has_lost |= log.recovery.may_have_lost or partition.missing is not None
             partition.corrupt_in = None
             if partition.following is not None:

@@ -67,7 +67,7 @@ class Scrubber:
         can_be_spared: Callable[[Partition], bool],
         damaged: Callable[[Partition], None],
     ) -> None:
-        """`can_be_spared` returns whether a partition can continue without this replica while it is mended.
+        """`can_be_spared` returns whether a partition can continue without this replica while it is repaired.
         `damaged` starts the repair.
         """
         self._options = options

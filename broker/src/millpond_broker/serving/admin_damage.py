@@ -48,7 +48,7 @@ async def give_up_damaged(
                 if log.corruption.offset == tried:
                     raise InvalidRequest(reason=f"the log is still damaged: {log.corruption.reason}")
                 tried = log.corruption.offset
-                for part in await local.mender.give_up(partition, others):
+                for part in await local.segment_repairer.give_up(partition, others):
                     lost.add(*part)
                 await local.reached(image.version)
     except TimeoutError:

@@ -483,6 +483,6 @@ def _compacted_to(partition: Partition) -> int:
     log = partition.log
     if log is None or log.options.compaction is None:
         return 0
-    if partition.mended_at is not None and partition.leader is not None:
+    if partition.repaired_at is not None and partition.leader is not None:
         return max(log.compacted_to, partition.leader.epoch_start)  # a lender may have been ahead of this log
     return log.compacted_to

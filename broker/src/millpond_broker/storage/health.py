@@ -23,7 +23,7 @@ class Health:
 
     `failure` is set by a failed sync, write or truncation, and cleared when the log is reopened. Meanwhile,
     nothing beyond the durable end can be read. `corruption` is the point from which the log is known to be
-    damaged. It persists over restarts; only mending and `Log.restart_at` end it. Nothing at or after it can
+    damaged. It persists over restarts; only a repair and `Log.restart_at` end it. Nothing at or after it can
     be read (rule 15). While either is set, no appends are accepted.
     """
 

@@ -10,7 +10,7 @@ A log has one owner at a time (an event loop, or the holder of its lock). Only t
 With `postpones_files`, only a truncation and `close` are durable when they return (rule 70).
 
 Two problems make a log refuse appends, while intact records can still be read: a failed sync (`failure`,
-until `reopen`: rule 40) and proven corruption (`corruption`, until the log is mended: rules 15 and 48).
+until `reopen`: rule 40) and proven corruption (`corruption`, until the log is repaired: rules 15 and 48).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the intact batches of segments that may be damaged, for mending here or on other replicas (rule 48).
+"""Reads the intact batches of segments that may be damaged, for a repair here or on other replicas (rule 48).
 
 Everything here works on the files, with descriptors of its own, so it may run in any thread, and also finds
 the batches after the damage at which an open log ends.
@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from millpond.wire.frame import PREFIX_BYTES
-from millpond_broker.core.storage.mending import NO_LOAN, CompactionMarks, Hole, Loan
+from millpond_broker.core.storage.segment_repair import NO_LOAN, CompactionMarks, Hole, Loan
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.prepared import filler_start
@@ -107,7 +107,7 @@ def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = N
         # A pass may have ended meanwhile. It records `settled_below` first, and `cleaned_to` last.
         after = Checkpoint.read(files, directory)
         if framed and after is not None:
-            cleaned_to = min(before.compacted.cleaned_to, after.compacted.cleaned_to)  # mending may lower it
+            cleaned_to = min(before.compacted.cleaned_to, after.compacted.cleaned_to)  # a repair may lower it
             return Loan(CompactionMarks(cleaned_to, after.compacted.settled_below), framed)
     for aside in _list_asides(files, directory):
         is_within = aside.first_offset <= offset and (offset < aside.next_offset or aside.is_last)

@@ -153,7 +153,7 @@ def _import_task(name: str) -> None:
                 }
                 own = _register(name, task, options, type(next(_backends())))
                 own.slot_of = app.tasks[usual].slot_of  # type: ignore[method-assign] # they share their slots
-    except Exception as error:  # of the project's code; the job waits for a release that mends it
+    except Exception as error:  # of the project's code; the job waits for a release that fixes it
         _log.warning("the task %s cannot be imported: %r", name, error)
 
 

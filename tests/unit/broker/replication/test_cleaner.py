@@ -163,7 +163,7 @@ async def test_after_an_unclean_election_nothing_is_missing_that_the_leader_has(
         assert table(cleaned) == table(behind)
 
 
-async def test_a_segment_that_was_removed_while_it_is_open_is_mended_and_cleaned() -> None:
+async def test_a_segment_that_was_removed_while_it_is_open_is_repaired_and_cleaned() -> None:
     async with brokers(FEATURE_LEVEL) as cluster:
         await cluster.create(config=CONFIG)
         fill(cluster)

@@ -303,7 +303,7 @@ def test_borrowed_keys_continue_a_table_at_any_offset(below):
     assert (found, table.window_ms(100)) == (list(range(min(below, 3), 20)), lender.window_ms(100))
 
 
-def test_a_log_whose_snapshots_were_dropped_by_mending_knows_that_it_lacks_keys():
+def test_a_log_whose_snapshots_were_dropped_by_a_repair_knows_that_it_lacks_keys():
     log = open_log(files := disk(), OPTIONS)
     send(files, log, range(20))
     log.trim(20)

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import StorageFull
-from millpond_broker.core.storage.mending import Hole
+from millpond_broker.core.storage.segment_repair import Hole
 from millpond_broker.storage import prepared
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
@@ -143,7 +143,7 @@ def test_batches_may_end_like_filler() -> None:
     assert open_log(files, OPTIONS).log_end == 7
     damaged.flip_bit(FIRST, 8 * (6 * BATCH_BYTES + STORED_BYTES))
     *_, hole = walk(damaged.open(FIRST), 0, 7, may_have_gaps=False)
-    assert hole[:3] == (6, 7, STORED_BYTES + 100), "mending must find the batch that fits"
+    assert hole[:3] == (6, 7, STORED_BYTES + 100), "a repair must find the batch that fits"
 
 
 def test_a_disk_that_fills_up_meanwhile_takes_what_fits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -72,7 +72,7 @@ def test_messages_held_back_by_a_cut_arrive_after_it(pair: Pair) -> None:
     end.send("held back")
     pair.run(0.5)
     assert pair.heard == []
-    pair.network.mend(1, 2)
+    pair.network.repair(1, 2)
     pair.run(0.1)
     assert pair.heard == ["held back"]
 

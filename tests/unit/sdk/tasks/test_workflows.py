@@ -215,11 +215,11 @@ def rows(app, monkeypatch):
 
 def test_a_retry_runs_only_the_children_without_a_result(app, rows):
     job = app.task(lambda: current().call_many("rows", map(rows.later, range(6)))).enqueue()
-    for mended in (2, 4):
+    for fixed in (2, 4):
         with pytest.raises(JobFailed, match="AssertionError"):
             job.result()
         assert states(job) == [("rows", "failed")]
-        rows.broken.remove(mended)
+        rows.broken.remove(fixed)
         job.retry()
     assert (job.result(), rows.ran) == ([*range(6)], [*range(6), 2, 4, 4])
 

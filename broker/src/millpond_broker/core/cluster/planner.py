@@ -322,20 +322,20 @@ def _choose_by_comparison(
     partition, reports = topic.partitions[number], _log_reports(inputs, topic, number)
     eligible = reports.keys() & partition.elr
     has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
-    is_mended = partition.is_offline and bool(eligible)  # a damaged log is not reported
-    if not (has_uncut or is_mended) and eligible.isdisjoint(recovery_candidates(topic, partition)):
+    is_repaired = partition.is_offline and bool(eligible)  # a damaged log is not reported
+    if not (has_uncut or is_repaired) and eligible.isdisjoint(recovery_candidates(topic, partition)):
         return None
     is_synced, winner = topic.config.flush == "commit", longest_log(partition, reports)
     if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
         return None  # even a healthy disk may have lost records, and an absent member has them
     has_all = is_complete(partition, reports)
     waited_ms = inputs.now_ms - min(inputs.live[at].reported_at_ms[reports[at]] for at in eligible)
-    are_others_damaged = is_mended and inputs.alive.issuperset(partition.replicas)
+    are_others_damaged = is_repaired and inputs.alive.issuperset(partition.replicas)
     is_brief = has_all or are_others_damaged or allows_unclean_election(topic)
     wait_ms = inputs.options.compare_after_ms if is_brief else inputs.options.cut_grace_ms
     if len(reports) < len(partition.replicas) and waited_ms < wait_ms:
         return None
-    is_certain = has_all and has_uncut and is_synced and not is_mended
+    is_certain = has_all and has_uncut and is_synced and not is_repaired
     return winner, ElectionKind.COMPARED if is_certain else ElectionKind.COMPARED_IN_DOUBT
 
 

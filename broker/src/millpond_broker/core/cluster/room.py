@@ -30,7 +30,7 @@ LASTING: Final = frozenset(
         TroubleKind.LIMIT_NEAR,
     }
 )
-"""The troubles during which balancing goes on: it mends them, or they only wait for an administrator."""
+"""The troubles during which balancing goes on: it resolves them, or they only wait for an administrator."""
 
 
 class LogSize(NamedTuple):

@@ -215,7 +215,7 @@ class LogTransactions:
     def close_before(self, log_start: int) -> None:
         """Forget open transactions all of whose batches were trimmed.
 
-        Trimming stops at open transactions, so these have in fact ended. A mended log may have lost their
+        Trimming stops at open transactions, so these have in fact ended. A repaired log may have lost their
         markers along with other trimmed batches (rule 48).
         """
         self.open = {name: offsets for name, offsets in self.open.items() if [*offsets][-1].end > log_start}

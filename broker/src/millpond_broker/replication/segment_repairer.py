@@ -1,8 +1,8 @@
-"""Mends damaged logs with batches from other replicas, and lends batches to replicas that ask (rule 48).
+"""Repairs damaged logs with batches from other replicas, and lends batches to replicas that ask (rule 48).
 
-A damaged replica neither leads nor follows while it is mended. If that fails and the partition has a leader,
-the replica copies the leader's log instead, and keeps its own segments until the copy has passed them (rule
-15). Without a leader, the attempts go on until a replica with the missing batches is back, or an
+A damaged replica neither leads nor follows while it is repaired. If that fails and the partition has a
+leader, the replica copies the leader's log instead, and keeps its own segments until the copy has passed them
+(rule 15). Without a leader, the attempts go on until a replica with the missing batches is back, or an
 administrator gives them up (rule 52).
 """
 
@@ -19,17 +19,17 @@ from millpond.wire.errors import InvalidRequest, MillpondError, StorageFailed, U
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.results import Refused
-from millpond_broker.core.storage.mending import NO_LOAN, Loan
+from millpond_broker.core.storage.segment_repair import NO_LOAN, Loan
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Borrow, Coordinated
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.cleaner import Cleaner
-from millpond_broker.replication.log_tasks import LogWork, Mend
+from millpond_broker.replication.log_tasks import LogWork, ReplaceSegment
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.mending import Mending, Unmendable
 from millpond_broker.storage.salvage import lend, lend_after_damage
+from millpond_broker.storage.segment_repair import SegmentRepair, Unrepairable
 from millpond_broker.system import Blocking, Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -41,8 +41,8 @@ REPAIR_BACKOFF: Final = Backoff.doubling(0.5, 15.0)
 
 
 @dataclass(slots=True)
-class _MendingAttempts:
-    """The attempts to mend one damaged log."""
+class _RepairAttempts:
+    """The attempts to repair one damaged log."""
 
     log: Log
     due_at: float
@@ -57,8 +57,8 @@ class _Consent:
     done: asyncio.Future[OffsetSet]
 
 
-class Mender:
-    """Mends damaged logs, one segment at a time. `run` is its task."""
+class SegmentRepairer:
+    """Repairs damaged logs, one segment at a time. `run` is its task."""
 
     def __init__(
         self,
@@ -85,21 +85,23 @@ class Mender:
         self._name = name
         self._lenders = lenders
         self._place_again = place_again
-        self._cases: dict[Partition, _MendingAttempts] = {}  # at most the partitions of this broker
+        self._cases: dict[Partition, _RepairAttempts] = {}  # at most the partitions of this broker
         self._consents: dict[Partition, _Consent] = {}  # likewise
-        self._mendings = 0
+        self._repairs = 0
         self._wake = asyncio.Event()
 
     def takes(self, partition: Partition, log: Log, *, can_copy: bool) -> bool:
-        """Start to mend a damaged log if that has not begun, and return whether the replica should wait for
-        the mending. `can_copy`: another replica leads, whose log could be copied instead.
+        """Start to repair a damaged log if that has not begun, and return whether the replica should wait for
+        the repair. `can_copy`: another replica leads, whose log could be copied instead.
         """
         case = self._cases.get(partition)
         if case is None or case.log is not log:
-            # Damage at the same offset that was mended last cannot be cured by mending.
-            assert log.corruption is not None, "only a damaged log is mended"
-            is_in_vain = partition.mended_at == log.corruption.offset and log.recovery.corruption is not None
-            case = _MendingAttempts(log, self._clock.monotonic())
+            # Damage at the same offset that was repaired last cannot be cured by another repair.
+            assert log.corruption is not None, "only a damaged log is repaired"
+            is_in_vain = (
+                partition.repaired_at == log.corruption.offset and log.recovery.corruption is not None
+            )
+            case = _RepairAttempts(log, self._clock.monotonic())
             if is_in_vain:
                 case.attempts = ATTEMPTS_BEFORE_COPY
                 case.due_at += REPAIR_BACKOFF.longest_s
@@ -112,7 +114,7 @@ class Mender:
         return partition in self._consents
 
     async def give_up(self, partition: Partition, others: Sequence[int]) -> OffsetSet:
-        """Mend the first damaged segment, without the records that none of the `others` has. Return their
+        """Repair the first damaged segment, without the records that none of the `others` has. Return their
         offsets. The caller sets the time-out. Raises InvalidRequest if nothing could be changed.
         """
         if partition in self._consents:
@@ -127,7 +129,7 @@ class Mender:
             self._place_again(partition.key)
 
     async def run(self) -> None:
-        """Mend logs until cancelled."""
+        """Repair logs until cancelled."""
         try:
             while True:
                 with suppress(TimeoutError):
@@ -135,28 +137,28 @@ class Mender:
                         await self._wake.wait()
                 self._wake.clear()
                 for partition, case in list(self._cases.items()):
-                    await self._mend_if_due(partition, case)
+                    await self._repair_if_due(partition, case)
         finally:
             await self._others.close()
 
-    async def _mend_if_due(self, partition: Partition, case: _MendingAttempts) -> None:
+    async def _repair_if_due(self, partition: Partition, case: _RepairAttempts) -> None:
         if self._work.is_due(partition) or self._cases[partition] is not case:
             return
         log, consent = case.log, self._consents.get(partition)
         if partition.log is not log or log.corruption is None or partition.state is State.CLOSED:
             del self._cases[partition]
             _answer(consent, OffsetSet())
-        elif self._can_mend_now(partition, log) and (consent or case.due_at <= self._clock.monotonic()):
+        elif self._can_repair_now(partition, log) and (consent or case.due_at <= self._clock.monotonic()):
             try:
-                _answer(consent, await self._mend(partition, log, consent))
-            except (Unmendable, UnsupportedFormat, OSError) as error:
+                _answer(consent, await self._repair(partition, log, consent))
+            except (Unrepairable, UnsupportedFormat, OSError) as error:
                 event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
                 _answer(consent, InvalidRequest(reason=f"nothing was given up: {error}"))
             case.due_at = self._clock.monotonic() + REPAIR_BACKOFF.pause_s(case.attempts)
             case.attempts += 1
             self._place_again(partition.key)
 
-    def _can_mend_now(self, partition: Partition, log: Log) -> bool:
+    def _can_repair_now(self, partition: Partition, log: Log) -> bool:
         """Whether the log is still the damaged one, and nothing else is about to change it."""
         return (
             partition.log is log
@@ -167,35 +169,35 @@ class Mender:
             and not self._work.is_due(partition)
         )
 
-    async def _mend(self, partition: Partition, log: Log, consent: _Consent | None) -> OffsetSet:
+    async def _repair(self, partition: Partition, log: Log, consent: _Consent | None) -> OffsetSet:
         """Make one attempt. Return the offsets that it gives up."""
         if consent is None and not self._lenders(partition.key):
-            raise Unmendable("no other replica runs a version that lends batches")
+            raise Unrepairable("no other replica runs a version that lends batches")
         await self._cleaner.forget(partition)
-        if not self._can_mend_now(partition, log):
+        if not self._can_repair_now(partition, log):
             return OffsetSet()
-        self._mendings += 1
+        self._repairs += 1
         damage, generation = log.corruption, log.generation
-        mending = Mending(self._files, log, f"{self._name}-mended-{self._mendings}")
+        repair = SegmentRepair(self._files, log, f"{self._name}-mended-{self._repairs}")
         try:
             try:
-                await self._disk.run(mending.begin)
-                while (offset := await self._disk.run(mending.wanted)) is not None:
-                    await self._borrow(partition, mending, offset, consent)
+                await self._disk.run(repair.begin)
+                while (offset := await self._disk.run(repair.wanted)) is not None:
+                    await self._borrow(partition, repair, offset, consent)
             finally:
-                mending.close()
-        except (Unmendable, UnsupportedFormat, OSError):
-            await self._disk.run(mending.discard)
+                repair.close()
+        except (Unrepairable, UnsupportedFormat, OSError):
+            await self._disk.run(repair.discard)
             raise
-        if damage is None or log.generation != generation or not self._can_mend_now(partition, log):
-            await self._disk.run(mending.discard)
+        if damage is None or log.generation != generation or not self._can_repair_now(partition, log):
+            await self._disk.run(repair.discard)
             return OffsetSet()
-        partition.mended_at = damage.offset
-        self._work.ask(partition, Mend(mending))
-        return mending.given_up
+        partition.repaired_at = damage.offset
+        self._work.ask(partition, ReplaceSegment(repair))
+        return repair.given_up
 
     async def _borrow(
-        self, partition: Partition, mending: Mending, offset: int, consent: _Consent | None
+        self, partition: Partition, repair: SegmentRepair, offset: int, consent: _Consent | None
     ) -> None:
         reasons, later = [], []
         for lender in self._lenders(partition.key) if consent is None else consent.others:
@@ -207,12 +209,12 @@ class Mender:
             except MillpondError as error:
                 reasons.append(str(error))
                 continue
-            if await self._disk.run(lambda loan=loan: mending.fill(loan)):  # type: ignore[misc]  # bound now
+            if await self._disk.run(lambda loan=loan: repair.fill(loan)):  # type: ignore[misc]  # bound now
                 return
             reasons.append(f"broker {lender} has {'nothing that fits' if loan.framed else 'no intact copy'}")
         if consent is None or consent.done.done() or len(later) < len(consent.others):
-            raise Unmendable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
-        await self._disk.run(lambda: mending.give_up(later))
+            raise Unrepairable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
+        await self._disk.run(lambda: repair.give_up(later))
 
     async def lend(self, partition: Partition | None, asked: Borrow) -> Coordinated:
         """Answer a `Borrow`, whatever the role of this replica and the state of its log."""

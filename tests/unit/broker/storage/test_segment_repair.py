@@ -14,9 +14,9 @@ from millpond.wire.errors import CorruptBatch
 from millpond.wire.frame import FRAME_BYTES
 from millpond_broker.core.transactions.log import Transaction, marker
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.mending import Mending, Unmendable
 from millpond_broker.storage.options import CompactionOptions, LogOptions
 from millpond_broker.storage.salvage import lend
+from millpond_broker.storage.segment_repair import SegmentRepair, Unrepairable
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.support.builders.storage import (
     DIRECTORY,
@@ -61,19 +61,19 @@ def is_damaged(log: Log) -> bool:
     return log.corruption is not None
 
 
-def mended(files: SimFiles, log: Log, *lenders: SimFiles) -> Log:
-    """What the mender does, for one segment. Raises Unmendable."""
+def repaired(files: SimFiles, log: Log, *lenders: SimFiles) -> Log:
+    """What the repairer does, for one segment. Raises Unrepairable."""
     assert is_damaged(log)
-    mending = Mending(files, log, "test")
+    repair = SegmentRepair(files, log, "test")
     try:
-        mending.begin()
-        while (offset := mending.wanted()) is not None:
-            if not any(mending.fill(lend(lender, DIRECTORY, offset)) for lender in lenders):
-                raise Unmendable(f"offset {offset}")
+        repair.begin()
+        while (offset := repair.wanted()) is not None:
+            if not any(repair.fill(lend(lender, DIRECTORY, offset)) for lender in lenders):
+                raise Unrepairable(f"offset {offset}")
     finally:
-        mending.close()
+        repair.close()
     log.abandon()
-    mending.put_in_place()
+    repair.put_in_place()
     return open_log(files, log.options)
 
 
@@ -85,7 +85,7 @@ def restarted(files: SimFiles, log: Log) -> Log:
 @pytest.mark.simulated
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("offset", [0, 3, 5, COUNT - 1])
-def test_any_byte_of_a_batch_is_mended(offset: int, *, restarts: bool) -> None:
+def test_any_byte_of_a_batch_is_repaired(offset: int, *, restarts: bool) -> None:
     lender, _ = replica()
     for byte in range(0, BATCH_BYTES, 3):
         files, log = replica()
@@ -93,7 +93,7 @@ def test_any_byte_of_a_batch_is_mended(offset: int, *, restarts: bool) -> None:
         log.checkpoint()
         corrupt(files, offset, byte)
         assert is_damaged(log)
-        log = mended(files, restarted(files, log) if restarts else log, lender)
+        log = repaired(files, restarted(files, log) if restarts else log, lender)
         assert read(log, 0) == expected(0, COUNT)
         assert not log.recovery.may_have_lost
 
@@ -102,7 +102,7 @@ def test_one_hole_is_filled_from_two_replicas_that_are_damaged_themselves() -> N
     (files, log), (second, _), (third, _) = replica(), replica(), replica()
     for where, offset in ((files, 5), (files, 6), (second, 5), (third, 6)):
         corrupt(where, offset)
-    assert read(mended(files, log, second, third), 0) == expected(0, COUNT)
+    assert read(repaired(files, log, second, third), 0) == expected(0, COUNT)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -111,7 +111,7 @@ def test_a_missing_segment_is_borrowed(*, restarts: bool) -> None:
     files.unlink(segment_path(4))
     log = restarted(files, log)
     assert is_damaged(log)
-    assert read(mended(files, restarted(files, log) if restarts else log, lender), 0) == expected(0, COUNT)
+    assert read(repaired(files, restarted(files, log) if restarts else log, lender), 0) == expected(0, COUNT)
 
 
 def test_a_replica_that_has_diverged_lends_in_vain_and_nothing_changes() -> None:
@@ -122,8 +122,8 @@ def test_a_replica_that_has_diverged_lends_in_vain_and_nothing_changes() -> None
     other.append([batch(b"stranger")], EPOCH + 1)
     corrupt(files, 5)
     before = files.open(segment_path(4)).read_at(0, EVERYTHING)
-    with pytest.raises(Unmendable):
-        mended(files, log, lender)
+    with pytest.raises(Unrepairable):
+        repaired(files, log, lender)
     assert files.open(segment_path(4)).read_at(0, EVERYTHING) == before
 
 
@@ -134,7 +134,7 @@ def test_trimmed_records_need_no_lender(corrupted: tuple[int, ...]) -> None:
     other.trim(6)
     for offset in corrupted:
         corrupt(files, offset)
-    log = mended(files, log, lender)
+    log = repaired(files, log, lender)
     assert not is_damaged(log)
     assert read(log, 6) == expected(6, COUNT)
 
@@ -148,7 +148,7 @@ def test_a_transaction_whose_trimmed_marker_was_damaged_is_not_open_again() -> N
     log.note_high_watermark(3)
     log.trim(2)
     files.flip_bit(segment_path(0), 8 * (2 * FRAME_BYTES + first.header.size_bytes + 30))
-    log = mended(files, restarted(files, log))
+    log = repaired(files, restarted(files, log))
     assert log.producers.transactions.stable_end(3) == 3
 
 
@@ -158,7 +158,7 @@ def test_segments_that_were_set_aside_lend() -> None:
     assert is_damaged(other)
     restarted(lender, other).restart_at(0)
     corrupt(files, 9)
-    assert read(mended(files, log, lender), 0) == expected(0, COUNT)
+    assert read(repaired(files, log, lender), 0) == expected(0, COUNT)
 
 
 def test_a_value_that_looks_like_a_batch_is_not_taken_for_one() -> None:
@@ -171,13 +171,13 @@ def test_a_value_that_looks_like_a_batch_is_not_taken_for_one() -> None:
         log.append([batch(forged), batch(b"the true one")], EPOCH)
         sync(log)
     disks[0].flip_bit(segment_path(0), 8 * FRAME_BYTES)
-    with pytest.raises(Unmendable, match="no certain end"):
-        mended(disks[0], logs[0], disks[1])
+    with pytest.raises(Unrepairable, match="no certain end"):
+        repaired(disks[0], logs[0], disks[1])
 
 
 @pytest.mark.simulated
 @pytest.mark.parametrize("offset", [5, 9])
-def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_mended_one(offset: int) -> None:
+def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_repaired_one(offset: int) -> None:
     lender, _ = replica()
     for steps in range(200):
         files, log = replica(steps)
@@ -187,13 +187,13 @@ def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_mended_one(offset
         assert is_damaged(log)
         files.crash_after(steps)
         with suppress(SimulatedCrash):
-            mended(files, log, lender)
+            repaired(files, log, lender)
             assert steps > 10
             return
         files.crash()
         log = open_log(files, OPTIONS)
-        assert read(mended(files, log, lender) if is_damaged(log) else log, 0) == expected(0, COUNT)
-    pytest.fail("mending does not end")
+        assert read(repaired(files, log, lender) if is_damaged(log) else log, 0) == expected(0, COUNT)
+    pytest.fail("the repair does not end")
 
 
 # --- compacted logs ----------------------------------------------------------------------------------------
@@ -244,8 +244,8 @@ def test_no_deleted_key_and_no_aborted_record_comes_back_from_a_replica_that_is_
         for _ in range(random.choice((1, 4))):
             disks[0].flip_bit(segment_path(info.base_offset), random.randrange(8 * info.size_bytes))
         try:
-            log = mended(disks[0], logs[0], disks[1])
-        except Unmendable:
+            log = repaired(disks[0], logs[0], disks[1])
+        except Unrepairable:
             outcomes.append(False)
             continue
         outcomes.append(True)
@@ -269,7 +269,7 @@ def test_a_lender_that_is_one_pass_behind_fills_a_hole_and_the_old_value_goes_ag
         sync(log)
     compact(disks[0], logs[0], settled_below=2, now_ms=2010)
     disks[0].flip_bit(segment_path(0), 8 * (FRAME_BYTES + 30))
-    log = mended(disks[0], logs[0], disks[1])
+    log = repaired(disks[0], logs[0], disks[1])
     assert table(log) == {b"b": b"kept"}
     for now_ms in (9000, 9010):
         compact(disks[0], log, settled_below=3, now_ms=now_ms)
@@ -292,7 +292,7 @@ def test_a_lender_that_has_not_compacted_the_hole_fills_it(monkeypatch, *, forge
         sync(log)
     compact(disks[0], logs[0], settled_below=0, now_ms=2000)
     disks[0].flip_bit(segment_path(0), 8 * (FRAME_BYTES + 30))
-    log = mended(disks[0], logs[0], disks[1])
+    log = repaired(disks[0], logs[0], disks[1])
     assert table(log) == {b"b": b"kept"}
     for now_ms in (9000, 9010):
         compact(disks[0], log, settled_below=log.log_end, now_ms=now_ms)
@@ -311,12 +311,12 @@ def test_a_lender_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(
     for now_ms in (2000, 9000):
         compact(disks[0], logs[0], settled_below=logs[0].log_end, now_ms=now_ms)
     disks[0].flip_bit(segment_path(2 if is_tombstone_in_hole else 0), 8 * (FRAME_BYTES + 30))
-    with nullcontext() if is_tombstone_in_hole else pytest.raises(Unmendable):  # or `a` would come back
-        assert table(mended(disks[0], logs[0], disks[1])) == {b"b": b"kept", b"c": b"too"}
+    with nullcontext() if is_tombstone_in_hole else pytest.raises(Unrepairable):  # or `a` would come back
+        assert table(repaired(disks[0], logs[0], disks[1])) == {b"b": b"kept", b"c": b"too"}
 
 
 def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:
-    """The first mending sets compaction back, so the second one takes a range that was never compacted."""
+    """The first repair sets compaction back, so the second one takes a range that was never compacted."""
     monkeypatch.setattr("millpond_broker.core.transactions.log.GONE_RANGES_MAX", 0)
     options = replace(tiny(segment_bytes=100), compaction=CompactionOptions(delete_retention_ms=1))
     disks = disk(), disk()
@@ -338,16 +338,16 @@ def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_a
     log = open_log(files, options)
     for base_offset in (0, 1):
         files.flip_bit(segment_path(base_offset), 8 * (FRAME_BYTES + 30))
-        log = mended(files, log, disks[1])
+        log = repaired(files, log, disks[1])
     assert table(log) == {b"a": b"new", b"c": b"last"}
 
 
-def test_a_log_is_mended_although_a_crash_came_before_its_epochs_were_stored():
+def test_a_log_is_repaired_although_a_crash_came_before_its_epochs_were_stored():
     log = open_log(files := disk(), replace(OPTIONS, postpones_files=True))
     for _ in range(3):
         fill(log, 1)
         sync(log)
     files.crash()
     corrupt(files, 0)
-    log = mended(files, open_log(files, OPTIONS), replica()[0])
+    log = repaired(files, open_log(files, OPTIONS), replica()[0])
     assert (is_damaged(log), log.log_end) == (False, 3)

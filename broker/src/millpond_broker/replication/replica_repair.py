@@ -1,7 +1,7 @@
 """Decides what happens to a replica on this broker whose log is damaged or has failed (rules 15 and 40).
 
-A replica with a damaged log leaves the ISR and the ELR, and `mender` mends the log. The only replica stays as
-it is. Requests to the controller are repeated until the metadata show the result.
+A replica with a damaged log leaves the ISR and the ELR, and `segment_repairer` repairs the log. The only
+replica stays as it is. Requests to the controller are repeated until the metadata show the result.
 """
 
 from __future__ import annotations
@@ -61,22 +61,24 @@ class ReplicaRepair:
             self._requests.give_up(partition, leaves=True)
         return True
 
-    def lead_again_if_mended(
+    def lead_again_if_repaired(
         self, partition: Partition, log: Log, state: PartitionImage, *, is_compared: bool
     ) -> None:
         """Request the leadership of a partition that went offline with this replica, if its log has been
-        mended. After an unclean stop or a loss of records, the controller compares the logs instead (rule
+        repaired. After an unclean stop or a loss of records, the controller compares the logs instead (rule
         50).
         """
         if is_compared and partition.lost_in == state.leader_epoch:
             return
         is_trusted = log.corruption is None and log.failure is None and not state.unverified
-        if is_trusted and self._is_last_and_mended(partition, state):
+        if is_trusted and self._is_last_and_repaired(partition, state):
             self._requests.lead_again(partition, state.partition_epoch)
 
-    def _is_last_and_mended(self, partition: Partition, state: PartitionImage) -> bool:
-        is_mended = partition.mended_at is not None and (partition.missing is None or bool(state.unverified))
-        return is_mended and state.is_offline and state.elr == (self._broker_id,)
+    def _is_last_and_repaired(self, partition: Partition, state: PartitionImage) -> bool:
+        is_repaired = partition.repaired_at is not None and (
+            partition.missing is None or bool(state.unverified)
+        )
+        return is_repaired and state.is_offline and state.elr == (self._broker_id,)
 
     def skip_missing_records(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         """Skip the missing records if the leader's log lacks some that no replica can provide. Return whether
@@ -129,7 +131,7 @@ class ReplicaRepair:
 
     def start_over(self, partition: Partition, log: Log, state: PartitionImage) -> None:
         """Empty a log that cannot be repaired, once the replica has left the ISR and the ELR (rule 15). The
-        last member opens it anew instead, so that it is only damaged, and can be mended.
+        last member opens it anew instead, so that it is only damaged, and can be repaired.
         """
         me = self._broker_id
         assert partition.corrupt_in is not None, "the log cannot be repaired"

@@ -1,4 +1,4 @@
-"""Damaged replicas are mended from each other, and no repair destroys the last intact copy (rule 48)."""
+"""Damaged replicas are repaired from each other, and no repair destroys the last intact copy (rule 48)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.commands import LENDING_LEVEL
 from millpond_broker.core.storage.retention import nothing_needed
-from millpond_broker.replication import mender
+from millpond_broker.replication import segment_repairer
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
 
@@ -25,7 +25,7 @@ VALUES = [b"%04d" % number * 250 for number in range(20)]
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mender, "REPAIR_BACKOFF", Backoff.doubling(0.01, 0.05))
+    monkeypatch.setattr(segment_repairer, "REPAIR_BACKOFF", Backoff.doubling(0.01, 0.05))
 
 
 @asynccontextmanager
@@ -111,7 +111,7 @@ async def test_the_last_eligible_replica_leads_again_when_a_lender_is_back() -> 
         await is_whole_again(cluster)
 
 
-async def test_damage_on_record_is_mended_after_a_restart_of_all() -> None:
+async def test_damage_on_record_is_repaired_after_a_restart_of_all() -> None:
     """Each log then ends at its damage, and lends what lies behind that all the same."""
     async with filled() as cluster:
         for node, offset in zip(cluster.nodes.values(), (1, 7, 13), strict=True):
@@ -148,7 +148,7 @@ async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync() -> Non
         assert not files_of(follower, ".aside")
 
 
-async def test_the_scrubber_has_damage_mended_that_nobody_reads() -> None:
+async def test_the_scrubber_has_damage_repaired_that_nobody_reads() -> None:
     async with filled() as cluster:
         for node, offset in zip(cluster.nodes.values(), (19, 7, 13), strict=True):
             corrupt(node, offset)

@@ -19,7 +19,7 @@ from millpond.wire.header import Attributes
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
-from millpond_broker.core.storage.mending import Borrower, Filling, Hole, Loan
+from millpond_broker.core.storage.segment_repair import Borrower, Filling, Hole, Loan
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import SegmentWriter
@@ -39,11 +39,11 @@ from millpond_broker.storage.segment import (
 from millpond_broker.storage.sidecars import stored_epochs
 
 
-class Unmendable(Exception):
+class Unrepairable(Exception):
     """The segment cannot be repaired now. The message gives the reason."""
 
 
-class Mending:
+class SegmentRepair:
     """Repairs the segment that has a log's first damage. Call `begin`; `fill` for as long as `wanted` returns
     an offset; `close` in any case; and `put_in_place` once the log is closed.
 
@@ -52,8 +52,8 @@ class Mending:
     """
 
     def __init__(self, files: Files, log: Log, unique: str) -> None:
-        """`unique` is a name that no other mending has."""
-        assert log.corruption is not None, "only a damaged log is mended"
+        """`unique` is a name that no other repair has."""
+        assert log.corruption is not None, "only a damaged log is repaired"
         self._files = files
         self._directory = log.directory
         self._postponed = log.postponed
@@ -84,18 +84,18 @@ class Mending:
         self.given_up = OffsetSet()
 
     def begin(self) -> None:
-        """Open both files. Raises Unmendable."""
+        """Open both files. Raises Unrepairable."""
         files, directory = self._files, self._directory
         self._postponed.catch_up()
         if self._postponed.is_due:
-            raise Unmendable("its small files are not written yet")
+            raise Unrepairable("its small files are not written yet")
         checkpoint, epochs = Checkpoint.read(files, directory), stored_epochs(files, directory)
         if checkpoint is not None and self._is_cut_short and checkpoint.durable_end <= self._damaged_at:
             epochs = self._with_late_epochs(epochs or LeaderEpochs(), may_have_gaps=checkpoint.may_have_gaps)
         if checkpoint is None or epochs is None:
-            raise Unmendable("its checkpoint or its leader epochs are damaged, too")
+            raise Unrepairable("its checkpoint or its leader epochs are damaged, too")
         if self._base_offset > self._damaged_at:
-            raise Unmendable("its first segment is missing")
+            raise Unrepairable("its first segment is missing")
         self._checkpoint = replace(checkpoint, durable_end=max(checkpoint.durable_end, self._durable_end))
         self._borrower = Borrower(
             log_start=checkpoint.log_start,
@@ -134,7 +134,7 @@ class Mending:
 
     def wanted(self) -> int | None:
         """Copy intact batches up to the next hole, and return the offset to borrow from. None means that the
-        new segment is complete and durable. Raises Unmendable, UnsupportedFormat.
+        new segment is complete and durable. Raises Unrepairable, UnsupportedFormat.
         """
         while self._hole is None or self._offset >= self._hole.next_offset:
             found = next(self._found, None)
@@ -156,7 +156,7 @@ class Mending:
         if self._next_offset is None and hole.first_offset == hole.next_offset:
             self._hole = hole._replace(next_offset=max(hole.first_offset, self._checkpoint.durable_end))
             if next(self._found, None) is not None:
-                raise Unmendable(f"there are foreign bytes before offset {hole.next_offset}")
+                raise Unrepairable(f"there are foreign bytes before offset {hole.next_offset}")
         if self._hole.first_offset < self._hole.next_offset and (
             filling := self._borrower.trimmed(self._hole)
         ):
@@ -169,7 +169,7 @@ class Mending:
         """
         hole, self._hole = self._hole, None
         if hole is not None and not self._borrower.may_have_gaps and self._filled_bytes > hole.size_bytes:
-            raise Unmendable(f"the damage from offset {hole.first_offset} on has no certain end")
+            raise Unrepairable(f"the damage from offset {hole.first_offset} on has no certain end")
 
     def fill(self, loan: Loan) -> bool:
         """Write the usable batches of a loan that starts at the `wanted` offset. Return whether there were
@@ -229,7 +229,7 @@ class Mending:
             batch.header.base_offset - self._base_offset > RELATIVE_OFFSET_MAX
             or self._size_bytes > 2 * APPEND_BYTES_MAX
         ):
-            raise Unmendable("too many offsets are missing for one segment")
+            raise Unrepairable("too many offsets are missing for one segment")
         self._writer.add(batch)
         self._written_to = batch.header.next_offset
         self._size_bytes += FRAME_BYTES + batch.header.size_bytes
