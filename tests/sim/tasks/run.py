@@ -137,7 +137,7 @@ class Run:
 def run(seed, trace=None):
     with (
         patch.object(steps, "MEMBERS_PER_CHUNK", 2),
-        patch.object(describing, "CHUNK", 2),
+        patch.object(describing, "MEMBERS_PER_CHUNK", 2),
         patch.object(rules_of(None).members, "CHUNK", 2),
         patch.object(rules_of(LEVEL_10).members, "CHUNK", 2),
         patch.object(rules_of(LEVEL_11).members, "CHUNK", 2),
