@@ -122,7 +122,7 @@ class Dispatch:
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs
-        self._unfit = Failures()
+        self._unrunnable = Failures()
         self._unreported = Unreported()
         self._listeners = Listeners(app, self._user, self._unreported)
         self._threads: Runner[Any, AttemptOutcome]
@@ -145,7 +145,7 @@ class Dispatch:
         """Run threads, processes and writers. Leaving the block stores the last outcomes."""
         writers = Tasks("worker")
         async with AsyncExitStack() as stack:
-            stack.callback(self._unfit.log_counts)
+            stack.callback(self._unrunnable.log_counts)
             stack.callback(self._stopping.close)
             stack.callback(self._step_threads.shutdown, wait=False)
             stack.push_async_callback(self._listeners.close)
@@ -257,9 +257,9 @@ class Dispatch:
             what = "job %s of %s: %s after %.3f s, at attempt %d"
             JOBS_LOG.info(what, call.id, call.task, outcome.kind, seconds, lease.attempt)
         kind, message, trace = outcome.error
-        if outcome.kind == "unfit":  # it is no failure yet, and comes again and again
+        if outcome.kind == "unfit":  # an unrunnable job has not failed yet, and comes again and again
             error = DescribedError((kind, call.task, 0), trace or f"{kind}: {message}")
-            self._unfit.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
+            self._unrunnable.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
 
     # --- bodies -----------------------------------------------------------------------------------------
 

@@ -52,7 +52,7 @@ from millpond._core.tasks.ticks import enqueue_run
 from millpond.wire.errors import InvalidRequest, LeaseLost, UnknownJob
 from millpond.wire.trace_context import TraceContext
 
-UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
+UNRUNNABLE_WAIT_SECONDS: Final = (1.0, 30.0)
 """The least and the most time between two tries of a job that waits for a release, or of a tick."""
 
 _NO_CHUNKS: Final = 1 << 30
@@ -327,7 +327,7 @@ class Attempts:
     async def _after_finish(self, ended: Ended, answer: Answer) -> None:
         lease = ended.lease
         if isinstance(answer, Overtaken):
-            lease.release(UNFIT_WAIT_SECONDS[0])
+            lease.release(UNRUNNABLE_WAIT_SECONDS[0])
         elif not isinstance(answer, Described) or answer.status.phase != "open":
             await self._settle(ended.call, lease, answer, ended)
         elif answer.status.unfit_since_ms is not None:
@@ -379,7 +379,7 @@ def _named(admission: Admission) -> Delivery:
 
 
 def _pause_after(waited_ms: int) -> float:
-    least, most = UNFIT_WAIT_SECONDS
+    least, most = UNRUNNABLE_WAIT_SECONDS
     return min(most, max(least, waited_ms / 4000))
 
 

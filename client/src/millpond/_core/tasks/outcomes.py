@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL
 from millpond._core.tasks.history import Entry
-from millpond._core.tasks.status import UNFIT_MS, Failure, Progress, Status, cancelled
+from millpond._core.tasks.status import UNRUNNABLE_MS, Failure, Progress, Status, cancelled
 
 Kind: TypeAlias = Literal["done", "error", "fail", "snooze", "cancelled", "unfit", "lost"]
-"""`error` is retried and `fail` is not. `unfit`: the body did not run, because the worker does not know the
-task or refuses the arguments. `lost`: it did not run, because too many workers have died with the job.
+"""`error` is retried and `fail` is not. `unfit` is the stored name of an *unrunnable* job: this release of
+the program does not know the task, or refuses the arguments or the stored steps. `lost`: the body did not
+run, because too many workers have died with the job.
 """
 
 
@@ -42,7 +43,7 @@ class ReportedOutcome(Struct, frozen=True, omit_defaults=True):
 
 def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Status:
     """Return the status of an unfinished job after an attempt, which its queue counts as `attempt`."""
-    kind, now_ms, unfit_since_ms = outcome.kind, outcome.at_ms, status.unfit_since_ms
+    kind, now_ms, unrunnable_since_ms = outcome.kind, outcome.at_ms, status.unfit_since_ms
     has_run = outcome.started_ms is not None or kind in ("error", "fail")
     attempts = max(status.attempts, status.earlier_attempts + attempt - (not has_run))
     status = replace(
@@ -55,21 +56,21 @@ def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Sta
         finished_ms=now_ms,
         worker=outcome.worker,
         is_repeat=outcome.is_repeat,
-        unfit_since_ms=(unfit_since_ms or now_ms) if kind == "unfit" else None,
+        unfit_since_ms=(unrunnable_since_ms or now_ms) if kind == "unfit" else None,
     )
     if kind == "done":
         return status
     if kind == "cancelled":
         return cancelled(status, now_ms, may_have_run=outcome.may_have_run)
 
-    if kind == "unfit" and unfit_since_ms is not None:  # its error takes the place of the last try's
+    if kind == "unfit" and unrunnable_since_ms is not None:  # its error takes the place of the last try's
         status = replace(status, errors=status.errors[:-1])
     failure = Failure(attempts, *outcome.error, now_ms, outcome.worker, outcome.module, outcome.started_ms)
     status = status.with_error(failure)
     if status.cancel_ms is not None:
         return cancelled(status, now_ms, may_have_run=has_run)
     if kind == "unfit":
-        is_last = now_ms - (unfit_since_ms or now_ms) >= UNFIT_MS
+        is_last = now_ms - (unrunnable_since_ms or now_ms) >= UNRUNNABLE_MS
     else:
         is_last = kind != "error" or not outcome.is_retried
     status = replace(status, has_begun=False)  # so a debounced call need not wait for the retries

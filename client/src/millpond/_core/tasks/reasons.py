@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.tasks.call import Pause, queue_of
 from millpond._core.tasks.port import Outlook
-from millpond._core.tasks.status import UNFIT_MS, JobInfo, View, WaitsFor
+from millpond._core.tasks.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond._core.wording import counted, duration
 
 LATE_MS: Final = 5000
@@ -73,7 +73,7 @@ def queue_reason(view: View, outlook: Outlook, now_ms: int) -> Reason:
     if outlook.is_paused:
         return Reason("resume", f"Its {queue} is paused.")
     if status.unfit_since_ms is not None and status.errors:
-        last, left = status.errors[-1], _span(max(0, status.unfit_since_ms + UNFIT_MS - now_ms))
+        last, left = status.errors[-1], _span(max(0, status.unfit_since_ms + UNRUNNABLE_MS - now_ms))
         what = f"does not know the task {call.task}"
         if last.type != "UnknownTask":
             what = f"cannot run it ({last.message[:ERROR_CHARACTERS_MAX]})"

@@ -50,7 +50,7 @@ ERRORS_MAX: Final = 10
 """A status has the errors of this many attempts, the latest ones."""
 DONE_MS_MIN: Final = 3_600_000
 """The least time for which a done job is remembered, so that its message finds it if it comes again."""
-UNFIT_MS: Final = 3_600_000
+UNRUNNABLE_MS: Final = 3_600_000
 """How long a job waits for a release that knows its task and takes its arguments."""
 CANCEL_MS: Final = 5000
 """How long others leave the final status to whoever withdraws a cancelled job's message, who knows more."""
@@ -103,7 +103,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
     cancel_ms: int | None = None
     """When it was asked to cancel the job."""
     unfit_since_ms: int | None = None
-    """Since when workers have not known the task, or have refused its arguments."""
+    """Since when the job is unrunnable: workers have not known the task, or have refused its arguments."""
     is_adopted: bool = False
     """Whether a batch has found this unique job, and counts it as a member."""
     holder: tuple[bool, int, str] | None = None

@@ -216,7 +216,7 @@ class StepCall:
             raise
         stepper.check()
         if not known.has_result:
-            stepper.end_unfit(self.name, "the step was cancelled, and now nothing cancels it")
+            stepper.end_unrunnable(self.name, "the step was cancelled, and now nothing cancels it")
         self._rules.add(result := result_of(known))
         return Outcome(result)
 

@@ -45,12 +45,14 @@ class Children:
             self._indexes = range(waiting.index)
             return
         if len(stored) != len(self._calls):
-            stepper.end_unfit(name, f"it has called {len(stored)} jobs, and now calls {len(self._calls)}")
+            stepper.end_unrunnable(
+                name, f"it has called {len(stored)} jobs, and now calls {len(self._calls)}"
+            )
         indexes = indexes_of(stored, self._digests)
         if None in indexes:
             other = self._calls[indexes.index(None)]
             arguments = bytes(other.arguments).decode()
-            stepper.end_unfit(
+            stepper.end_unrunnable(
                 name,
                 f"its calls have changed, and {other.task} with {arguments:.200} is new. "
                 "Compute arguments that can differ between passes in a step",

@@ -50,7 +50,7 @@ def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
     try:
         return decode()
     except Exception as error:  # the validators of the program's models may raise anything
-        call.stepper.end_unfit(call.name, error)
+        call.stepper.end_unrunnable(call.name, error)
 
 
 def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:

@@ -50,7 +50,10 @@ def _is_no_suspension(record: logging.LogRecord) -> bool:
 
 
 class Stop(NamedTuple):
-    """Why a pass has ended early. `snooze` comes again after `seconds`, or when its `pause` is over."""
+    """Why a pass has ended early. `snooze` comes again after `seconds`, or when its `pause` is over.
+
+    `unfit`: the job is unrunnable in this release of the program, and waits for another.
+    """
 
     kind: Literal["snooze", "cancelled", "fail", "error", "unfit"]
     error: BaseException | None = None
@@ -227,7 +230,7 @@ class Stepper:
             raise InvalidRecord(reason=reason)
         self.end(Stop("fail", InvalidRecord(reason=reason)))
 
-    def end_unfit(self, name: str, why: object) -> NoReturn:
+    def end_unrunnable(self, name: str, why: object) -> NoReturn:
         """Leave the job to another release of the program."""
         reason = f"what its step {name!r} has stored does not fit this release: {why}"
         self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
