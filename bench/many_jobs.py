@@ -20,7 +20,7 @@ from msgspec import Raw
 from bench.mqtt import memory_kb
 from bench.steps import seconds_of
 from millpond._core.tasks.asking import ask_all
-from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.call import Pause, TaskCall
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.owner.commands import Delivery, Suspend
@@ -35,15 +35,15 @@ WAIT_SECONDS: Final = 300.0
 FEW: Final = 10_000
 LISTED: Final = 100
 
-Store = Callable[[Port, list[Call]], Awaitable[object]]
+Store = Callable[[Port, list[TaskCall]], Awaitable[object]]
 
 
-def store_results(port: Port, calls: list[Call]) -> Awaitable[object]:
+def store_results(port: Port, calls: list[TaskCall]) -> Awaitable[object]:
     now_ms = port.now_ms()
     return port.put([put_of(Status(call, attempts=1).ended("done", now_ms), 0, now_ms) for call in calls])
 
 
-def store_sleepers(port: Port, calls: list[Call]) -> Awaitable[object]:
+def store_sleepers(port: Port, calls: list[TaskCall]) -> Awaitable[object]:
     """Each has done one step, and sleeps for a day."""
     now_ms = port.now_ms()
     wake_ms = now_ms + DAY_MS
@@ -71,7 +71,7 @@ class Shop:
             await store(
                 port,
                 [
-                    Call(port.new_id(), "order", "default", Raw(b"{}"), now_ms, DAY_MS)
+                    TaskCall(port.new_id(), "order", "default", Raw(b"{}"), now_ms, DAY_MS)
                     for _ in range(TOGETHER)
                 ],
             )

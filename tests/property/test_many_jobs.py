@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.call import NULL, TaskCall
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Status, put_of
@@ -19,7 +19,9 @@ TOPIC = "tasks.shop.queue-default"
 
 async def send(tasks, names, **fields):
     now_ms = tasks._port.now_ms()
-    await tasks._jobs.send([Call(name, "mail", "default", NULL, now_ms, 10**8, **fields) for name in names])
+    await tasks._jobs.send(
+        [TaskCall(name, "mail", "default", NULL, now_ms, 10**8, **fields) for name in names]
+    )
 
 
 async def scanned(tasks, state):
@@ -130,7 +132,7 @@ def test_no_reader_sees_a_job_that_its_full_queue_then_refuses():
                 for number in range(100):
                     await asyncio.sleep(1)
                     await send(tasks, [f"filler-{number}"])
-            call = Call("second", "mail", "default", NULL, tasks._port.now_ms(), 10**8)
+            call = TaskCall("second", "mail", "default", NULL, tasks._port.now_ms(), 10**8)
             enqueueing = asyncio.ensure_future(tasks._jobs.enqueue(call, is_named=True))
             reads = []
             while not enqueueing.done():
@@ -152,7 +154,7 @@ def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
         async with TaskAdmin(client, "shop") as tasks:
             port, now_ms = tasks._port, tasks._port.now_ms()
             for number, name in enumerate(names):
-                call = Call(
+                call = TaskCall(
                     name, "mail" if number % 3 else "bill", "default", NULL, now_ms + number // 7, 10**8
                 )
                 await port.put(

@@ -22,7 +22,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts
-from millpond._core.tasks.call import Call, Options, call_of, decode_call
+from millpond._core.tasks.call import Options, TaskCall, call_of, decode_call
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import newest_in_catalogs
@@ -96,7 +96,7 @@ class _User(Program):
         self._jobs = self._jobs or Jobs(_Port(self, client, self.book))
         return self._jobs
 
-    def new_call(self, jobs: Jobs, task: str, number: int) -> Call:
+    def new_call(self, jobs: Jobs, task: str, number: int) -> TaskCall:
         info, port = the_app().find_task(task).info, jobs.port
         return call_of(info, b'{"key":%d}' % number, Options(), port.new_id(), port.now_ms())
 
@@ -144,7 +144,7 @@ class Approver(_User):
         book.unfinished.remove(job)
         self.world.count(f"orders {status.phase} in {book.app}")
 
-    async def _check_listed(self, jobs: Jobs, call: Call) -> None:
+    async def _check_listed(self, jobs: Jobs, call: TaskCall) -> None:
         """A page is short if an owner has to wait for its disk, and other jobs may have the same time."""
         wanted = Selection(("done",), (call.task,))
         found, has_more = [Position(call.enqueued_ms + 1, "")], True

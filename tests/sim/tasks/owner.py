@@ -27,7 +27,8 @@ ASKED_MAX = 40
 def text_of(value):
     """Describe a value without the addresses of its raw parts, which differ between two runs of a seed."""
     text = re.sub(r" object at 0x\w+", "", repr(value))
-    return text.replace("ReportedOutcome(", "Outcome(")  # the lines of a trace are long enough
+    # The lines of a trace are long enough with short names.
+    return text.replace("TaskCall(", "Call(").replace("ReportedOutcome(", "Outcome(")
 
 
 class Sleep:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.owner.change import Right as Right  # noqa: PLC0414 - `Caller` is implemented with it
 from millpond._core.tasks.owner.commands import (
     Answer,
@@ -82,7 +82,7 @@ def overwrite(
         jobs.owner.submit(Overwrite(key.removeprefix(JOB), write.value, version), done)
 
 
-def _require(jobs: PartitionJobs, caller: Caller | None, right: Right, call: Call) -> None:
+def _require(jobs: PartitionJobs, caller: Caller | None, right: Right, call: TaskCall) -> None:
     if caller is not None:
         caller.check_queue(right, jobs.lanes.name_of(call.lane))
     if right in ("start", "administer"):

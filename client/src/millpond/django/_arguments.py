@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec import Raw
 
 from millpond import tasks
-from millpond._core.tasks.call import Call, encode, fields_of
+from millpond._core.tasks.call import TaskCall, encode, fields_of
 from millpond.django.framework import Task, normalize_json
 from millpond.tasks.signature import Signature
 from millpond.wire.errors import InvalidArguments
@@ -95,7 +95,9 @@ class DjangoSignature(Signature):
         return args, kwargs
 
 
-def as_given(task: Task[Any, Any], call: Call, *, is_shown: bool = False) -> tuple[list[Any], dict[str, Any]]:
+def as_given(
+    task: Task[Any, Any], call: TaskCall, *, is_shown: bool = False
+) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments of a job as its caller gave them, as far as today's parameters allow that.
 
     is_shown: they are for a result, which takes only JSON. So no default fills a gap between positions.

@@ -20,7 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
 from millpond import tasks
-from millpond._core.tasks.call import Call, key_of, lane_of
+from millpond._core.tasks.call import TaskCall, key_of, lane_of
 from millpond.django._arguments import DjangoSignature
 from millpond.django.bodies import body_of
 from millpond.django.framework import BaseTaskBackend, InvalidTask, Task, task_backends
@@ -78,7 +78,7 @@ def django_task(name: str) -> Task[Any, Any] | None:
     return _known[own.name][0] if own is not None and own.name in _known else None
 
 
-def counted_together(call: Call, task: Task[Any, Any]) -> Call:
+def counted_together(call: TaskCall, task: Task[Any, Any]) -> TaskCall:
     """Give a call the unique key and the rate that it would have on the task's usual backend."""
     own, first = app.tasks[call.task].info, app.tasks[task.module_path].info
     if own is not first and own.unique and own.unique == first.unique:

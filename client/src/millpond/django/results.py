@@ -9,7 +9,7 @@ from django.conf import settings
 from django.utils import timezone
 from msgspec import json
 
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.status import Status, View, failure_of, time_of
 from millpond.django._arguments import as_given
 from millpond.django.framework import Task, TaskError, TaskResult, TaskResultStatus
@@ -84,7 +84,7 @@ def changed(frozen: Any, **values: object) -> Any:
     return frozen
 
 
-def _as_enqueued(task: Task[Any, Any], call: Call) -> Any:
+def _as_enqueued(task: Task[Any, Any], call: TaskCall) -> Any:
     """`task.using` would refuse a queue or a backend that the settings no longer have."""
     fields = {name: getattr(task, name) for name in task.__dataclass_fields__}
     fields |= {name: call.notes[name] for name in call.notes.keys() & {"backend", "priority"}}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Put
 
@@ -16,7 +16,7 @@ _UNFINISHED_MS: Final = 86_400_000
 """The time that the other job gets to end, after which its `keep` counts."""
 
 
-async def note_original(call: Call, found: str, jobs: Jobs) -> None:
+async def note_original(call: TaskCall, found: str, jobs: Jobs) -> None:
     """Store that enqueueing the call has returned the job `found`."""
     if call.notes and found != call.id:
         ttl_ms = max((call.due_ms or 0) - jobs.port.now_ms(), 0) + _UNFINISHED_MS + call.keep_ms

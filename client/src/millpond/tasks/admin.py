@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
-from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments, queue_of
+from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._core.tasks.describing import with_steps
 from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
 from millpond._core.tasks.jobs import Enqueued, Jobs
@@ -225,7 +225,7 @@ class JobCalls:
         call = await self._call(task, arguments, Options(delay, at, ttl, priority, queue, id, debounce))
         return await self._jobs.enqueue(call, is_named=id is not None)
 
-    async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> Call:
+    async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> TaskCall:
         port = self._jobs.port
         declared = await declared_task(port, task)
         encoded = checked_arguments(declared, arguments)

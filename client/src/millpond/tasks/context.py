@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.durations import is_number
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.describing import member_ids
 from millpond._core.tasks.owner.commands import Delivery
 from millpond._core.tasks.passes import Admission
@@ -68,7 +68,7 @@ class Current(Steps):
     def __init__(
         self,
         app: App,
-        call: Call,
+        call: TaskCall,
         attempt: int,
         is_last_attempt: bool,
         delivery: int = 0,
@@ -101,7 +101,7 @@ class Current(Steps):
         return self._call.id
 
     @property
-    def message(self) -> Call:  # for adapters
+    def message(self) -> TaskCall:  # for adapters
         return self._call
 
     @property

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
-from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key, start_key
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.passes import Admission
@@ -332,7 +332,9 @@ class Dispatch:
         has_steps = outcome.has_steps or job.stepper is not None
         return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
 
-    def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call, FastJob | None]) -> AttemptOutcome:
+    def _run_in_thread(
+        self, given: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]
+    ) -> AttemptOutcome:
         task, job, call, fast = given
         outcome = body.run_plain(task, job, call.arguments, self._user)
         return outcome if fast is None else self._fast_results.store(fast, job, outcome)

@@ -16,7 +16,7 @@ from millpond._core.tasks.attempts import (
     needs_status,
     wait_after,
 )
-from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.call import Pause, TaskCall
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
@@ -55,7 +55,7 @@ def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcom
 class _Tries:
     """Counts a delivery towards the retries of its task."""
 
-    def __init__(self, attempts: Attempts, call: Call, lease: Lease, status: Status | None) -> None:
+    def __init__(self, attempts: Attempts, call: TaskCall, lease: Lease, status: Status | None) -> None:
         self._attempts = attempts
         self._call = call
         status = status or Status(call)
@@ -74,7 +74,7 @@ class _Tries:
 async def attempt(
     app: App,
     attempts: Attempts,
-    call: Call,
+    call: TaskCall,
     lease: Lease,
     *,
     run: RunBody,

@@ -12,7 +12,7 @@ from msgspec import json
 
 from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
@@ -44,7 +44,7 @@ class Job(Generic[R]):
         *,
         is_new: bool = False,
         edits: str = "",
-        sent: Call | None = None,
+        sent: TaskCall | None = None,
     ) -> None:
         self._sent = sent
         """The message of a job without a status, so that a command need not look for it in its queue."""
@@ -209,7 +209,7 @@ class Job(Generic[R]):
         return self._doing(partial(send, sent=self._sent))
 
 
-def job_of(app: App, call: Call, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
+def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
     """Return the handle of the job that stands for a call."""
     edits = call.key or call.id if call.is_debounced else ""
     sent = call if is_sent and job.is_new and not call.key else None

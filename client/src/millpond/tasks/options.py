@@ -12,7 +12,7 @@ from millpond._core.schedule_times import when_of
 from millpond._core.tasks.call import (
     ALL_ARGUMENTS,
     NAME_CHARACTERS_MAX,
-    Call,
+    TaskCall,
     TaskInfo,
     check_queue_name,
     checked_ms,
@@ -82,7 +82,7 @@ class Settings(NamedTuple):
     is_graceful: bool = False
     """Whether a cancelled job gets a pass in which it can undo its steps."""
 
-    def waits_of(self, call: Call) -> tuple[float, ...]:
+    def waits_of(self, call: TaskCall) -> tuple[float, ...]:
         """Return the seconds before each retry of a job."""
         return self.waits if call.retries is None else call.retries
 
@@ -173,7 +173,7 @@ def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[st
     return _times_of(options)
 
 
-def schedule_of(call: Call, options: ScheduleOptions) -> Schedule:
+def schedule_of(call: TaskCall, options: ScheduleOptions) -> Schedule:
     """Check the options of a schedule for this call. Raises InvalidConfig, TypeError and ValueError."""
     for name in options.keys() - ScheduleOptions.__annotations__.keys():
         raise TypeError(f"a schedule has no option {name!r}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.scans import Cursor, Scan, foreign_cursor, in_turn
 from millpond._core.tasks.asking import TOGETHER, call_in
-from millpond._core.tasks.call import Call, queue_of
+from millpond._core.tasks.call import TaskCall, queue_of
 from millpond._core.tasks.describing import described
 from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.jobs import Jobs
@@ -75,7 +75,7 @@ class ScannedJob(NamedTuple):
 class WaitingJob(ScannedJob):
     """A job whose message waited at `seen_ms`. It can be cancelled without searching for that again."""
 
-    call: Call
+    call: TaskCall
     seen_ms: int = 0
 
 

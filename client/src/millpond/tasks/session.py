@@ -16,7 +16,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.timestamps import seconds
 
 if TYPE_CHECKING:
-    from millpond._core.tasks.call import Call
+    from millpond._core.tasks.call import TaskCall
     from millpond._core.tasks.jobs import Enqueued
     from millpond.tasks.app import App
     from millpond.tasks.backends._fast_path import FastPath
@@ -77,11 +77,11 @@ class Session:
         """The same as `call`, in a coroutine."""
         raise NotImplementedError
 
-    def enqueue(self, _call: Call, work: Work[Enqueued]) -> Enqueued:
+    def enqueue(self, _call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         """Enqueue a job without a chosen id: on the fast path if there is one, or else by `work`."""
         return self.call(work)
 
-    async def aenqueue(self, _call: Call, work: Work[Enqueued]) -> Enqueued:
+    async def aenqueue(self, _call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         """The same as `enqueue`, in a coroutine."""
         return await self.acall(work)
 

@@ -15,7 +15,7 @@ from msgspec import Raw, Struct, json, structs
 
 from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
-from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
+from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, encode, key_of
 from millpond._core.tasks.ids import beside_key
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.schemas import Declaration
@@ -46,8 +46,8 @@ class Prepared(Struct, frozen=True):
     """
 
     app_name: str
-    call: Call
-    then: Call | None = None
+    call: TaskCall
+    then: TaskCall | None = None
     """The continuation of the job's batch. Each member has it, since any of them may be sent first."""
     is_named: bool = False
     """Whether the caller has chosen the id, which another job may have."""
@@ -128,7 +128,7 @@ class Bound(Generic[P, R]):
             return self._job(call, await session.acall(self._submit(call)))
         return self._job(call, await session.aenqueue(call, self._submit(call)))
 
-    def submit(self, call: Call) -> Job[R]:
+    def submit(self, call: TaskCall) -> Job[R]:
         # Adapters call this with the call of a prepared job.
         if self._deferral is not None:
             self._deferral.add(deferred := self._deferred([call]))
@@ -187,7 +187,7 @@ class Bound(Generic[P, R]):
             await self._deferral.aadd(deferred)
         return batch
 
-    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], job: str = "") -> Call:
+    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], job: str = "") -> TaskCall:
         task = self._task
         arguments = task.signature.encode(args, kwargs)
         call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
@@ -198,14 +198,14 @@ class Bound(Generic[P, R]):
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
         return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
 
-    def _submit(self, call: Call) -> Work[Enqueued]:
+    def _submit(self, call: TaskCall) -> Work[Enqueued]:
         return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
 
-    def _job(self, call: Call, job: Enqueued) -> Job[R]:
+    def _job(self, call: TaskCall, job: Enqueued) -> Job[R]:
         return job_of(self._task.app, call, job)
 
     def _deferred(
-        self, calls: Sequence[Call], then: Call | None = None, batch: Record | None = None
+        self, calls: Sequence[TaskCall], then: TaskCall | None = None, batch: Record | None = None
     ) -> Deferred:
         app, is_named = self._task.app, self._options.id is not None and batch is None
         prepared = [Prepared(app.name, call, then, is_named, batch) for call in calls]
@@ -297,7 +297,7 @@ class Task(Bound[P, R]):
     def info(self) -> TaskInfo:
         return structs.replace(self.settings.info, parameters=self.signature.parameters)
 
-    def slot_of(self, call: Call) -> KeyLimit | None:
+    def slot_of(self, call: TaskCall) -> KeyLimit | None:
         """Return the limit of a job, and its key for that. Raises InvalidArguments."""
         if (limit := self.settings.limit) is None:
             return None

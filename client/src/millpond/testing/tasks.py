@@ -18,7 +18,7 @@ from weakref import WeakSet
 from millpond._core.durations import Duration, delay_ms, in_seconds
 from millpond._core.tasks.asking import call_in
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts
-from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.passes import Admission
@@ -76,7 +76,7 @@ class EnqueuedCall:
 
     __hash__ = None  # type: ignore[assignment] # as for any class that compares by value
 
-    def __init__(self, task: Task[Any, Any], call: Call) -> None:
+    def __init__(self, task: Task[Any, Any], call: TaskCall) -> None:
         self._task = task
         bound = task.signature.bound(*task.signature.decode(call.arguments))
         self.id, self.args, self.kwargs = call.id, bound.args, bound.kwargs
@@ -322,7 +322,7 @@ class _MemorySession(Session):
                 failures = await send_rows(self.app, rows, self.jobs)
                 await called(outbox, partial(settle_rows, outbox, rows, failures))
 
-    async def unfinished(self, task: Task[Any, Any]) -> list[Call]:
+    async def unfinished(self, task: Task[Any, Any]) -> list[TaskCall]:
         await self.relay()
         calls = []
         for message in self.port.messages.values():

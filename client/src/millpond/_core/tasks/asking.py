@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Answer, OfClient, Page, ReadSteps, Refused, decode_answer
 from millpond._core.tasks.port import Found, Port
@@ -40,7 +40,7 @@ async def read_status(port: Port, job: str) -> Status | None:
     return status_in((await port.get([JOB + job]))[0])
 
 
-async def read_history(port: Port, call: Call, value_bytes_max: int | None = None) -> JobHistory:
+async def read_history(port: Port, call: TaskCall, value_bytes_max: int | None = None) -> JobHistory:
     """Return what the owner has stored of a job's steps. `value_bytes_max`: as for `ReadSteps`."""
     history = JobHistory(call)
     while isinstance(page := await ask(port, ReadSteps(call.id, history.chunks, value_bytes_max)), Page):
@@ -51,7 +51,7 @@ async def read_history(port: Port, call: Call, value_bytes_max: int | None = Non
     return history
 
 
-def call_in(found: Found) -> Call | None:
+def call_in(found: Found) -> TaskCall | None:
     """Return the job's call in a message, or None if the message is something else."""
     try:
         call = decode_call(found.value)

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask, ask_each
 from millpond._core.tasks.batches import keep_batch
-from millpond._core.tasks.call import NULL, Call, Pause, TaskInfo
+from millpond._core.tasks.call import NULL, Pause, TaskCall, TaskInfo
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
@@ -62,7 +62,7 @@ _NO_CHUNKS: Final = 1 << 30
 class NextRun(NamedTuple):
     """The fields of a `Continue` that a pass knows."""
 
-    successor: Call
+    successor: TaskCall
     signals: tuple[Entry, ...]
     seen_signals: int
     is_graceful: bool = False
@@ -105,7 +105,7 @@ class AttemptOutcome(NamedTuple):
 class Ended(NamedTuple):
     """An attempt whose outcome is to be stored."""
 
-    call: Call
+    call: TaskCall
     lease: Lease
     admission: Admission
     outcome: AttemptOutcome
@@ -137,7 +137,7 @@ def lost_outcome(waits: Sequence[float], attempt: int) -> AttemptOutcome | None:
     )
 
 
-def needs_status(call: Call, lease: Lease) -> bool:
+def needs_status(call: TaskCall, lease: Lease) -> bool:
     """Whether a message has to pass `Attempts.admit`. The first delivery of a plain job does not."""
     has_time = call.due_ms is not None or call.expires_ms is not None
     return call.claim is not None or has_time or lease.may_have_run or lease.attempt > 1
@@ -167,7 +167,7 @@ class Attempts:
 
     # --- before -----------------------------------------------------------------------------------------
 
-    def delivery_of(self, call: Call, lease: Lease, trace: TraceContext | None = None) -> Delivery:
+    def delivery_of(self, call: TaskCall, lease: Lease, trace: TraceContext | None = None) -> Delivery:
         """Name a lease for the job's owner."""
         return Delivery(
             f"{self._id}-{next(self._numbers)}", call, lease.attempt, lease.is_redriven, **trace_fields(trace)
@@ -204,7 +204,7 @@ class Attempts:
             await self._settle(call, lease, answer)
         return None
 
-    async def count_of(self, call: Call, delivery: int, attempt: int) -> int:
+    async def count_of(self, call: TaskCall, delivery: int, attempt: int) -> int:
         """Return which try an attempt is, if the count starts again at each new result of a step."""
         page = await ask(self._port, ReadSteps(call.id, _NO_CHUNKS))
         advanced_at = page.advanced_at if isinstance(page, Page) else 0
@@ -231,7 +231,7 @@ class Attempts:
         else:
             lease.ack()
 
-    async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:
+    async def handle_other(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
         """Handle and settle a tick that was due at this time, or a released SDK's message that is no job."""
         if purpose_of(call):
             await self._run_errand(call, lease, due_ms)
@@ -243,7 +243,7 @@ class Attempts:
             return
         lease.ack()
 
-    async def _run_errand(self, call: Call, lease: Lease, due_ms: int) -> None:
+    async def _run_errand(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
         is_job = call.kind == "job"  # a released SDK has made it one
         admission = await self.admit(self.delivery_of(call, lease), lease) if is_job else None
         if is_job and admission is None:
@@ -335,7 +335,7 @@ class Attempts:
         else:
             lease.nack(ended.wait_s or 0.0, _reason_of(answer.status))
 
-    async def _settle(self, call: Call, lease: Lease, answer: Answer, ended: Ended | None = None) -> None:
+    async def _settle(self, call: TaskCall, lease: Lease, answer: Answer, ended: Ended | None = None) -> None:
         """Settle a message whose job is over, or has another message."""
         if isinstance(answer, Refused):
             raise answer.error

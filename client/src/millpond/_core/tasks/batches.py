@@ -17,7 +17,7 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import TOGETHER, ask, ask_all, call_in, read_status
-from millpond._core.tasks.call import Call, Member, encode, is_id
+from millpond._core.tasks.call import Member, TaskCall, encode, is_id
 from millpond._core.tasks.describing import member_ids
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.jobs import Enqueued, Jobs
@@ -84,15 +84,15 @@ class Planned(NamedTuple):
     """A batch that is not sent yet."""
 
     record: Record
-    calls: Sequence[Call]
-    then: Call | None
+    calls: Sequence[TaskCall]
+    then: TaskCall | None
 
 
 _decode: Final = json.Decoder(Record).decode
 
 
 def plan(
-    calls: Sequence[Call], then: Call | None, *, name: str, collects: bool, token: str, now_ms: int
+    calls: Sequence[TaskCall], then: TaskCall | None, *, name: str, collects: bool, token: str, now_ms: int
 ) -> Planned:
     """Give calls their ids and places in a batch. `token` is a new id."""
     batch, size, digest = (
@@ -126,8 +126,8 @@ def plan(
 
 
 def members_of(
-    calls: Sequence[Call], first: Member, now_ms: int, *, is_named: bool, is_counted: bool = True
-) -> list[Call]:
+    calls: Sequence[TaskCall], first: Member, now_ms: int, *, is_named: bool, is_counted: bool = True
+) -> list[TaskCall]:
     """Give calls their ids and their places in a batch, from the place `first` on."""
     return [
         replace(
@@ -169,7 +169,7 @@ async def change_record(
     return _decode(await update(port, f"record:{record.id}", changed, stored, ttl_ms) or b"")
 
 
-async def keep_batch(port: Port, then: Call) -> None:
+async def keep_batch(port: Port, then: TaskCall) -> None:
     """Keep the results of a batch for its continuation, which calls this at least every RENEWED_MS."""
     key = f"kept:{then.id}"
     if port.now_ms() - then.enqueued_ms < RENEWED_MS or (await port.get([key]))[0].value is not None:
@@ -320,7 +320,9 @@ def _check_resumable(record: Record, own: Record) -> None:
         raise InvalidRequest(reason=f"batch {record.name} was enqueued in part, too long ago to know which")
 
 
-async def _hold(jobs: Jobs, record: Record, then: Call | None, sent: int, *, is_first: bool = False) -> None:
+async def _hold(
+    jobs: Jobs, record: Record, then: TaskCall | None, sent: int, *, is_first: bool = False
+) -> None:
     """Store a batch's continuation, if it has one. That has to happen before any of its members is sent."""
     if then is not None:
         request, enqueued_ms = jobs.request(), record.enqueued_ms

@@ -94,8 +94,8 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     """
 
 
-class Call(Struct, frozen=True, omit_defaults=True):
-    """A message in a queue of tasks. Times are in ms since 1970."""
+class TaskCall(Struct, frozen=True, omit_defaults=True):
+    """One call of a task, as the message in its queue. Times are in ms since 1970."""
 
     id: str
     task: str
@@ -245,21 +245,21 @@ class Options:
 
 
 encode: Final = json.Encoder().encode
-_decode_call: Final = json.Decoder(Call).decode
+_decode_call: Final = json.Decoder(TaskCall).decode
 
 
-def decode_call(value: bytes) -> Call:
+def decode_call(value: bytes) -> TaskCall:
     """Decode a message. Raises ValueError."""
     call = _decode_call(value)
     return replace(call, token=call.token.removeprefix(_OWNED)) if call.claim is not None else call
 
 
-def message_of(call: Call, token: str) -> bytes:
+def message_of(call: TaskCall, token: str) -> bytes:
     """Encode the message that an owner posts under this key."""
     return encode(replace(call, token=_OWNED + token, claim=Claim(OWNED_VERSION)))
 
 
-def check_call(call: Call) -> None:
+def check_call(call: TaskCall) -> None:
     """Raise ValueError unless an owner can post a client's call, and store it with its errors."""
     if call.kind != "job":
         raise ValueError(f"its call is a {call.kind}, and not a job")
@@ -310,7 +310,7 @@ def queue_of(lane: str) -> str:
     return lane.partition(".")[0]
 
 
-def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now_ms: int) -> Call:
+def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now_ms: int) -> TaskCall:
     """Return the message of a new job. Raises InvalidArguments and ValueError."""
     if len(arguments) > VALUE_BYTES_MAX:
         reason = f"they are {len(arguments)} bytes of JSON; {VALUE_BYTES_MAX} are allowed"
@@ -321,7 +321,7 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
     template = task.unique or (ALL_ARGUMENTS if is_debounced and options.id is None else None)
     names = () if template is None else (task.name, *task.aliases)
     keys = [key_of(task, template or "", arguments, name) for name in names]
-    return Call(
+    return TaskCall(
         options.id or new_id,
         task.name,
         lane_of(task, options.queue),

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.asking import TOGETHER
 from millpond._core.tasks.batches import members_of
-from millpond._core.tasks.call import Call, Member, encode
+from millpond._core.tasks.call import Member, TaskCall, encode
 from millpond._core.tasks.history import Entry, JobHistory, Raised
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.jobs import Jobs
@@ -83,7 +83,7 @@ def outcome_of(done: Entry, ended: Mapping[int, Entry], *, is_overdue: bool) -> 
 
 
 async def enqueue(
-    jobs: Jobs, parent: str, entry: Entry, calls: Sequence[Call], indexes: Sequence[int], *, is_new: bool
+    jobs: Jobs, parent: str, entry: Entry, calls: Sequence[TaskCall], indexes: Sequence[int], *, is_new: bool
 ) -> None:
     """Enqueue those of these children that do not exist, and watch those that do."""
     batch, as_worker = id_of_named_batch(entry.batch), Jobs(jobs.port, is_worker=True)
@@ -106,7 +106,7 @@ async def enqueue(
         await as_worker.enqueue_owned(commands)
 
 
-def _new_child(entry: Entry, calls: Sequence[Call], member: Member) -> Call:
+def _new_child(entry: Entry, calls: Sequence[TaskCall], member: Member) -> TaskCall:
     if len(calls) != entry.index:
         raise InvalidRequest(reason=f"the step {entry.name!r} had {entry.index} jobs, and now {len(calls)}")
     return members_of([calls[member.index]], member, entry.started_ms, is_named=True)[0]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from millpond._core.tasks.call import Call, decode_call
+from millpond._core.tasks.call import TaskCall, decode_call
 from millpond.wire.clocks import is_ahead
 
 
-def is_delayed_by_clock_ahead(call: Call, due_ms: int, now_ms: int) -> bool:
+def is_delayed_by_clock_ahead(call: TaskCall, due_ms: int, now_ms: int) -> bool:
     """`due_ms`: when the job is due by the clock that has stored it, which may not be its caller's."""
     has_delay = call.is_resumed or not call.is_for_date
     return (has_delay and is_ahead(call.enqueued_ms, now_ms)) or is_ahead(due_ms, call.due_ms or due_ms)

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import json
 
 from millpond._core.tasks.asking import ask, ask_all, read_history
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Members, ReadMembers
 from millpond._core.tasks.owner.steps import MEMBERS_PER_CHUNK
@@ -117,7 +117,7 @@ async def _finished_members(port: Port, status: Status) -> int:
     return len(await released_members.member_ids(port, call.id, call.batch_size or 0))
 
 
-async def member_ids(port: Port, then: Call) -> list[str]:
+async def member_ids(port: Port, then: TaskCall) -> list[str]:
     """Return the jobs of a continuation's batch that have finished, in the order of their arguments."""
     size = then.batch_size or 0
     chunks = await ask_all(

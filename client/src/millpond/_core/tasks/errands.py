@@ -11,15 +11,15 @@ from typing import Final
 
 from msgspec import Raw
 
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 
 _PREFIX: Final = "millpond:"
 
 
-def schedule_tick(token: str, job: Call, content: object) -> Call:
+def schedule_tick(token: str, job: TaskCall, content: object) -> TaskCall:
     """Return a tick that waits where this job would, but under no rate."""
     task, arguments = f"{_PREFIX}schedule:{token}", Raw(encode(content))
-    return Call(
+    return TaskCall(
         token,
         task,
         job.queue,
@@ -34,7 +34,7 @@ def schedule_tick(token: str, job: Call, content: object) -> Call:
     )
 
 
-def purpose_of(call: Call) -> str:
+def purpose_of(call: TaskCall) -> str:
     """Return what such a message is for: `schedule`, `edit` or `wake`. It is empty for other messages."""
     has_purpose = not call.keep_ms and call.task.startswith(_PREFIX) and call.kind != "reminder"
     return call.task.split(":")[1] if has_purpose else ""

@@ -13,7 +13,7 @@ from typing import Final, Literal, TypeAlias
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, encode
+from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, TaskCall, encode
 from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidRequest
 
@@ -171,7 +171,7 @@ def digest_of(*parts: object) -> str:
     return hashlib.blake2b(encode(parts), digest_size=16).hexdigest()
 
 
-def run_of(call: Call) -> str:
+def run_of(call: TaskCall) -> str:
     """Return what all messages of a job share, and a later job with the same id does not."""
     return digest_of(call.id, call.enqueued_ms)
 
@@ -189,7 +189,7 @@ def first_chunk_of(entries: Sequence[Entry]) -> Sequence[Entry]:
 class JobHistory:
     """What this process knows of one job's history."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: TaskCall) -> None:
         self.run = run_of(call)
         self.steps: dict[str, Entry] = {}
         """The latest fact of each step, in the order of their first ones."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks import describing
 from millpond._core.tasks.asking import TOGETHER, ask, ask_all, ask_each, call_in, read_status
-from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, encode, is_id
+from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, check_name, encode, is_id
 from millpond._core.tasks.history import Entry, late_signal
 from millpond._core.tasks.owner.commands import (
     Accepted,
@@ -78,7 +78,7 @@ class Jobs:
 
     # --- enqueueing -------------------------------------------------------------------------------------
 
-    async def send(self, calls: Sequence[Call]) -> None:
+    async def send(self, calls: Sequence[TaskCall]) -> None:
         """Send messages that no owner knows of."""
         now_ms = self.port.now_ms()
         if self._is_worker:
@@ -104,7 +104,7 @@ class Jobs:
         return replace(request, **options)
 
     async def enqueue(
-        self, call: Call, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
+        self, call: TaskCall, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
     ) -> Enqueued:
         """Enqueue a job. `is_named`: its id may have been used before. `is_stored`: it may come twice, and
         after later calls. `skips_overlap`: not if another job had its key when it was due.
@@ -118,13 +118,18 @@ class Jobs:
         return (await self.enqueue_owned([Enqueue(call.id, call, request)]))[0]
 
     async def enqueue_many(
-        self, calls: Sequence[Call], *, is_stored: bool = False, named: Container[str] = (), noted_ms: int = 0
+        self,
+        calls: Sequence[TaskCall],
+        *,
+        is_stored: bool = False,
+        named: Container[str] = (),
+        noted_ms: int = 0,
     ) -> list[Enqueued]:
         """Enqueue jobs, in steps that are not atomic. `named` has the ids that callers have chosen.
         `noted_ms`: how long to remember which other job stands for a call.
         """
 
-        def command_for(call: Call) -> Enqueue:
+        def command_for(call: TaskCall) -> Enqueue:
             is_noted, member = is_stored or noted_ms > 0, call.member
             watcher = Watcher(member.batch, member) if member is not None and member.is_watched else None
             options = {"is_named": call.id in named, "is_stored": is_noted, "noted_ms": noted_ms}
@@ -240,12 +245,12 @@ class Jobs:
         """Describe one job, and say why it waits if it does."""
         return await describing.with_reason(self.port, await self.look(job, lane), all_results=all_results)
 
-    async def _plain_call(self, job: str, lane: str | None) -> Call | None:
+    async def _plain_call(self, job: str, lane: str | None) -> TaskCall | None:
         """Return the message of a job that its owner does not know, if it is plain. Raises UnknownJob."""
         status = (await self.look(job, lane)).status
         return None if status.call.token else status.call
 
-    def _unfinished_unless_stored(self, sent: Call | None) -> Call | None:
+    def _unfinished_unless_stored(self, sent: TaskCall | None) -> TaskCall | None:
         """Return a call that this process has sent, while its job would still have a status if ended."""
         return sent if sent is not None and self.port.now_ms() < remembered_ms(sent) else None
 
@@ -267,7 +272,7 @@ class Jobs:
     # --- cancelling -------------------------------------------------------------------------------------
 
     async def cancel(
-        self, job: str, lane: str | None = None, *, sent: Call | None = None, force: bool = False
+        self, job: str, lane: str | None = None, *, sent: TaskCall | None = None, force: bool = False
     ) -> State:
         """Cancel a job, and return its state. `sent`: the job's message, if this process has sent it."""
         is_timed = sent is not None and sent.expires_ms is not None  # it may have expired in its queue
@@ -286,7 +291,7 @@ class Jobs:
         return View(status).state
 
     async def cancel_many(
-        self, calls: Sequence[Call], withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
+        self, calls: Sequence[TaskCall], withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
     ) -> set[str]:
         """Cancel many jobs at once, whose messages were just seen waiting. Returns the ids of those that are
         cancelled. The others need `cancel`.
@@ -309,7 +314,7 @@ class Jobs:
         statuses += [it.status for it in await ask_each(self.port, reports) if isinstance(it, Described)]
         return {status.call.id for status in statuses if status.phase == "cancelled"}
 
-    async def unschedule(self, call: Call) -> bool:
+    async def unschedule(self, call: TaskCall) -> bool:
         """Whether the message was still scheduled. That of another principal stays, and a worker drops it."""
         try:
             return await self.port.unschedule(call.lane, call.message_key)
@@ -343,7 +348,7 @@ class Jobs:
         return Drop(entry, tuple(history.names_from(step)), history.chunks)
 
     async def signal(
-        self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: Call | None = None
+        self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: TaskCall | None = None
     ) -> bool:
         """Store a signal. Returns False if an earlier one with another value counts. Raises UnknownJob, and
         InvalidRequest if it is too late. `sent`: the job's message, if this process has sent it.
@@ -374,7 +379,7 @@ class Jobs:
         value: bytes,
         request: str,
         idempotency_key: str | None = None,
-        sent: Call | None = None,
+        sent: TaskCall | None = None,
     ) -> bool:
         """Add a message to a channel. Returns False if an earlier call had its key. Raises UnknownJob, and
         InvalidRequest. `request`: a new id, which stays the same if the call is repeated.

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import TOGETHER, ask_all, call_in
-from millpond._core.tasks.call import Call, queue_of
+from millpond._core.tasks.call import TaskCall, queue_of
 from millpond._core.tasks.describing import described
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Counted, CountJobs, Listing, ListJobs
@@ -43,7 +43,7 @@ _USUAL: Final[dict[Place, State]] = {"ready": "queued", "dead": "failed"}
 WITHOUT_MESSAGE: Final[tuple[State, ...]] = ("scheduled", "queued", "done", "cancelled", "expired")
 """The states that a catalog knows for certain."""
 
-Message = tuple[Call, Found]
+Message = tuple[TaskCall, Found]
 
 
 # --- lists ----------------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ async def views_of(port: Port, messages: Sequence[Message]) -> list[View | None]
     return views
 
 
-def _view_of(call: Call, found: Found, status: Status | None, now_ms: int) -> View | None:
+def _view_of(call: TaskCall, found: Found, status: Status | None, now_ms: int) -> View | None:
     if status is None and call.claim is None:
         status = Status(call)
     if status is None or status.call.token != call.token:

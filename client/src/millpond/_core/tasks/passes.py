@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from millpond._core.tasks import children
 from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import RENEWED_MS
-from millpond._core.tasks.call import NULL, Call, Pause, check_name, encode
+from millpond._core.tasks.call import NULL, Pause, TaskCall, check_name, encode
 from millpond._core.tasks.history import (
     STEPS_MAX,
     Entry,
@@ -475,7 +475,7 @@ class Pass:
         self,
         jobs: Jobs,
         name: str,
-        calls: Sequence[Call],
+        calls: Sequence[TaskCall],
         digests: Sequence[str] = (),
         timeout_ms: int | None = None,
     ) -> Entry | None:

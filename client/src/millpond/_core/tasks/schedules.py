@@ -19,7 +19,7 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict
-from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, Options, TaskInfo, call_of, encode, is_id
+from millpond._core.tasks.call import VALUE_BYTES_MAX, Options, TaskCall, TaskInfo, call_of, encode, is_id
 from millpond._core.tasks.errands import schedule_tick
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import (
@@ -51,7 +51,7 @@ CALLER_MS: Final = 60_000
 class Schedule(Struct, frozen=True, omit_defaults=True):
     """What is stored about a schedule."""
 
-    call: Call
+    call: TaskCall
     when: Repeated
     skips_overlap: bool = False
     is_paused: bool = False
@@ -70,7 +70,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
         is_planned = due_ms <= self.changed_ms or next_run(self.when, due_ms - 1) == due_ms
         return is_planned and self.active_ms < due_ms
 
-    def call_for(self, task: TaskInfo | None) -> Call:
+    def call_for(self, task: TaskInfo | None) -> TaskCall:
         """Return the call with the options that its task has now, such as a rate that a deploy has added."""
         call = self.call
         if task is not None:
@@ -154,7 +154,9 @@ async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: i
     return found
 
 
-async def run_schedule(jobs: Jobs, call: Call, due_ms: int, find: Callable[[str], TaskInfo | None]) -> bool:
+async def run_schedule(
+    jobs: Jobs, call: TaskCall, due_ms: int, find: Callable[[str], TaskInfo | None]
+) -> bool:
     """Handle an errand that was due at this time. Returns False if it has to come again."""
     port, errand = jobs.port, _decode_errand(call.arguments)
     (stored,) = await port.get([key := _key_of(errand.schedule)])

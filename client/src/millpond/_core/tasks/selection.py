@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.status import State, Status, View
 
@@ -43,7 +43,7 @@ class Position(NamedTuple):
     id: str
 
     @classmethod
-    def of(cls, call: Call) -> Position:
+    def of(cls, call: TaskCall) -> Position:
         return cls(call.enqueued_ms, call.id)
 
     @classmethod
@@ -67,7 +67,7 @@ class Position(NamedTuple):
         return self.number, self.id
 
 
-def is_listed(call: Call) -> bool:
+def is_listed(call: TaskCall) -> bool:
     """False for the continuation with which a released SDK wakes a parent."""
     return purpose_of(call) != "wake"
 

@@ -13,7 +13,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict, dict_of
-from millpond._core.tasks.call import NULL, Call, encode
+from millpond._core.tasks.call import NULL, TaskCall, encode
 from millpond._core.tasks.ownership import Owned
 from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.errors import JobFailed
@@ -85,7 +85,7 @@ class Progress:
 class Status(Struct, frozen=True, omit_defaults=True):
     """What is stored about a job."""
 
-    call: Call
+    call: TaskCall
     phase: Phase = "open"
     attempts: int = 0
     earlier_attempts: int = 0
@@ -230,7 +230,7 @@ def kept_ms(status: Status, now_ms: int) -> int | None:
     return max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms)) if status.is_final else None
 
 
-def remembered_ms(call: Call) -> int:
+def remembered_ms(call: TaskCall) -> int:
     """Return until when a job without a status cannot have been done. Later, that may have expired."""
     return max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
 
@@ -260,7 +260,7 @@ def cancelled(status: Status, now_ms: int, *, may_have_run: bool) -> Status:
     return replace(status, attempts=max(status.attempts, int(may_have_run))).ended("cancelled", now_ms)
 
 
-def has_expired(call: Call, now_ms: int) -> bool:
+def has_expired(call: TaskCall, now_ms: int) -> bool:
     """Whether a job is past its time to live."""
     return call.expires_ms is not None and now_ms >= call.expires_ms
 
@@ -462,7 +462,7 @@ def info_of(view: View) -> JobInfo:
     )
 
 
-def first_wait(call: Call, started_ms: int | None, attempt: int, *, is_repeat: bool) -> float | None:
+def first_wait(call: TaskCall, started_ms: int | None, attempt: int, *, is_repeat: bool) -> float | None:
     """Return the seconds that a job has waited for a worker, or None unless this start was its first."""
     if started_ms is None or attempt > 1 or is_repeat or call.is_resumed:
         return None

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from millpond._core.schedule_times import when_of
-from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode
+from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, encode
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Outgoing, Port, Repeated
 from millpond._core.tasks.status import DONE_MS_MIN
@@ -46,7 +46,7 @@ async def repeat(port: Port, task: TaskInfo) -> None:
         await port.repeat(Outgoing(task.queue, tick.id, encode(tick), task.priority), when)
 
 
-async def enqueue_run(jobs: Jobs, call: Call, name: str, due_ms: int) -> None:
+async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> None:
     """Make the job for one run of the schedule with this name."""
     job_id, now_ms = f"{name}-{due_ms}", jobs.port.now_ms()
     if is_ahead(due_ms, now_ms):  # the job must not wait for that time, and keep later runs from their key
@@ -72,7 +72,7 @@ async def make_up(jobs: Jobs, task: TaskInfo, after_ms: int, until_ms: int) -> N
         await enqueue_run(jobs, tick, task.name, due_ms)
 
 
-def _tick_of(task: TaskInfo) -> Call:
+def _tick_of(task: TaskInfo) -> TaskCall:
     unique = task.unique or (None if task.overlap == "allow" else "periodic")
     call = call_of(replace(task, unique=unique), b"{}", Options(), key_of_ticks(task.name), 0)
     return replace(call, kind="tick")

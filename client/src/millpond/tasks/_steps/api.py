@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from millpond._core.durations import Duration, Retries, delay_ms, in_seconds, is_number
 from millpond._core.tasks.attempts import NextRun
-from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, check_name, checked_ms, encode
+from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, check_name, checked_ms, encode
 from millpond._core.tasks.history import Entry, Kind
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.timestamps import milliseconds
@@ -178,7 +178,7 @@ class Steps(StepCalls):
 
     __slots__ = ("_app", "_call")
 
-    def __init__(self, app: App, call: Call) -> None:
+    def __init__(self, app: App, call: TaskCall) -> None:
         super().__init__(None, _NO_OPTIONS)
         self._app = app
         self._call = call

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.children import indexes_of, stored_digests
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
@@ -25,7 +25,13 @@ class Children:
     """The children of one call. Another order of the same calls gives each call its own child."""
 
     def __init__(
-        self, call: StepCall, calls: Sequence[Call], find: FindTask, *, timeout_ms: int | None, collects: bool
+        self,
+        call: StepCall,
+        calls: Sequence[TaskCall],
+        find: FindTask,
+        *,
+        timeout_ms: int | None,
+        collects: bool,
     ) -> None:
         self._call = call
         self._calls = calls
@@ -66,7 +72,7 @@ class Children:
                 calls[index] = call
         return await self._call.wait(partial(self._look, calls))
 
-    async def _look(self, calls: list[Call], jobs: Jobs) -> Entry | None:
+    async def _look(self, calls: list[TaskCall], jobs: Jobs) -> Entry | None:
         digests = [it[0] for it in self._digests]
         ended = await self._call.stepper.rules.call(jobs, self._call.name, calls, digests, self._timeout_ms)
         if ended is not None and self._collects and has_failed_child(ended):

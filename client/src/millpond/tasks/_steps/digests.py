@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, json
 
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.history import digest_of
 from millpond._core.typed_json import is_pydantic
 from millpond.tasks.task import Task
@@ -27,7 +27,7 @@ _EMPTY: Final = (list, dict, set, tuple)
 """Only these factories of defaults are called. Others may give another value each time."""
 
 
-def digests_of(call: Call, task: Task[Any, Any] | None) -> list[str]:
+def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
     """Return the digest of a call, and those that it had under the earlier names of its task."""
     arguments = json.decode(call.arguments)
     if task is None:

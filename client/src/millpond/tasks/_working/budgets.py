@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
 from millpond._runtime.tasks import Tasks
 from millpond.tasks._working.overflow import Overflow
@@ -134,7 +134,7 @@ class Gate:
         """Whether jobs wait for a process, although their queue does not count them as ready."""
         return self._now() < self._overflow.until + KEPT_SECONDS
 
-    async def enter(self, message: Message[Any, Any], call: Call, needs_process: bool) -> bool:
+    async def enter(self, message: Message[Any, Any], call: TaskCall, needs_process: bool) -> bool:
         """Take the places of a job until `leave`, or else give its message back and return False."""
         if self._queue.free and not (needs_process or self._kept or self._is_closed):  # the hot path
             self._queue.free -= 1

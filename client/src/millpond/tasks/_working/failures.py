@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import json
 
 from millpond._core.tasks.attempts import AttemptOutcome, Ended
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.port import Port, Put
 from millpond._core.tasks.status import FAILED_MS, Status
 from millpond._core.worker.messages import RemoteFailure
@@ -78,7 +78,7 @@ def failure_of_batch(app: str, then: Status) -> tuple[FailedAttempt, Context]:
 
 
 def _event(
-    app: str, call: Call, outcome: AttemptOutcome, attempt: int, *, is_final: bool
+    app: str, call: TaskCall, outcome: AttemptOutcome, attempt: int, *, is_final: bool
 ) -> tuple[FailedAttempt, Context]:
     name, message, trace = outcome.error
     exception, context = outcome.raised or (RemoteFailure(f"{name}: {message}"), Context())

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.producer.accumulator import Preferred, headers_of
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import JOB
@@ -40,7 +40,7 @@ class FastPath:
         self._keys = keys
         self._state_topic = state_topic
 
-    def enqueueing(self, call: Call) -> FastSend | None:
+    def enqueueing(self, call: TaskCall) -> FastSend | None:
         """Prepare to send a job without a chosen id."""
         topic = self.lanes.get((call.lane, call.priority))
         if topic is None or call.key or call.due_ms is not None:
@@ -73,7 +73,7 @@ class FastPath:
             return None
 
 
-async def finish_enqueueing(call: Call, sent: FastSend, jobs: Jobs) -> Enqueued:
+async def finish_enqueueing(call: TaskCall, sent: FastSend, jobs: Jobs) -> Enqueued:
     """Continue on the normal path with a job whose message may be in its queue."""
     port: ClusterPort = jobs.port  # type: ignore[assignment] # only that has a fast path
     if not await port.adopt(sent):

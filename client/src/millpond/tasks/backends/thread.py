@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from millpond._core.durations import Duration
-from millpond._core.tasks.call import Call
+from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._runtime import at_exit  # noqa: F401 - its exit handler has to run after the one below
 from millpond._runtime.loop_thread import LoopThread
@@ -139,7 +139,7 @@ class _Connection:
                 await self._backend.close()
 
 
-def _rest_of(call: Call, fast: FastSend, normal_path: Work[Enqueued]) -> Work[Enqueued]:
+def _rest_of(call: TaskCall, fast: FastSend, normal_path: Work[Enqueued]) -> Work[Enqueued]:
     """Return what is left to do for a job that the fast path has sent without an acknowledgement."""
     from millpond.tasks.backends._fast_path import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
 
@@ -186,7 +186,7 @@ class ThreadSession(Session):
             with self._used(repeats=repeats) as connection:
                 return await connection.thread.run_async(lambda: connection.run(work))
 
-    def enqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
+    def enqueue(self, call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
             if (fast := self._fast_send(connection, call)) is not None:
                 fast.run()
@@ -195,7 +195,7 @@ class ThreadSession(Session):
                 work = _rest_of(call, fast, work)
             return connection.thread.run(lambda: connection.run(work))
 
-    async def aenqueue(self, call: Call, work: Work[Enqueued]) -> Enqueued:
+    async def aenqueue(self, call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
             if (fast := self._fast_send(connection, call)) is not None:
                 await fast.arun()
@@ -223,7 +223,7 @@ class ThreadSession(Session):
         connection = self._connection
         return None if connection is None else connection.free_fast_path(self.workers)
 
-    def _fast_send(self, connection: _Connection, call: Call) -> FastSend | None:
+    def _fast_send(self, connection: _Connection, call: TaskCall) -> FastSend | None:
         fast_path = connection.free_fast_path(self.workers)
         return None if fast_path is None else fast_path.enqueueing(call)
 

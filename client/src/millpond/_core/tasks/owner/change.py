@@ -9,12 +9,12 @@ from millpond.wire.job_index import JobIndex
 from millpond.wire.jobs import Mark, Need
 
 if TYPE_CHECKING:  # an embedded queue imports this module, and has no other use for msgspec
-    from millpond._core.tasks.call import Call
+    from millpond._core.tasks.call import TaskCall
 
 Right: TypeAlias = Literal["start", "send", "consume", "administer"]
 """What a command does to a job's queue. `start` is a `send` for which the queue has to exist now."""
 
-Rights: TypeAlias = Callable[[Right, "Call"], None]
+Rights: TypeAlias = Callable[[Right, "TaskCall"], None]
 """Raises Forbidden unless the sender of a command has a right, and UnknownTopic."""
 
 
@@ -88,7 +88,7 @@ class Partition(Protocol):
         """Raise StorageFull if the disk has no room for such a write (rule 73)."""
 
 
-def allow_all(_right: Right, _call: Call) -> None:
+def allow_all(_right: Right, _call: TaskCall) -> None:
     """The rights of an owner, and of every caller where there is no security."""
 
 

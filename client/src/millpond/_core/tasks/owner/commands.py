@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import Raw, Struct, json
 
-from millpond._core.tasks.call import Call, Pause
+from millpond._core.tasks.call import Pause, TaskCall
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.outcomes import ReportedOutcome
@@ -29,7 +29,7 @@ class Delivery(Struct, frozen=True, omit_defaults=True):
     """One lease of a job's message. Deliveries are ordered by `rank` (rule J4)."""
 
     id: str
-    call: Call
+    call: TaskCall
     """Its arguments may be left out if the job is known to have a record."""
     attempt: int
     is_redriven: bool = False
@@ -66,14 +66,14 @@ class _Command(Struct, frozen=True, omit_defaults=True, tag_field="command", tag
 class Enqueue(_Command, frozen=True):
     """Make a job, or find the one that has its id, its unique key or its debounce."""
 
-    call: Call
+    call: TaskCall
     request: Request
 
 
 class Hold(_Command, frozen=True):
     """Store the continuation of a batch, and say how many of its members are enqueued."""
 
-    call: Call
+    call: TaskCall
     request: Request
     enqueued_ms: int
     """That of the members."""
@@ -89,7 +89,7 @@ class Signal(_Command, frozen=True):
 
     name: str
     value: Raw
-    call: Call | None = None
+    call: TaskCall | None = None
     trace: tuple[str, str] | None = None
     has_imported: bool = False
 
@@ -102,13 +102,13 @@ class Message(_Command, frozen=True):
     request: str
     """It is the same when the command is sent again, and differs between calls."""
     idempotency_key: str = ""
-    call: Call | None = None
+    call: TaskCall | None = None
 
 
 class Cancel(_Command, frozen=True):
     """Cancel a job. `call` is the message of a job that may have no record."""
 
-    call: Call | None = None
+    call: TaskCall | None = None
     withdraws: bool = False
     """Whether the caller takes the message back itself, and then sends `Withdrawn`."""
     is_child: bool = False
@@ -147,7 +147,7 @@ class Report(_Command, frozen=True):
 
     stamp: str
     sighting: Sighting | None
-    call: Call | None = None
+    call: TaskCall | None = None
 
 
 class Keep(_Command, frozen=True):
@@ -239,7 +239,7 @@ class Continue(_Command, frozen=True):
     """Begin a new run of a job with the task and the arguments of `successor` (rule J14)."""
 
     delivery: Delivery
-    successor: Call
+    successor: TaskCall
     outcome: ReportedOutcome
     signals: tuple[Entry, ...] = ()
     """The signals that no step has taken. The new run keeps them."""
@@ -264,7 +264,7 @@ class Import(_Command, frozen=True):
 
     entries: tuple[Entry, ...]
     is_last: bool = False
-    call: Call | None = None
+    call: TaskCall | None = None
     generation: int = 0
     """That of the released history. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
@@ -326,7 +326,7 @@ class Offer(_Command, frozen=True):
 
     unique: str
     request: Request
-    call: Call | None = None
+    call: TaskCall | None = None
     seen: str = ""
     """The holder's stamp, for which its queue has just been asked."""
 
@@ -334,7 +334,7 @@ class Offer(_Command, frozen=True):
 class OpenClaim(_Command, frozen=True):
     """Give a job its status, if a released SDK has so far written only its unique key."""
 
-    call: Call
+    call: TaskCall
 
 
 class Watch(_Command, frozen=True):
@@ -424,7 +424,7 @@ class Signalled(_Answer, frozen=True):
     """The signal is stored. It does not count if an earlier one had another value."""
 
     counts: bool
-    released_call: Call | None = None
+    released_call: TaskCall | None = None
     """The job's call without its arguments, if its message is one that released SDKs run and redrive."""
     is_new: bool = False
 
@@ -501,7 +501,7 @@ class Occupied(_Answer, frozen=True):
 
     job: str
     grant: str
-    claim: Call | None = None
+    claim: TaskCall | None = None
     """The job's message, if a released SDK has taken the key. The job may have no status yet."""
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import Raw, Struct, json
 
-from millpond._core.tasks.call import Call, encode, message_of
+from millpond._core.tasks.call import TaskCall, encode, message_of
 from millpond._core.tasks.history import Entry, Raised
 from millpond._core.tasks.ids import id_of_member
 from millpond._core.tasks.owner.change import Change
@@ -69,7 +69,7 @@ Effect: TypeAlias = Post | Withdraw | Discard | Find | Send
 class Edit(Struct, frozen=True):
     """A debounced call that waits for the end of a job."""
 
-    call: Call
+    call: TaskCall
     request: Request
 
 
@@ -154,7 +154,7 @@ def counts_for(status: Status, watcher: Watcher) -> bool:
     return status.phase == "done" or (status.is_final and watcher.member.collects)
 
 
-def _next_question(call: Call, application: Application) -> Command:
+def _next_question(call: TaskCall, application: Application) -> Command:
     request, is_new = application.request, application.purpose == "enqueue"
     key = application.former_keys[0] if application.former_keys else call.key
     is_debounced = is_new and call.is_debounced

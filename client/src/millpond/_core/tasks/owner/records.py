@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.call import NULL, TaskCall
 from millpond._core.tasks.history import run_of
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Described
@@ -106,7 +106,7 @@ def with_watcher(status: Status, watcher: Watcher) -> Status:
     return replace(with_owned(status, watchers=(*watchers, watcher)), is_adopted=is_adopted)
 
 
-def without_message(status: Status, call: Call, *, discards: bool) -> Status:
+def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status:
     """Give a job this call, and let its current message count no longer."""
     stale = owned_of(status).stale
     if discards and status.has_message:
@@ -136,7 +136,7 @@ def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
     return posting(change, status)
 
 
-def resumed(call: Call, due_ms: int | None) -> Call:
+def resumed(call: TaskCall, due_ms: int | None) -> TaskCall:
     """Return the call of a job's next pass."""
     planned_ms = call.first_due_ms
     call = replace(call, due_ms=due_ms, planned_ms=planned_ms, expires_ms=None, is_resumed=True)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Call, Pause, check_call, is_id
+from millpond._core.tasks.call import NULL, VALUE_BYTES_MAX, Pause, TaskCall, check_call, is_id
 from millpond._core.tasks.history import (
     HISTORY_BYTES_MAX,
     STEPS_MAX,
@@ -88,7 +88,7 @@ def _status_for(change: Change, delivery: Delivery) -> tuple[Status | None, Stat
     return stored, stored if is_current else None
 
 
-def _plain(call: Call | None) -> Status | None:
+def _plain(call: TaskCall | None) -> Status | None:
     """Return the status of a job that has only its message, if a caller has brought that."""
     return None if call is None else Status(call)
 
@@ -248,7 +248,7 @@ def import_steps(change: Change, command: Import) -> Answer:
     return Done()
 
 
-def _require_use(change: Change, call: Call) -> None:
+def _require_use(change: Change, call: TaskCall) -> None:
     """Raise Forbidden unless the sender of a command is a caller or a worker of a job's queue."""
     try:
         change.require("send", call)
@@ -336,7 +336,7 @@ def continue_as(change: Change, command: Continue) -> Answer:
     return Done()
 
 
-def _next_run(call: Call, successor: Call, now_ms: int) -> Call:
+def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
     """Return a job's call with the task, the arguments and the options of its successor."""
     shift_ms = now_ms - successor.enqueued_ms  # a delay counts from now, by the owner's clock
     due_ms = now_ms if successor.due_ms is None else successor.due_ms + shift_ms

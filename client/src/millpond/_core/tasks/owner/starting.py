@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.owner.batches import waiting_again
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
@@ -64,7 +64,7 @@ def stored_note_key(job: str, enqueued_ms: int) -> str:
     return f"note:{enqueued_ms}:{job}"
 
 
-def _note_key(call: Call, request: Request) -> str:
+def _note_key(call: TaskCall, request: Request) -> str:
     if not request.is_stored or request.is_edit:
         return request_note_key(request.id)
     key = stored_note_key(call.id, call.enqueued_ms)
@@ -86,12 +86,12 @@ def take_note(change: Change, key: str, *, keeps: bool = False) -> Answer | None
     return decode_answer(value)
 
 
-def _is_note_kept(call: Call, request: Request) -> bool:
+def _is_note_kept(call: TaskCall, request: Request) -> bool:
     """Whether deciding the same call a second time could run its task once more."""
     return request.is_stored or call.is_debounced
 
 
-def _note(change: Change, call: Call, request: Request, answer: Accepted) -> Accepted:
+def _note(change: Change, call: TaskCall, request: Request, answer: Accepted) -> Accepted:
     ttl_ms = max(request.noted_ms, DONE_MS_MIN) + call.keep_ms if request.is_stored else RESENT_MS
     change.write(_note_key(call, request), encode(answer), ttl_ms)
     return answer
@@ -110,7 +110,7 @@ def enqueue(change: Change, command: Enqueue) -> Answer:
     return _once_replaced(change, command.job, command.call, _enqueue(change, command))
 
 
-def _once_replaced(change: Change, job: str, call: Call | None, answer: Answer) -> Answer:
+def _once_replaced(change: Change, job: str, call: TaskCall | None, answer: Answer) -> Answer:
     """Put off the answer to a debounced call until the message that it has replaced has left its queue."""
     if call is None or not call.is_debounced or answer != Accepted(job):
         return answer
@@ -150,19 +150,19 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     return Later() if is_undecided(load(change, call.id) or Status(call)) else Accepted(call.id, is_new=True)
 
 
-def _covers(known: Call, call: Call) -> bool:
+def _covers(known: TaskCall, call: TaskCall) -> bool:
     """Whether a known call is the same as this one, or a later one."""
     if known.enqueued_ms == call.enqueued_ms:
         return known.arguments == call.arguments
     return known.enqueued_ms > call.enqueued_ms
 
 
-def _has_later_edit(status: Status, call: Call, request: Request) -> bool:
+def _has_later_edit(status: Status, call: TaskCall, request: Request) -> bool:
     """Whether a stored debounced call is older than the one that waits to replace the job with its id."""
     return call.is_debounced and request.is_stored and (owned_of(status).edit_ms or 0) > call.enqueued_ms
 
 
-def _is_late_edit(status: Status, call: Call, request: Request) -> bool:
+def _is_late_edit(status: Status, call: TaskCall, request: Request) -> bool:
     """Whether a stored debounced call comes after the job of a later call with its id has ended."""
     is_older = status.call.enqueued_ms > call.enqueued_ms
     return (
@@ -175,12 +175,12 @@ def _is_late_edit(status: Status, call: Call, request: Request) -> bool:
     )
 
 
-def _after(later: Call, call: Call) -> Call:
+def _after(later: TaskCall, call: TaskCall) -> TaskCall:
     """Return a call that repeats a later one. That job may have begun before this call was committed."""
     return replace(call, arguments=later.arguments, enqueued_ms=later.enqueued_ms + 1)
 
 
-def _stands_for(change: Change, status: Status, call: Call, request: Request) -> bool:
+def _stands_for(change: Change, status: Status, call: TaskCall, request: Request) -> bool:
     """Whether the job that has a call's id stands for that call."""
     if not request.is_named:  # nobody else has this id
         return True
@@ -188,7 +188,7 @@ def _stands_for(change: Change, status: Status, call: Call, request: Request) ->
     return not is_over or (request.is_stored and _covers(status.call, call))
 
 
-def _found_by_id(change: Change, status: Status, call: Call, request: Request) -> Answer:
+def _found_by_id(change: Change, status: Status, call: TaskCall, request: Request) -> Answer:
     if call.is_debounced and request.is_named and not status.is_final:
         change.partition.check_room()
         return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
@@ -217,7 +217,7 @@ def watch(change: Change, status: Status, watcher: Watcher) -> bool:
     return False
 
 
-def _create(change: Change, call: Call, request: Request) -> None:
+def _create(change: Change, call: TaskCall, request: Request) -> None:
     watchers = () if request.watcher is None else (request.watcher,)
     owned = Owned(
         request=request.id,
@@ -238,7 +238,7 @@ def _create(change: Change, call: Call, request: Request) -> None:
         save(change, planned(change, status, _wake_ms(change, call, request)))
 
 
-def _wake_ms(change: Change, call: Call, request: Request) -> int | None:
+def _wake_ms(change: Change, call: TaskCall, request: Request) -> int | None:
     """Return when a call is due by the owner's clock."""
     if call.due_ms is None or not request.sent_ms:
         return call.due_ms
@@ -266,7 +266,7 @@ def _is_replaceable(status: Status) -> bool:
     return is_waiting and is_fenced and not (status.has_steps or call.is_fixed or call.batch_size is not None)
 
 
-def _debounce(change: Change, status: Status, call: Call, request: Request) -> Accepted | None:
+def _debounce(change: Change, status: Status, call: TaskCall, request: Request) -> Accepted | None:
     """Let an unfinished job stand for a debounced call. None: the call needs a job of its own."""
     known, edit_ms, found = status.call, owned_of(status).edit_ms or 0, Accepted(status.call.id)
     if not request.is_stored:  # it is the latest call, whatever the clocks of other callers have said
@@ -292,7 +292,7 @@ def _debounce(change: Change, status: Status, call: Call, request: Request) -> A
     return found
 
 
-def _replaced(change: Change, status: Status, call: Call, request: Request) -> Status:
+def _replaced(change: Change, status: Status, call: TaskCall, request: Request) -> Status:
     """Give a waiting job the arguments and the time of a call."""
     old = status.call
     change.delete(edit_key(old.id))

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct, json
 
-from millpond._core.tasks.call import NULL, Call, Claim, encode
+from millpond._core.tasks.call import NULL, Claim, TaskCall, encode
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Accepted, Answer, Done, Free, Occupied, Take, Taken
 from millpond._core.tasks.owner.records import RELEASED_GRANT
@@ -24,7 +24,7 @@ FREE_MS: Final = 86_400_000
 class UniqueKey(Struct, frozen=True, omit_defaults=True):
     """The value of a unique key. Released SDKs read and write it too."""
 
-    call: Call | None = None
+    call: TaskCall | None = None
     """Its `id` is the job that has the key, and its `token` is the grant."""
     freed_ms: int = 0
     last_debounced: tuple[int, str] | None = None
@@ -61,7 +61,7 @@ def take(change: Change, command: Take) -> Answer:
             return Accepted(last[1])
         last = last if is_outdated else (command.debounced_ms, command.job)
     grant = change.new_id()
-    holder = Call(command.job, "", "", NULL, 0, 0, token=grant, claim=Claim(OWNED_VERSION))
+    holder = TaskCall(command.job, "", "", NULL, 0, 0, token=grant, claim=Claim(OWNED_VERSION))
     change.write(command.key, encode(UniqueKey(holder, last_debounced=last)))
     return Taken(grant)
 

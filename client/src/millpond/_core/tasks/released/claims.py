@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import read_record
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Cancel
@@ -20,7 +20,7 @@ from millpond._core.tasks.port import Lease, Port, Put
 from millpond._core.tasks.status import JOB, Status, put_of, status_in
 
 
-async def counts(jobs: Jobs, call: Call, lease: Lease) -> bool:
+async def counts(jobs: Jobs, call: TaskCall, lease: Lease) -> bool:
     """Return whether the job's status names this message, after completing its claim."""
     port, claim = jobs.port, call.claim
     assert claim is not None, "a plain message counts anyway"
@@ -43,7 +43,7 @@ async def counts(jobs: Jobs, call: Call, lease: Lease) -> bool:
     return True
 
 
-async def _has_key(port: Port, call: Call) -> bool:
+async def _has_key(port: Port, call: TaskCall) -> bool:
     assert call.claim is not None, "it is being claimed"
     if call.claim.key_version is None:
         return True
@@ -52,7 +52,7 @@ async def _has_key(port: Port, call: Call) -> bool:
     return taker is not None and (taker.token, taker.claim) == (call.token, call.claim)
 
 
-def _opened(call: Call, before: Status | None) -> Status:
+def _opened(call: TaskCall, before: Status | None) -> Status:
     """Return the status of a job whose message has just won its claim."""
     if before is None or call.claim is None or not call.claim.is_retry:
         return Status(call)

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import Struct, json
 
 from millpond._core.tasks.asking import ask
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.describing import whole_history
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.history import Entry, run_of
@@ -26,7 +26,7 @@ from millpond.wire.errors import Forbidden, InvalidRequest, UnknownJob
 
 
 class _Edit(Struct, frozen=True):
-    call: Call
+    call: TaskCall
     number: int
     """It orders the edits of one millisecond."""
 
@@ -46,7 +46,7 @@ _decode_edit: Final = json.Decoder(_Edit).decode
 _decode_wake: Final = json.Decoder(_Wake).decode
 
 
-async def handle(jobs: Jobs, errand: Call) -> bool:
+async def handle(jobs: Jobs, errand: TaskCall) -> bool:
     """Do what an errand asks for. Returns False if it has to come again."""
     match purpose_of(errand):
         case "edit":

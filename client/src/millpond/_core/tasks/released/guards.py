@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import GIVEN_UP, Record, change_record, jobs_in, read_record
-from millpond._core.tasks.call import NULL, Call, Member, encode
+from millpond._core.tasks.call import NULL, Member, TaskCall, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.owner.batches import SILENT_MS, UNSENT
 from millpond._core.tasks.owner.commands import Hold, Wake
@@ -35,14 +35,16 @@ FAILED_MEMBER_SECONDS: Final = 60.0
 _decode_watched: Final = json.Decoder(list[tuple[str, Member]]).decode
 
 
-async def enqueue_members(jobs: Jobs, calls: list[Call], then: Call) -> list[Enqueued]:
+async def enqueue_members(jobs: Jobs, calls: list[TaskCall], then: TaskCall) -> list[Enqueued]:
     """Enqueue members that an SDK of feature level 10 has stored. Its batches have no record."""
     port = jobs.port
     await port.put([put_of(Status(then, "held"), 0, port.now_ms())])
     found = await jobs.enqueue_many(calls, is_stored=True)
     for call, job in zip(calls, found, strict=True):
         if job.id != call.id and call.member is not None:  # that unique job does not know this batch
-            reminder = Call(job.id, call.task, call.queue, NULL, port.now_ms(), 0, "reminder", port.new_id())
+            reminder = TaskCall(
+                job.id, call.task, call.queue, NULL, port.now_ms(), 0, "reminder", port.new_id()
+            )
             await jobs.send([replace(reminder, member=call.member)])
     return found
 
@@ -55,7 +57,7 @@ class Guards:
         self._port = jobs.port
         self._tell = tell
 
-    async def handle(self, call: Call) -> float | None:
+    async def handle(self, call: TaskCall) -> float | None:
         """Returns the seconds after which the same message is to come again, if it is."""
         if call.kind == "watch":
             await self._watch(call)
@@ -65,7 +67,7 @@ class Guards:
             return await self._remind(call, call.member)
         return None
 
-    async def _guard(self, guard: Call) -> float | None:
+    async def _guard(self, guard: TaskCall) -> float | None:
         then, version = await self._read(guard.id)  # before the record, which a new caller changes first
         if then is not None and _waits_for_caller(then):
             await self._tell_owner(guard, then)
@@ -82,13 +84,13 @@ class Guards:
             await self._send_again(guard)
         return None
 
-    async def _tell_owner(self, guard: Call, then: Status) -> None:
+    async def _tell_owner(self, guard: TaskCall, then: Status) -> None:
         """Say how far a released caller has got with a batch that today's SDK has begun."""
         record = await read_record(self._port, guard.id)
         if record is not None and await self._hold_if_sent_on(then.call, record) and not record.is_sent:
             await self._send_again(guard)
 
-    async def _hold_if_sent_on(self, then: Call, record: Record) -> bool:
+    async def _hold_if_sent_on(self, then: TaskCall, record: Record) -> bool:
         """Let a continuation wait if its batch is sent, or still has a caller. Returns whether that is so."""
         has_caller = self._port.now_ms() - record.sent_ms < SILENT_MS
         if record.is_cancelled or not (record.is_sent or has_caller):
@@ -122,7 +124,7 @@ class Guards:
         if not (indexes := await first_uncounted(self._port, record.id, record.size)):
             await ask(self._port, Wake(record.id, ends_batch=True))
             return False
-        ended: list[Call] = []
+        ended: list[TaskCall] = []
         for index, job in zip(indexes, await jobs_in(self._port, record, indexes), strict=True):
             status = await self._status_of(job, record.lane)
             if status is None and index >= record.sent:
@@ -146,7 +148,7 @@ class Guards:
             await change_record(self._port, record, lambda it: given_up if it == record else it) == given_up
         )
 
-    async def _remind(self, call: Call, member: Member) -> float | None:
+    async def _remind(self, call: TaskCall, member: Member) -> float | None:
         status = await self._status_of(call.id, None)
         # The status of a done job may go within an hour, and that of any other only after FAILED_MS.
         was_done = status is None and self._port.now_ms() - call.enqueued_ms < FAILED_MS - SILENT_MS
@@ -160,9 +162,9 @@ class Guards:
                 await self._expire(then, version, _forgotten(call.id))
         return None
 
-    async def _watch(self, watch: Call) -> None:
+    async def _watch(self, watch: TaskCall) -> None:
         """Count the members that have ended. Callers of feature level 10 send a list, and no guard."""
-        members, ended = _decode_watched(watch.arguments), list[Call]()
+        members, ended = _decode_watched(watch.arguments), list[TaskCall]()
         for job, member in members:
             if not _counts(await self._status_of(job, None), collects=True):
                 break
@@ -181,7 +183,7 @@ class Guards:
         except UnknownJob:  # a status is stored for longer than its `keep`
             return await self._jobs.read(job)
 
-    async def _send_again(self, guard: Call) -> None:
+    async def _send_again(self, guard: TaskCall) -> None:
         """Schedule the next look. Unlike a message that waits in its queue, that survives a purge."""
         now_ms, (least, most) = self._port.now_ms(), GUARD_MS
         wait_ms = SPARE_GUARD_MS if guard.notes else min(most, max(least, now_ms - guard.enqueued_ms))

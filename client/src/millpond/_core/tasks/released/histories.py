@@ -12,7 +12,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.asking import ask, read_history
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.history import Entry, JobHistory, first_chunk_of, run_of
 from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.owner.commands import Import
@@ -36,7 +36,7 @@ def _chunk_key(run: str, number: int) -> str:
     return placed(f"step:{run}:{number}:", int(run[:8], 16) % STATE_PARTITIONS, prefix="")
 
 
-async def _read(port: Port, call: Call) -> JobHistory:
+async def _read(port: Port, call: TaskCall) -> JobHistory:
     history, run, count = JobHistory(call), run_of(call), READ_CHUNKS[0]
     while True:
         for stored in await port.get([_chunk_key(run, history.chunks + at) for at in range(count)]):
@@ -79,17 +79,17 @@ def _entries_of(history: JobHistory) -> Iterator[Entry]:
             yield entry
 
 
-async def entries_of_released(port: Port, call: Call) -> list[Entry]:
+async def entries_of_released(port: Port, call: TaskCall) -> list[Entry]:
     """Return what a released SDK has stored of a job's steps."""
     return list(_entries_of(await _read(port, call)))
 
 
-async def fence_released_pass(port: Port, call: Call) -> None:
+async def fence_released_pass(port: Port, call: TaskCall) -> None:
     """Take the next chunk, as a released successor would. A released pass that still runs then stops."""
     await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
 
 
-async def copy_signal(port: Port, call: Call, name: str, value: bytes, sent_ms: int) -> None:
+async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_ms: int) -> None:
     """Store a signal that the owner has taken where a released worker looks for it. `sent_ms` is from before
     that, so that a late copy does not bring back a signal that a retry from a step has dropped.
     """
@@ -101,7 +101,7 @@ async def copy_signal(port: Port, call: Call, name: str, value: bytes, sent_ms: 
     await _append(port, call, chunk_for)
 
 
-async def close_signal(port: Port, call: Call, name: str) -> Entry | None:
+async def close_signal(port: Port, call: TaskCall, name: str) -> Entry | None:
     """Store a timeout where released callers look for it. Returns a signal that was there before it.
 
     A released caller reports that its signal counts if this history has taken it. So a wait times out only
@@ -116,7 +116,7 @@ async def close_signal(port: Port, call: Call, name: str) -> Entry | None:
 
 
 async def _append(
-    port: Port, call: Call, chunk_for: Callable[[JobHistory], dict[str, object] | None]
+    port: Port, call: TaskCall, chunk_for: Callable[[JobHistory], dict[str, object] | None]
 ) -> JobHistory:
     """Write the next chunk, if there is one to write. Returns the history as it was before that chunk."""
     for _ in range(ROUNDS_MAX):
@@ -134,7 +134,7 @@ async def _append(
 
 
 async def import_history(
-    port: Port, call: Call, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
+    port: Port, call: TaskCall, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
 ) -> bool:
     """Give the owner the entries that it lacks, and return whether there were any. `known`: what it has.
     `is_last`: no released worker can store further ones. `wakes`: see `Import`.

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import json
 
 from millpond._core.tasks.asking import ask_all
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.owner.commands import Wake
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import Status
@@ -38,12 +38,12 @@ async def count_released_members(port: Port, statuses: Sequence[Status]) -> None
     await count_members(port, calls)
 
 
-async def count_members(port: Port, calls: Sequence[Call]) -> None:
+async def count_members(port: Port, calls: Sequence[TaskCall]) -> None:
     """Count jobs as finished, and continue the batches that are then complete."""
     await ask_all(port, [Wake(batch, ends_batch=True) for batch in await _add_members(port, calls)])
 
 
-async def _add_members(port: Port, calls: Sequence[Call]) -> list[str]:
+async def _add_members(port: Port, calls: Sequence[TaskCall]) -> list[str]:
     """Count these jobs as finished. Returns the batches among theirs that are complete."""
     chunks: dict[str, dict[int, str]] = {}
     places: dict[str, tuple[str, int, int]] = {}

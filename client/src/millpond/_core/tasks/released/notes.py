@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.owner.commands import Accepted, Enqueue
 from millpond._core.tasks.port import Port, update
 from millpond._core.tasks.status import DONE_MS_MIN
@@ -32,19 +32,19 @@ class LatestEdit(Struct, frozen=True):
 decode_latest_edit: Final = json.Decoder(LatestEdit).decode
 
 
-def latest_edit_key(call: Call) -> str:
+def latest_edit_key(call: TaskCall) -> str:
     """Return the key of the `LatestEdit` for a debounced call."""
     return f"edit:{call.key or call.id}"
 
 
-async def after_released_edit(port: Port, call: Call) -> Call:
+async def after_released_edit(port: Port, call: TaskCall) -> TaskCall:
     """Give a new debounced call a time after that of a released caller's edit, whatever its clock said."""
     (stored,) = await port.get([latest_edit_key(call)])
     latest_ms, _ = decode_latest_edit(stored.value or b"{}").order
     return replace(call, enqueued_ms=max(call.enqueued_ms, latest_ms + 1))
 
 
-async def note_waiting_edit(port: Port, call: Call, accepted: Accepted) -> None:
+async def note_waiting_edit(port: Port, call: TaskCall, accepted: Accepted) -> None:
     """Let a released caller give its next edit a time after that of a call that waits at the job's owner."""
     order = accepted.edit_ms, 0
 
