@@ -32,7 +32,7 @@ from millpond.tasks._steps.values import converter_of
 from millpond.tasks.backends.names import app_in, check_app_name, prefix_of
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
-from millpond.tasks.session import Session
+from millpond.tasks.session import AppSession
 from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob
 
@@ -74,7 +74,7 @@ class JobCalls:
 
     async def wait(self, id: str, timeout: Duration | None = None) -> JobInfo:  # noqa: A002 - as above
         """Describe a job when it has ended, or as it is after `timeout`, without `why`. Raises UnknownJob."""
-        seconds = Session().seconds_of(timeout)
+        seconds = AppSession().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
         return await with_steps(self._jobs.port, await wait(self._jobs, id, None, until_ms))
 

@@ -26,7 +26,7 @@ from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.job import Batch, Job, job_of, look_up_batch
 from millpond.tasks.options import TaskOptions
-from millpond.tasks.session import Session, Work
+from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
 from millpond.wire.errors import InvalidConfig
 
@@ -106,7 +106,7 @@ class App:
         # Functions that are called with the name of an unknown task, and may define it.
         self.finders: list[Callable[[str], object]] = []
         self._by_any_name: dict[str, Task[Any, Any]] = {}
-        self._session: Session | None = None
+        self._session: AppSession | None = None
         self.configure(bootstrap=bootstrap, **options)
         apps.add(self)
 
@@ -121,7 +121,7 @@ class App:
         self.connect_options |= given
 
     @property
-    def session(self) -> Session:
+    def session(self) -> AppSession:
         if sessions.in_tests is not None:
             return sessions.in_tests(self)
         if self._session is None:

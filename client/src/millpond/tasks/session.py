@@ -28,7 +28,7 @@ Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
 
 TURN_MS: Final = 20
 
-in_tests: Callable[[App], Session] | None = None
+in_tests: Callable[[App], AppSession] | None = None
 """While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
 
 
@@ -57,8 +57,8 @@ def worker_name() -> str:
     return f"{socket.gethostname()}-{os.getpid()}"
 
 
-class Session:
-    """Runs the rules of tasks against one backend."""
+class AppSession:
+    """An app's connection to its backend. It runs the rules of tasks against that backend."""
 
     has_real_time = True
     """False in tests, where a job's waits take no time."""

@@ -41,7 +41,7 @@ from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
-from millpond.tasks.session import Session, Work
+from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import Task, declaration_of
 from millpond.wire.errors import InvalidRequest, OperationTimeout
 
@@ -228,7 +228,7 @@ class _BlockingLock:
         self._lock.release()
 
 
-class _MemorySession(Session):
+class _MemorySession(AppSession):
     """The session of one app, and its worker."""
 
     has_real_time = False

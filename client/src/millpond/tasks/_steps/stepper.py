@@ -20,7 +20,7 @@ from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
 from millpond.tasks._steps.undoing import Undoing
-from millpond.tasks.session import Session, Work
+from millpond.tasks.session import AppSession, Work
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
@@ -89,7 +89,12 @@ class Stepper:
     """The state of one pass in the process of its body."""
 
     def __init__(
-        self, session: Session, admission: Admission, attempt: int, delivery: int, surroundings: Surroundings
+        self,
+        session: AppSession,
+        admission: Admission,
+        attempt: int,
+        delivery: int,
+        surroundings: Surroundings,
     ) -> None:
         logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
         self.call = admission.delivery.call

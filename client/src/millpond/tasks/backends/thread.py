@@ -23,7 +23,7 @@ from millpond._runtime.loop_thread import LoopThread
 from millpond._runtime.tasks import Tasks
 from millpond._system import at_fork
 from millpond.tasks.backends.base import Backend
-from millpond.tasks.session import Session, Work
+from millpond.tasks.session import AppSession, Work
 from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, Outcome
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def _rest_of(call: TaskCall, fast: FastSend, normal_path: Work[Enqueued]) -> Wor
     return partial(finish_enqueueing, call, fast) if fast.is_in_doubt else normal_path
 
 
-class ThreadSession(Session):
+class ThreadSession(AppSession):
     """Opens the backend at the first call."""
 
     def __init__(self, app: App) -> None:
