@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from millpond_broker.core.cluster.planner import PlanOptions, plan
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import BrokerState, PartitionImage, Refused
 from millpond_broker.core.metadata.commands import (
     AlterPartitions,
@@ -319,7 +319,7 @@ class World:
     def control(self) -> None:
         """The controller looks who is there, and does what it plans, or the first of it."""
         live = {
-            key: Session(self.c.epoch(key), 0, broker.knows, feature_level=2, is_heard=True)
+            key: BrokerSession(self.c.epoch(key), 0, broker.knows, feature_level=2, is_heard=True)
             for key, broker in self.brokers.items()
             if self.is_current(key) and not broker.is_cut_off
         }

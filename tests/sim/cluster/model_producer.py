@@ -109,7 +109,7 @@ class ModelProducer(Client):
                 self._give_up_old(lane)
                 await self.back_off()
                 continue
-            session = _Session(self, lane, end, topic_id)
+            session = _LaneSession(self, lane, end, topic_id)
             try:
                 await session.run()
             except StreamClosed:
@@ -190,7 +190,7 @@ class ModelProducer(Client):
         )
 
 
-class _Session:
+class _LaneSession:
     """A lane's stream to one leader."""
 
     def __init__(self, producer: ModelProducer, lane: Lane, end: End, topic_id: bytes) -> None:

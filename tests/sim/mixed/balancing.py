@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from millpond.client import Client
 from millpond_broker.core.cluster import balancer
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata import balancing as settings
 from millpond_broker.core.metadata.commands import Command, ReassignPartitions
 from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage
@@ -43,7 +43,7 @@ class Replacer(Keeper):
         plan = balancer.Balancer.plan
 
         def judged(
-            planner: balancer.Balancer, image: MetadataImage, live: Mapping[int, Session], now_ms: int
+            planner: balancer.Balancer, image: MetadataImage, live: Mapping[int, BrokerSession], now_ms: int
         ) -> list[Command]:
             commands = plan(planner, image, live, now_ms)
             for command in commands:
@@ -79,7 +79,9 @@ class Replacer(Keeper):
         host.is_off = False
         host.start()
 
-    def _judge(self, image: MetadataImage, live: Mapping[int, Session], command: ReassignPartitions) -> None:
+    def _judge(
+        self, image: MetadataImage, live: Mapping[int, BrokerSession], command: ReassignPartitions
+    ) -> None:
         moved = {(move.topic_id, move.partition): move for move in command.reassignments}
         waiting = [
             (_urgency(topic, topic.partitions[number]), f"{topic.name}-{number}")
@@ -104,7 +106,7 @@ def _urgency(topic: TopicImage, state: PartitionImage) -> int:
     return 0 if refuses_writes else len(state.isr)
 
 
-def _repairable(image: MetadataImage, live: Mapping[int, Session]) -> Iterator[tuple[TopicImage, int]]:
+def _repairable(image: MetadataImage, live: Mapping[int, BrokerSession]) -> Iterator[tuple[TopicImage, int]]:
     """The partitions that lack a replica, and have a leader to copy from and a broker to copy to."""
     alive = running(image)
     roomy = {at for at in alive if (room := live[at].room) is not None and room.spare_bytes > ROOM_BYTES}

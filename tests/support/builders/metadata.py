@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import (
     EMPTY,
     Applied,
@@ -105,13 +105,14 @@ def cluster(*brokers: int) -> Cluster:
     return made
 
 
-def alive(image: MetadataImage, *brokers: int, at_ms: int = 0) -> dict[int, Session]:
+def alive(image: MetadataImage, *brokers: int, at_ms: int = 0) -> dict[int, BrokerSession]:
     """Open sessions of these brokers since then, which have all the metadata. Unknown brokers have a session
     of nothing.
     """
     epochs = {key: broker.epoch for key, broker in image.brokers.items()}
     return {
-        key: Session(epochs.get(key, 0), at_ms, applied_index=image.version, is_heard=True) for key in brokers
+        key: BrokerSession(epochs.get(key, 0), at_ms, applied_index=image.version, is_heard=True)
+        for key in brokers
     }
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from millpond_broker.core.cluster.planner import PlanOptions, plan
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import Applied, CommandResult, PartitionImage, Refused
 from millpond_broker.core.metadata.commands import (
     AlterPartitions,
@@ -136,10 +136,10 @@ class Replicated(Cluster):
         seen = self.partition("orders", number).partition_epoch
         return only(self.must(FinishReassignments((PartitionSeen(ORDERS, number, seen),))))
 
-    def sessions(self, *brokers: int, at_ms: int = 0) -> dict[int, Session]:
+    def sessions(self, *brokers: int, at_ms: int = 0) -> dict[int, BrokerSession]:
         """Open sessions of these brokers, which have all the metadata."""
         return {
-            key: Session(self.epoch(key), at_ms, self.image.version, feature_level=2, is_heard=True)
+            key: BrokerSession(self.epoch(key), at_ms, self.image.version, feature_level=2, is_heard=True)
             for key in brokers
         }
 

@@ -49,7 +49,7 @@ class Calls(NamedTuple):
 
 
 class KeySession:
-    """The state of one stream. Implements `Client` and `Session`."""
+    """The state of one stream. Implements `Client` and `StreamSession`."""
 
     def __init__(
         self, keys: Keys, checks: RecordChecks, count_refusal: Callable[[bytes, MillpondError], None]

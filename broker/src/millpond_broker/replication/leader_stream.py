@@ -63,7 +63,7 @@ TELL_INTERNAL_SECONDS: Final = 2.0
 """The delay for internal topics, which nobody reads from followers, whatever the racks."""
 
 
-class Session(NamedTuple):
+class FollowerSession(NamedTuple):
     """An open session of a partition's follower on one stream."""
 
     leader_epoch: int
@@ -119,7 +119,7 @@ class StreamToFollower:
         self._stream = stream
         self._find = find
         # The open sessions; at most one for each partition of this broker.
-        self._sessions: dict[Key, Session] = {}
+        self._sessions: dict[Key, FollowerSession] = {}
         self._credit: Credit[Key] = Credit(WINDOW_BYTES, PARTITION_BYTES_MAX)
         # Partitions that have reported data since the last check, each once.
         self._due: dict[Key, Partition] = {}
@@ -194,7 +194,7 @@ class StreamToFollower:
             self._stream.send(Answered(*key, unknown))
             return
         # The answer is sent before any push, because pushes wait for a callback of their own.
-        self._sessions[key] = Session(report.leader_epoch, report.session)
+        self._sessions[key] = FollowerSession(report.leader_epoch, report.session)
         answer = partition.position_reported(report)
         if not isinstance(answer, Serving):
             del self._sessions[key]

@@ -46,7 +46,7 @@ CLOSE_SECONDS_MAX: Final = 1.0
 """How long the end of a call waits for the client to read the last responses on a direct connection."""
 
 
-class Session(Protocol):
+class StreamSession(Protocol):
     """The state of one stream."""
 
     wake: Callable[[], None]
@@ -79,7 +79,7 @@ class Stream(Generic[M]):
     def __init__(
         self,
         context: Context,
-        session: Session,
+        session: StreamSession,
         request: type[M],
         take: Callable[[M], float | None],
         responses: Messages,

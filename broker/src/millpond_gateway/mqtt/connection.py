@@ -50,7 +50,7 @@ from millpond_gateway.mqtt.routing.order import Path, PublisherOrder, path_of
 from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
 from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
-from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.mqtt.sessions.table import now_ms
 from millpond_gateway.mqtt.sessions.writer import Writer
 from millpond_gateway.shared.cluster import Cluster
@@ -90,7 +90,7 @@ class Connection:
     `received` and `lost`.
     """
 
-    session: Session
+    session: MqttSession
     """The client's session. It is set while the CONNECT is handled, before the CONNACK."""
 
     def __init__(self, link: Link, pools: SessionPools) -> None:

@@ -14,17 +14,17 @@ from millpond.wire.record import TopicPartition
 
 if TYPE_CHECKING:
     from millpond._transport.connection import Connection
-    from millpond.celery.session import Session
+    from millpond.celery.session import CelerySession
     from millpond.sync.consumer import Consumer
 
 
-def at_end(session: Session, topic: str) -> Position:
+def at_end(session: CelerySession, topic: str) -> Position:
     """Return the position of a topic's next record. Raises UnknownTopic."""
     answer = _ask(session, topic, Position(0))
     return Position(answer.high_watermark, answer.epoch_for(answer.high_watermark))
 
 
-def resumed(session: Session, topic: str, position: Position) -> Position:
+def resumed(session: CelerySession, topic: str, position: Position) -> Position:
     """Return where a reader goes on: at `position`, or earlier if the log has lost records before it."""
     if position.leader_epoch is None:
         return position
@@ -40,7 +40,7 @@ def reached(consumer: Consumer[Any, Any], topic: str, before: Position) -> Posit
     return Position(consumer.position(topic, 0), before.leader_epoch if epoch is None else epoch)
 
 
-def _ask(session: Session, topic: str, position: Position) -> OffsetAnswer:
+def _ask(session: CelerySession, topic: str, position: Position) -> OffsetAnswer:
     admin = session.client.admin
     asking = partial(_ask_leader, admin._inner._connection, topic, position)  # noqa: SLF001 - as above
     return admin._thread.run(asking)  # noqa: SLF001 - as above

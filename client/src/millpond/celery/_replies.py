@@ -23,7 +23,7 @@ from millpond.celery import exchanges
 from millpond.celery._positions import Position, reached, resumed
 from millpond.celery.feeds import POLL_SECONDS, Feed, Inbox, Window, fail
 from millpond.celery.queues import Arrival, Verdict
-from millpond.celery.session import Session, log
+from millpond.celery.session import CelerySession, log
 from millpond.errors import OffsetOutOfRange, UnknownTopic
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Replies:
     def is_reading(self) -> bool:
         return self._reader is not None
 
-    def declare(self, session: Session, name: str, expires: float | None) -> None:
+    def declare(self, session: CelerySession, name: str, expires: float | None) -> None:
         """Keep a queue's results from now on, until it has been unused for `expires` seconds."""
         if self._reader is None:
             self._start(session)
@@ -93,7 +93,7 @@ class Replies:
             self._queues.setdefault(feed.queue, _Queue()).feeds.add(feed)
         feed.wake()
 
-    def receive(self, session: Session, name: str) -> Arrival | None:
+    def receive(self, session: CelerySession, name: str) -> Arrival | None:
         """Take one result if there is one. Otherwise replace a reader that has failed."""
         while True:
             with self._lock:
@@ -116,7 +116,7 @@ class Replies:
         if reader is not None:
             reader.close()
 
-    def _start(self, session: Session) -> None:
+    def _start(self, session: CelerySession) -> None:
         # Without the lock, behind which each thread would wait out an outage in turn.
         start = exchanges.end_of(session, exchanges.DEFAULT)
         with self._lock:
@@ -193,7 +193,7 @@ class Replies:
 class _Reader(Feed):
     """The thread that reads results. It gives them to the queues, and none to kombu."""
 
-    def __init__(self, replies: Replies, session: Session, start: Position) -> None:
+    def __init__(self, replies: Replies, session: CelerySession, start: Position) -> None:
         self._replies = replies
         self._position = start
         super().__init__(session, Inbox(), Window(), lambda _: False)
@@ -218,7 +218,7 @@ class _Reader(Feed):
         self._replies.fail(error)
 
 
-def _read_again(session: Session, place: _Place) -> bytes:
+def _read_again(session: CelerySession, place: _Place) -> bytes:
     """Return a result, or nothing if its topic no longer has it."""
     topic = session.address.exchange_topic(exchanges.DEFAULT)
     with (
@@ -237,7 +237,7 @@ class ReplyFeed:
     """Hands the results of a queue to one connection, while that waits for messages."""
 
     def __init__(
-        self, queue: str, session: Session, inbox: Inbox, deliver: Callable[[Arrival], bool]
+        self, queue: str, session: CelerySession, inbox: Inbox, deliver: Callable[[Arrival], bool]
     ) -> None:
         self.queue: Final = queue
         self.inbox: Final = inbox
@@ -279,7 +279,7 @@ class ReplyFeed:
         return self._deliver(arrival)
 
 
-def replies_of(session: Session) -> Replies:
+def replies_of(session: CelerySession) -> Replies:
     """Return the queues of this process at a session's address."""
     with session.local.lock:
         if session.local.replies is None:

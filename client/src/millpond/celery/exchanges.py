@@ -20,7 +20,7 @@ from millpond import Record
 from millpond.celery import queues
 from millpond.celery._outages import is_in_task
 from millpond.celery._positions import Position, at_end, reached, resumed
-from millpond.celery.session import Session, log
+from millpond.celery.session import CelerySession, log
 from millpond.errors import InvalidConfig, UnknownTopic
 
 T = TypeVar("T")
@@ -55,18 +55,18 @@ def _decode(value: bytes | None) -> Routes:
     return Routes(found["kind"], frozenset(map(tuple, found["bindings"])), found["has_listeners"])
 
 
-def _key_of(session: Session, exchange: str) -> bytes:
+def _key_of(session: CelerySession, exchange: str) -> bytes:
     return f"exchange:{session.address.prefix}{exchange}".encode()
 
 
-def routes_of(session: Session, exchange: str, timeout: float | None = None) -> Routes:
+def routes_of(session: CelerySession, exchange: str, timeout: float | None = None) -> Routes:
     """Read the routes of an exchange. They have every binding that anybody has made before."""
     key = _key_of(session, exchange)
     entry = session.with_table("bindings", lambda table: table.get(key, timeout=timeout))
     return _decode(None if entry is None else entry.value)
 
 
-def change(session: Session, exchange: str, changed: Callable[[Routes], Routes]) -> Routes:
+def change(session: CelerySession, exchange: str, changed: Callable[[Routes], Routes]) -> Routes:
     """Change the routes of an exchange atomically. Writes nothing if they stay the same."""
     if changed(routes := routes_of(session, exchange)) == routes:
         return routes
@@ -96,7 +96,7 @@ def _pattern_of(binding_key: str) -> re.Pattern[str]:
 # --- sending ------------------------------------------------------------------------------------------------
 
 
-def publish(session: Session, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+def publish(session: CelerySession, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
     """Send a message to each queue that it is meant for."""
     if exchange == DEFAULT:
         if queues.is_task(message) or routing_key not in session.temporary_queues:
@@ -123,7 +123,7 @@ def _event_seconds() -> float | None:
     return None if is_in_task() else EVENT_SECONDS
 
 
-def _broadcast(session: Session, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+def _broadcast(session: CelerySession, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
     producer = session.producer
     is_awaited = exchange == DEFAULT or not _is_event(message)
     send = producer.send if is_awaited else partial(producer.enqueue, timeout=_event_seconds())
@@ -132,7 +132,7 @@ def _broadcast(session: Session, exchange: str, routing_key: str, message: dict[
     _with_topic(session, exchange, lambda topic: send(topic, value, key=key, ttl=ttl))
 
 
-def _with_topic(session: Session, exchange: str, call: Callable[[str], T]) -> T:
+def _with_topic(session: CelerySession, exchange: str, call: Callable[[str], T]) -> T:
     topic = session.address.exchange_topic(exchange)
     try:
         return call(topic)
@@ -148,7 +148,7 @@ def _with_topic(session: Session, exchange: str, call: Callable[[str], T]) -> T:
 # --- temporary queues ---------------------------------------------------------------------------------------
 
 
-def end_of(session: Session, exchange: str) -> Position:
+def end_of(session: CelerySession, exchange: str) -> Position:
     """Return the position of an exchange's next message for temporary queues."""
     return _with_topic(session, exchange, partial(at_end, session))
 
@@ -186,7 +186,7 @@ class TemporaryQueue:
     taps: dict[str, Tap] = field(default_factory=dict)
     """By exchange."""
 
-    def bind(self, session: Session, exchange: str, kind: str | None, binding_key: str) -> None:
+    def bind(self, session: CelerySession, exchange: str, kind: str | None, binding_key: str) -> None:
         """Take more messages from now on. `kind` is None if this process has not declared the exchange."""
         if (tap := self.taps.get(exchange)) is None:
             tap = Tap(self.name, session.address.exchange_topic(exchange), end_of(session, exchange))
@@ -197,7 +197,7 @@ class TemporaryQueue:
             self.taps[exchange] = tap
         tap.binding_keys |= {binding_key}
 
-    def receive(self, session: Session) -> queues.Arrival | None:
+    def receive(self, session: CelerySession) -> queues.Arrival | None:
         """Take one message if there is one."""
         for tap in self.taps.values():
             tap.position = resumed(session, tap.topic, tap.position)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 from millpond.celery._positions import reached, resumed
 from millpond.celery.exchanges import Tap
 from millpond.celery.queues import Arrival, Settle, Verdict
-from millpond.celery.session import TEMPORARY_ERRORS, Session, log
+from millpond.celery.session import TEMPORARY_ERRORS, CelerySession, log
 from millpond.wire.fair import BY_HEADER, FAIR
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class Feed:
     is_urgent = False
 
     def __init__(
-        self, session: Session, inbox: Inbox, window: Window, deliver: Callable[[Arrival], bool]
+        self, session: CelerySession, inbox: Inbox, window: Window, deliver: Callable[[Arrival], bool]
     ) -> None:
         self._session = session
         self._inbox = inbox
@@ -238,7 +238,7 @@ class QueueFeed(Feed):
     def __init__(
         self,
         names: Iterable[str],
-        session: Session,
+        session: CelerySession,
         inbox: Inbox,
         window: Window,
         deliver: Callable[[Arrival], bool],
@@ -281,7 +281,9 @@ class TapFeed(Feed):
 
     is_urgent = True
 
-    def __init__(self, tap: Tap, session: Session, inbox: Inbox, deliver: Callable[[Arrival], bool]) -> None:
+    def __init__(
+        self, tap: Tap, session: CelerySession, inbox: Inbox, deliver: Callable[[Arrival], bool]
+    ) -> None:
         self._tap = tap
         super().__init__(session, inbox, Window(), deliver)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from kombu.utils import json
 
-from millpond.celery.session import Session, log
+from millpond.celery.session import CelerySession, log
 from millpond.errors import Forbidden, UnknownGroup, UnknownTopic
 from millpond.receipts import Outcome
 from millpond.wire.fair import FAIR
@@ -41,7 +41,7 @@ class Arrival(NamedTuple):
     settle: Settle
 
 
-def describe(session: Session, queue: str) -> QueueDescription | None:
+def describe(session: CelerySession, queue: str) -> QueueDescription | None:
     """Count the messages and workers of a queue. Returns None if there is no such queue."""
     with suppress(UnknownTopic, UnknownGroup):
         topic = session.address.queue_topic(queue)
@@ -49,7 +49,7 @@ def describe(session: Session, queue: str) -> QueueDescription | None:
     return None
 
 
-def declare(session: Session, queue: str) -> int:
+def declare(session: CelerySession, queue: str) -> int:
     """Create a queue unless it exists, and return how many messages are ready, as far as we may know."""
     with suppress(Forbidden):  # a client that only sends need not have the right to look
         if (found := describe(session, queue)) is not None:
@@ -58,7 +58,7 @@ def declare(session: Session, queue: str) -> int:
     return 0
 
 
-def warn_of_stranded(session: Session, queue: str) -> None:
+def warn_of_stranded(session: CelerySession, queue: str) -> None:
     """Say if tasks wait in the queue without the prefix, to which earlier releases send them."""
     if not session.address.prefix:
         return
@@ -69,7 +69,7 @@ def warn_of_stranded(session: Session, queue: str) -> None:
             log.warning("%s has tasks that only a worker without global_keyprefix will run", topic)
 
 
-def _create(session: Session, queue: str) -> None:
+def _create(session: CelerySession, queue: str) -> None:
     admin, topic = session.client.admin, session.address.queue_topic(queue)
     # One partition keeps tasks in their order, and carries far more of them than Celery can run.
     admin.create_topic(topic, partitions=1, exist_ok=True)
@@ -77,7 +77,7 @@ def _create(session: Session, queue: str) -> None:
         admin.alter_queue(topic, session.address.namespace, retries=RETRIES)
 
 
-def send(session: Session, queue: str, message: dict[str, Any], *, creates: bool = True) -> None:
+def send(session: CelerySession, queue: str, message: dict[str, Any], *, creates: bool = True) -> None:
     """Store a message durably. Raises UnknownTopic if the queue is missing and `creates` is false."""
     try:
         _send(session, queue, message)
@@ -88,7 +88,7 @@ def send(session: Session, queue: str, message: dict[str, Any], *, creates: bool
         _send(session, queue, message)
 
 
-def _send(session: Session, queue: str, message: dict[str, Any]) -> None:
+def _send(session: CelerySession, queue: str, message: dict[str, Any]) -> None:
     topic, value, headers = session.address.queue_topic(queue), encode(message), message["headers"]
     options: dict[str, Any] = {"priority": _priority_of(message, session.address.most_urgent)}
     if session.address.fair and (fair := headers.get(session.address.fair)) is not None:
@@ -146,7 +146,7 @@ def _due_time(eta: object) -> datetime | None:
     return None
 
 
-def receive(session: Session, queue: str) -> Arrival | None:
+def receive(session: CelerySession, queue: str) -> Arrival | None:
     """Take one message if there is one, for as long as the queue's `lease`."""
     counts = describe(session, queue)
     if counts is None or not counts.ready + counts.waiting:
@@ -163,7 +163,7 @@ def receive(session: Session, queue: str) -> Arrival | None:
     return Arrival(queue, found[0].value or b"", found[0].attempt > 1, settle)
 
 
-def purge(session: Session, queue: str) -> int:
+def purge(session: CelerySession, queue: str) -> int:
     """Discard the messages that no worker has, also those with a countdown, and return their number."""
     admin, topic, count = session.client.admin, session.address.queue_topic(queue), 0
     with suppress(UnknownTopic, UnknownGroup):
@@ -177,7 +177,7 @@ def purge(session: Session, queue: str) -> int:
     return count
 
 
-def delete(session: Session, queue: str) -> None:
+def delete(session: CelerySession, queue: str) -> None:
     """Delete a queue with its messages and dead letters, if it exists."""
     with suppress(UnknownTopic):
         session.client.admin.delete_topic(session.address.queue_topic(queue))

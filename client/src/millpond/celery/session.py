@@ -33,7 +33,7 @@ CLOSE_SECONDS: Final = 3.0
 
 log: Final = logging.getLogger("millpond.celery")
 
-_sessions: dict[tuple[int, Address], Session] = {}
+_sessions: dict[tuple[int, Address], CelerySession] = {}
 """By process id, so that a forked child neither uses nor closes those of its parent."""
 _locals: dict[tuple[int, Address], LocalQueues] = {}
 
@@ -63,7 +63,7 @@ class LocalQueues:
         """Held while `replies` is made."""
 
 
-class Session:
+class CelerySession:
     """An open client with its producer and tables. It is thread-safe, and reconnects by itself."""
 
     def __init__(self, address: Address) -> None:
@@ -90,11 +90,13 @@ class Session:
             return call(self._tables[name])
 
 
-def session_of(address: Address) -> Session:
+def session_of(address: Address) -> CelerySession:
     """Return this process's session for an address. Raises what `millpond.connect` raises."""
     key = os.getpid(), address
     if (session := _sessions.get(key)) is None:
-        opened = Session(address)  # without a lock, behind which each thread would wait out an outage in turn
+        opened = CelerySession(
+            address
+        )  # without a lock, behind which each thread would wait out an outage in turn
         if (session := _sessions.setdefault(key, opened)) is not opened:
             opened.client.close()
     return session

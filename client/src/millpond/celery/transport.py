@@ -27,7 +27,7 @@ from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
 from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery.queues import Arrival, Settle, Verdict
-from millpond.celery.session import TEMPORARY_ERRORS, Session, log, reach, session_of
+from millpond.celery.session import TEMPORARY_ERRORS, CelerySession, log, reach, session_of
 from millpond.errors import Forbidden, InvalidConfig, RecordTooLarge, UnknownTopic
 
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
@@ -101,7 +101,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         """By delivery tag."""
 
     @property
-    def _session(self) -> Session:
+    def _session(self) -> CelerySession:
         # Each time, since a forked child may send on its parent's channel.
         return session_of(for_caller(self._address))
 

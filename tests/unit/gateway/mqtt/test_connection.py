@@ -30,7 +30,7 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.codec import Reader, encode
 from millpond_gateway.mqtt.queue_port import Answer
-from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.shared.tasks import Background
 
 V3, V5 = Version.V3_1_1, Version.V5_0
@@ -74,7 +74,7 @@ async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> 
             options=SimpleNamespace(packet_bytes_max=1000), background=background, is_closed=False
         )
         client = Connection(link, pools)
-        client.session = Session("c", Connect(client_id="c", version=version))
+        client.session = MqttSession("c", Connect(client_id="c", version=version))
         client._reader.version = version
         client._pool = SimpleNamespace(
             publish=lambda *_: stored(), answer_of=lambda answer: answer, on_client_left=lambda *_, **__: None
@@ -122,7 +122,7 @@ async def test_a_client_that_says_nothing_is_disconnected(monkeypatch):
 async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnected():
     link, loop = Link(), asyncio.get_running_loop()
     client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
-    client.session = Session("c", Connect(client_id="c", version=V5))
+    client.session = MqttSession("c", Connect(client_id="c", version=V5))
     client._pool = SimpleNamespace(on_client_left=lambda *_, **__: None)
     before = loop.time()
     client.set_stalled(is_stalled=True)

@@ -26,7 +26,7 @@ from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.routing.routes import Routes
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
 from millpond_gateway.mqtt.sessions.outgoing import WAITING_MAX
-from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.mqtt.sessions.stored import (
     HeldSubscription,
     StoredSession,
@@ -42,8 +42,8 @@ def connect(*, clean: bool = True, version: Version = V5, **properties: int) -> 
     return Connect(client_id="c", version=version, clean_start=clean, properties=Properties(**properties))
 
 
-def kept(before: StoredSession | None = None, **properties: int) -> Session:
-    return Session("c", connect(session_expiry_s=60, **properties), before)
+def kept(before: StoredSession | None = None, **properties: int) -> MqttSession:
+    return MqttSession("c", connect(session_expiry_s=60, **properties), before)
 
 
 def message(offset: int = 0, *, qos: int = 1, payload: bytes = b"x", **more: object) -> Message:
@@ -61,9 +61,9 @@ def held(topic_filter: str = "t", *, qos: int = 2, identifier: int = 0, **option
     return HeldSubscription(Subscription(topic_filter, qos, **options), properties)
 
 
-def offer(session: Session, offered: Message, *subscriptions: HeldSubscription) -> list[Publish]:
+def offer(session: MqttSession, offered: Message, *subscriptions: HeldSubscription) -> list[Publish]:
     """What a client with these subscriptions gets when a message comes."""
-    routes = Routes[Session]()
+    routes = Routes[MqttSession]()
     for each in subscriptions or (held(),):
         routes.add(session, each)
     sent = []
@@ -74,11 +74,11 @@ def offer(session: Session, offered: Message, *subscriptions: HeldSubscription) 
     return [*publishes(session, *filter(None, sent)), *taken(session)]
 
 
-def taken(session: Session, now_ms: int = NOW_MS) -> list[Publish]:
+def taken(session: MqttSession, now_ms: int = NOW_MS) -> list[Publish]:
     return publishes(session, *(data for _, data in session.take_sendable(now_ms)))
 
 
-def publishes(session: Session, *sent: bytes) -> list[Publish]:
+def publishes(session: MqttSession, *sent: bytes) -> list[Publish]:
     found = [*Reader(1 << 28, session.writer.version).feed(b"".join(sent))]
     assert all(isinstance(each, Publish) for each in found)
     return found  # type: ignore[return-value]  # asserted
@@ -197,7 +197,7 @@ def test_a_session_that_is_full_leaves_the_rest_in_the_log():
 
 
 def test_a_message_with_qos_2_is_handed_on_once_mqtt_4_3_3_10():
-    incoming = Session("c", connect()).incoming
+    incoming = MqttSession("c", connect()).incoming
     publish = Publish("t", b"x", 2, packet_id=5)
     assert incoming.accept(publish) == publish
     assert incoming.accept(publish) is None
@@ -209,7 +209,7 @@ def test_a_message_with_qos_2_is_handed_on_once_mqtt_4_3_3_10():
 
 
 def test_a_client_that_sends_too_much_at_once_is_refused_mqtt_3_3_4_7():
-    incoming = Session("c", connect()).incoming
+    incoming = MqttSession("c", connect()).incoming
     for packet_id in range(1, RECEIVE_MAX + 1):
         incoming.accept(Publish("t", b"", 1 + packet_id % 2, packet_id=packet_id))
     with pytest.raises(Malformed) as found:
@@ -218,7 +218,7 @@ def test_a_client_that_sends_too_much_at_once_is_refused_mqtt_3_3_4_7():
 
 
 def test_aliases_of_a_client_stand_for_its_topics_mqtt_3_3_2():
-    incoming = Session("c", connect()).incoming
+    incoming = MqttSession("c", connect()).incoming
     alias = Properties(topic_alias=TOPIC_ALIAS_MAX)
     incoming.accept(Publish("a", b"", properties=alias))
     again = incoming.accept(Publish("", b"", properties=alias))
@@ -245,14 +245,14 @@ def test_aliases_of_a_client_stand_for_its_topics_mqtt_3_3_2():
 )
 def test_what_a_client_may_not_publish(publish: Publish, reason: ReasonCode):
     with pytest.raises(Malformed) as found:
-        Session("c", connect()).incoming.accept(publish)
+        MqttSession("c", connect()).incoming.accept(publish)
     assert found.value.reason is reason
 
 
 # --- across connections -----------------------------------------------------------------------------------
 
 
-def resumed(session: Session, ends: list[int]) -> Session:
+def resumed(session: MqttSession, ends: list[int]) -> MqttSession:
     """The session on another gateway, from what the cluster has."""
     stored = StoredSession.from_bytes(session.to_stored("", ends, (), None).to_bytes())
     again = kept(stored)
@@ -260,9 +260,9 @@ def resumed(session: Session, ends: list[int]) -> Session:
     return again
 
 
-def read_again(session: Session, *messages: Message) -> list[Publish]:
+def read_again(session: MqttSession, *messages: Message) -> list[Publish]:
     """What the client gets while its session catches up."""
-    routes = Routes[Session]()
+    routes = Routes[MqttSession]()
     routes.add(session, held())
     for each in messages:
         for wanted in routes.for_topic(each.topic):
@@ -357,7 +357,7 @@ def test_wills_are_due_with_their_delay_or_when_the_session_ends_mqtt_3_1_2_8():
 
 
 def test_only_a_kept_session_can_be_kept_longer():
-    session = Session("c", connect())
+    session = MqttSession("c", connect())
     session.change_expiry(None)
     with pytest.raises(Malformed):
         session.change_expiry(10)
@@ -367,10 +367,10 @@ def test_only_a_kept_session_can_be_kept_longer():
 
 
 def test_silence_is_longer_than_one_and_a_half_times_the_keep_alive_mqtt_3_1_2_22():
-    session = Session("c", Connect(client_id="c", keep_alive_s=10))
+    session = MqttSession("c", Connect(client_id="c", keep_alive_s=10))
     assert not session.is_silent(100.0, 115.0)
     assert session.is_silent(100.0, 115.1)
-    assert not Session("c", connect()).is_silent(0.0, 1e9)
+    assert not MqttSession("c", connect()).is_silent(0.0, 1e9)
 
 
 # --- when the log loses records, and new ones get their offsets ----------------------------------------

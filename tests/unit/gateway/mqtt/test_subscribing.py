@@ -51,7 +51,7 @@ class Client:
         pools = SimpleNamespace(options=options, background=background, is_closed=False)
         self.connection = Connection(self, pools)
         connect = Connect(client_id="c", version=V5, properties=Properties(receive_max=1))
-        self.connection.session = session.Session("c", connect)
+        self.connection.session = session.MqttSession("c", connect)
         self.connection._reader.version = V5
         self.connection._pool = pool
 

@@ -11,7 +11,7 @@ from millpond_gateway.mqtt.own_tables import MemoryTable
 from millpond_gateway.mqtt.packets import Connect, Properties, Version
 from millpond_gateway.mqtt.peers import Peers
 from millpond_gateway.mqtt.sessions import keeper, table
-from millpond_gateway.mqtt.sessions.session import V3_EXPIRY_SECONDS, Session
+from millpond_gateway.mqtt.sessions.session import V3_EXPIRY_SECONDS, MqttSession
 from millpond_gateway.shared import membership
 
 
@@ -43,7 +43,7 @@ class SessionPool:
         connect = Connect(
             client_id=name, version=version, clean_start=False, properties=Properties(**properties)
         )
-        left = Session(name, connect).to_stored("", (), (), None)
+        left = MqttSession(name, connect).to_stored("", (), (), None)
         left.away_since_ms = self.now_ms
         self.table[table.CLIENT + name.encode()] = left.to_bytes()
 

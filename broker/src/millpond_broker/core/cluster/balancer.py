@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.cluster.room import Room
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.balancing import has_moves
 from millpond_broker.core.metadata.commands import (
     Command,
@@ -48,7 +48,7 @@ class Balancer:
         self._passed: tuple[int, object] | None = None
         """When the last pass was, and over which topics."""
 
-    def plan(self, image: MetadataImage, live: Mapping[int, Session], now_ms: int) -> list[Command]:
+    def plan(self, image: MetadataImage, live: Mapping[int, BrokerSession], now_ms: int) -> list[Command]:
         """Return the moves to begin now, and the status if it has changed."""
         absent = frozenset(tally(image).held) - running(image)
         self._absent_since = {each: self._absent_since.get(each, now_ms) for each in absent}
@@ -72,7 +72,7 @@ class Balancer:
         return commands if status == image.balancing.status else [*commands, SetBalancing(status=status)]
 
     def _why_rest(
-        self, image: MetadataImage, live: Mapping[int, Session], away: frozenset[int], now_ms: int
+        self, image: MetadataImage, live: Mapping[int, BrokerSession], away: frozenset[int], now_ms: int
     ) -> str | None:
         brokers = [image.brokers[each] for each in sorted(running(image))]
         if away:

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 from millpond_broker.core.cluster.clocks import agree
 from millpond_broker.core.cluster.comparison import LogReport, can_relieve, is_complete, longest_log
-from millpond_broker.core.cluster.sessions import Session, time_of, time_to_store
+from millpond_broker.core.cluster.sessions import BrokerSession, time_of, time_to_store
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
     BrokerState,
@@ -75,7 +75,7 @@ class PlanOptions:
 
 def plan(
     image: MetadataImage,
-    live: Mapping[int, Session],
+    live: Mapping[int, BrokerSession],
     now_ms: int,
     options: PlanOptions | None = None,
 ) -> list[Command]:
@@ -116,7 +116,7 @@ def _chunks(items: Sequence[Item]) -> Iterator[tuple[Item, ...]]:
 # --- brokers (rules 12 and 39) ---------------------------------------------------------------------------
 
 
-def _raise_feature_level(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
+def _raise_feature_level(image: MetadataImage, live: Mapping[int, BrokerSession]) -> list[Command]:
     """Raise the feature level once all brokers have reported that they support the next one."""
     level = image.feature_level + 1
     supporters = tuple(
@@ -128,7 +128,7 @@ def _raise_feature_level(image: MetadataImage, live: Mapping[int, Session]) -> l
     return [] if level > FEATURE_LEVEL or why_not_raise(image, command) else [command]
 
 
-def _plan_fencing(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
+def _plan_fencing(image: MetadataImage, live: Mapping[int, BrokerSession]) -> list[Command]:
     """Fence brokers that are not alive. This includes newly registered ones, whose reports count only while
     they are alive.
     """
@@ -140,14 +140,14 @@ def _plan_fencing(image: MetadataImage, live: Mapping[int, Session]) -> list[Com
 
 
 def _plan_unfencing(
-    image: MetadataImage, live: Mapping[int, Session], now_ms: int, options: PlanOptions
+    image: MetadataImage, live: Mapping[int, BrokerSession], now_ms: int, options: PlanOptions
 ) -> list[Command]:
     """Unfence live brokers that have the metadata up to their fencing, and so know what they no longer
     lead, once they use the cluster's time (rule 45).
     """
     time = time_of(live, image, now_ms)
 
-    def has_the_time(session: Session) -> bool:
+    def has_the_time(session: BrokerSession) -> bool:
         if time is None or session.clock is None:
             return True
         is_compared = time.is_confirmed or now_ms - session.opened_at_ms >= options.clocks_grace_ms
@@ -164,7 +164,7 @@ def _plan_unfencing(
     ]
 
 
-def _current_session(broker: BrokerImage, live: Mapping[int, Session]) -> Session | None:
+def _current_session(broker: BrokerImage, live: Mapping[int, BrokerSession]) -> BrokerSession | None:
     """Return the open session of this incarnation of the broker, or None."""
     session = live.get(broker.broker_id)
     return session if session is not None and session.broker_epoch == broker.epoch else None
@@ -193,7 +193,7 @@ class _PlanInput:
     """The input for decisions on partitions. `alive` has the brokers that may lead."""
 
     image: MetadataImage
-    live: Mapping[int, Session]
+    live: Mapping[int, BrokerSession]
     alive: frozenset[int]
     now_ms: int
     options: PlanOptions

@@ -97,7 +97,7 @@ class HeartbeatResult(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class BrokerSession:
     """An open session of one incarnation of a broker, with the broker's last report. `is_heard` is False if
     this controller has not received a heartbeat yet.
     """
@@ -123,13 +123,13 @@ class Session:
         return self.disk is not None and self.disk.is_slow
 
 
-def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
+def time_of(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> ClusterTime | None:
     """Return the cluster's time at `now_ms`; None while there may be brokers that report no clock."""
     reports = _clock_reports(live, image, now_ms)
     return cluster_time(reports, _expected_broker_count(image), image.agreed_at_ms) if reports else None
 
 
-def time_to_store(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> int | None:
+def time_to_store(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> int | None:
     """Return the time that most broker clocks agree on, or None if they do not agree or the time in the
     metadata is still close enough.
     """
@@ -139,7 +139,7 @@ def time_to_store(live: Mapping[int, Session], image: MetadataImage, now_ms: int
     return time_ms
 
 
-def _clock_reports(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> list[ClockReport]:
+def _clock_reports(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> list[ClockReport]:
     if image.feature_level < CLOCKS_LEVEL:
         return []
     return [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
@@ -163,7 +163,7 @@ class _TrackedBroker:
     """A registered incarnation of a broker. `session` is None unless the session is open."""
 
     broker: BrokerImage
-    session: Session | None
+    session: BrokerSession | None
     expires_at_ms: int
     """When the session expires."""
     probe_ends_at_ms: int | None = None
@@ -211,7 +211,7 @@ class Sessions:
             if known is not None and known.broker.epoch == broker.epoch:
                 known.broker = broker
                 continue
-            session = None if broker.is_lost else Session(broker.epoch, now_ms)
+            session = None if broker.is_lost else BrokerSession(broker.epoch, now_ms)
             self._known[broker_id] = _TrackedBroker(broker, session, now_ms + self._options.session_ms)
 
     def heard(self, heartbeat: Heartbeat, now_ms: int) -> HeartbeatResult:
@@ -225,7 +225,7 @@ class Sessions:
         is_fenced = known.broker.state is BrokerState.FENCED
         if heartbeat.loop_lag_ms >= self._options.session_ms or (known.session is None and not is_fenced):
             return HeartbeatResult.IGNORED
-        session = known.session or Session(heartbeat.broker_epoch, now_ms)
+        session = known.session or BrokerSession(heartbeat.broker_epoch, now_ms)
         known.session = replace(
             session,
             applied_index=max(session.applied_index, heartbeat.applied_index),
@@ -303,7 +303,7 @@ class Sessions:
         return True
 
     @property
-    def open(self) -> Mapping[int, Session]:
+    def open(self) -> Mapping[int, BrokerSession]:
         """The open sessions by broker id, which are those of the live brokers."""
         return {key: known.session for key, known in self._known.items() if known.session is not None}
 

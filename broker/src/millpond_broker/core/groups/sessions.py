@@ -26,7 +26,7 @@ class SessionOptions:
 
 
 @dataclass(slots=True)
-class _Session:
+class _MemberSession:
     joined_epoch: int
     expires_at_ms: int
     renewed_at_ms: int = 0
@@ -53,7 +53,7 @@ class Sessions:
         self._on_overdue = on_overdue
         self._options = options or SessionOptions()
         self._ticked_at_ms = now_ms
-        self._sessions: dict[tuple[str, str], _Session] = {}
+        self._sessions: dict[tuple[str, str], _MemberSession] = {}
         self._revoked_at_ms: dict[tuple[str, str, int], int] = {}
         """When each revocation was first seen unconfirmed, by group, member and epoch."""
         for name, group in state.groups.items():
@@ -108,11 +108,13 @@ class Sessions:
                     ended.setdefault(name, []).append(member_id)
         return ended
 
-    def _get_or_start_session(self, group: str, member_id: str, member: Member, now_ms: int) -> _Session:
+    def _get_or_start_session(
+        self, group: str, member_id: str, member: Member, now_ms: int
+    ) -> _MemberSession:
         """Return the member's session, and start a new one if the member has just joined or rejoined."""
         session = self._sessions.get((group, member_id))
         if session is None or session.joined_epoch != member.joined_epoch:
-            session = _Session(member.joined_epoch, now_ms + member.session_ms)
+            session = _MemberSession(member.joined_epoch, now_ms + member.session_ms)
             self._sessions[group, member_id] = session
         return session
 

@@ -34,8 +34,8 @@ from millpond.gateways import (
 from millpond_gateway.kafka.calls import Call, Caller
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
 from millpond_gateway.kafka.handlers.fetch_sessions import (
+    KafkaFetchSession,
     PartitionKey,
-    Session,
     SessionError,
     Sessions,
     requested_partitions,
@@ -257,7 +257,7 @@ async def _add_unknown_ends(client: millpond.Client, found: dict[TopicPartition,
             found[key] = found[key]._replace(log_start=answer.log_start, ends=ends)
 
 
-def _has_changed(session: Session, place: PartitionKey, read: Read | None) -> bool:
+def _has_changed(session: KafkaFetchSession, place: PartitionKey, read: Read | None) -> bool:
     if read is None:
         return True
     has_more = bool(read.batches) or read.error is not None

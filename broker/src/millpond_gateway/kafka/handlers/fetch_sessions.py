@@ -47,7 +47,7 @@ def _topic_of(topic: Any) -> Any:
     return topic.topic_id if hasattr(topic, "topic_id") else topic.topic
 
 
-class Session:
+class KafkaFetchSession:
     """One fetch session: its partitions, and the offsets last sent for each."""
 
     def __init__(self, partitions: dict[PartitionKey, Any]) -> None:
@@ -79,16 +79,16 @@ class Sessions:
     """Holds the fetch session of one connection, which has at most one."""
 
     def __init__(self, _caller: object) -> None:
-        self._session: Session | None = None
+        self._session: KafkaFetchSession | None = None
 
-    def apply_request(self, request: Any) -> Session | None:
+    def apply_request(self, request: Any) -> KafkaFetchSession | None:
         """Apply a request's changes to its session, and return the session, or None if the request uses none.
 
         Raises SessionError.
         """
         session_id, epoch = getattr(request, "session_id", NONE), getattr(request, "session_epoch", LAST)
         if epoch in (FIRST, LAST):
-            self._session = None if epoch == LAST else Session(requested_partitions(request.topics))
+            self._session = None if epoch == LAST else KafkaFetchSession(requested_partitions(request.topics))
             return self._session
         session = self._session
         if session is None or session.id != session_id:

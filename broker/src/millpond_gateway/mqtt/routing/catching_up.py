@@ -17,7 +17,7 @@ from millpond.errors import MillpondError
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.routing.log import Batch, Log, messages_of
 from millpond_gateway.mqtt.routing.routes import Routes
-from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.session import MqttSession
 
 PASSES_MAX: Final = 4
 """How many passes run concurrently. Clients that come later wait for the next pass."""
@@ -33,7 +33,7 @@ class ReplayClient(Protocol):
     """A connected client that may have to catch up."""
 
     @property
-    def session(self) -> Session:
+    def session(self) -> MqttSession:
         """The client's session. Its `behind` has the offsets from which to replay."""
         ...
 

@@ -60,7 +60,7 @@ def expiry_of(connect: Connect) -> int:
     return 0 if connect.clean_start else V3_EXPIRY_SECONDS
 
 
-class Session:
+class MqttSession:
     """A connected client's subscriptions and messages in flight. `before`: the stored session to resume."""
 
     def __init__(self, client_id: str, connect: Connect, before: StoredSession | None = None) -> None:

@@ -23,7 +23,7 @@ from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
 from millpond_gateway.mqtt.queue_port import Answer
 from millpond_gateway.mqtt.routing.log import MESSAGES, Log
-from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.mqtt.sessions.uptime import PoolUptime
 from millpond_gateway.shared.tasks import Background, result_of
@@ -57,7 +57,7 @@ def now_ms() -> int:
 class ClientConnection(Protocol):
     """A client's connection, as `Sessions` uses it."""
 
-    session: Session
+    session: MqttSession
     login: Login
     will: Message | None
     """The message to publish if the connection ends without a DISCONNECT."""
@@ -226,7 +226,7 @@ class Sessions:
         if before is not None and goes_on:
             before = await self._fit_to_log(client_id, before)
         # Nothing is awaited until the client is in `connected`, where the log's next cut reaches it.
-        session = Session(client_id, connect, before if goes_on else None)
+        session = MqttSession(client_id, connect, before if goes_on else None)
         session.owner = owner
         session.epoch = max(time.time_ns() / 1e6, 0 if before is None else before.epoch + 1)
         if before is not None and goes_on:
@@ -284,7 +284,7 @@ class Sessions:
             )
         return cut
 
-    def _set_replay_offsets(self, session: Session, stored: StoredSession) -> None:
+    def _set_replay_offsets(self, session: MqttSession, stored: StoredSession) -> None:
         """Set the offsets from which a resumed session replays the log."""
         at = stored.at
         for partition in range(max(len(at), len(self._log.ends))):

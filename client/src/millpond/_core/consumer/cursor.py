@@ -1,4 +1,4 @@
-"""The state of fetching: a Cursor for each partition, and a Session for each stream to a leader.
+"""The state of fetching: a Cursor for each partition, and a FetcherSession for each stream to a leader.
 
 Only `fetcher` changes them. Times are seconds of the clock that it is given.
 """
@@ -155,7 +155,7 @@ class FetchedPart(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Session:
+class FetcherSession:
     """One fetch stream. Every new stream is a new session."""
 
     id: int

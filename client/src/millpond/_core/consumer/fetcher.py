@@ -23,9 +23,9 @@ from millpond._core.consumer.cursor import (
     Cursor,
     FetchAsk,
     FetchedPart,
+    FetcherSession,
     FetchFrom,
     KnownLeader,
-    Session,
 )
 from millpond._core.consumer.fetch_buffer import (
     FetchBuffer,
@@ -87,7 +87,7 @@ class Fetcher:
         assert buffer_bytes > 0, "the buffer has room"
         self._rack = rack
         self.cursors: dict[TopicPartition, Cursor] = {}
-        self.sessions: dict[int, Session] = {}
+        self.sessions: dict[int, FetcherSession] = {}
         self.buffer = FetchBuffer()
         self._buffer_bytes = buffer_bytes
         self._raise_on_gap = raise_on_gap
@@ -185,9 +185,9 @@ class Fetcher:
 
     # --- subscriptions ----------------------------------------------------------------------------------
 
-    def plan(self, view: ClusterView, now: float) -> list[Session]:
+    def plan(self, view: ClusterView, now: float) -> list[FetcherSession]:
         """Subscribe each cursor at its leader. Returns new sessions, which the caller must open."""
-        opened: list[Session] = []
+        opened: list[FetcherSession] = []
         self._brokers = max(1, len(view.brokers))
         live = {session.broker: session for session in self.sessions.values() if not session.closing}
         for cursor in self.cursors.values():
@@ -259,15 +259,15 @@ class Fetcher:
                 return cursor.trouble
         return None
 
-    def _new_session(self, broker: int, now: float) -> Session:
+    def _new_session(self, broker: int, now: float) -> FetcherSession:
         self._last_session += 1
         # Set in the past, so that the first message has a ping.
-        session = Session(self._last_session, broker, heard_at=now - PING_AFTER_SECONDS)
+        session = FetcherSession(self._last_session, broker, heard_at=now - PING_AFTER_SECONDS)
         self.sessions[session.id] = session
         return session
 
     def _attach(
-        self, cursor: Cursor, session: Session, place: KnownLeader, now: float, *, follows: bool
+        self, cursor: Cursor, session: FetcherSession, place: KnownLeader, now: float, *, follows: bool
     ) -> None:
         session.last_handle += 1
         cursor.follows = follows
@@ -309,7 +309,7 @@ class Fetcher:
 
     # --- requests ---------------------------------------------------------------------------------------
 
-    def take_request(self, session: Session, now: float) -> FetchAsk | None:
+    def take_request(self, session: FetcherSession, now: float) -> FetchAsk | None:
         """The next message of a session, or None."""
         credit = self._credit_due(session)
         session.granted_bytes += credit
@@ -325,11 +325,11 @@ class Fetcher:
         session.stops.clear()
         return ask
 
-    def has_request(self, session: Session) -> bool:
+    def has_request(self, session: FetcherSession) -> bool:
         """Whether `take_request` has a message other than a ping."""
         return bool(session.starts or session.stops or self._credit_due(session))
 
-    def _credit_due(self, session: Session) -> int:
+    def _credit_due(self, session: FetcherSession) -> int:
         """The credit to grant now."""
         if session.closing:
             return 0
@@ -354,7 +354,7 @@ class Fetcher:
 
     # --- answers ----------------------------------------------------------------------------------------
 
-    def received(self, session: Session, parts: Iterable[FetchedPart], now: float) -> None:
+    def received(self, session: FetcherSession, parts: Iterable[FetchedPart], now: float) -> None:
         """Handle one message of a leader."""
         session.heard_at = now
         session.pinged_at = None
@@ -403,7 +403,7 @@ class Fetcher:
         cursor.retry_at, cursor.nearest_at = now, now + AGAIN_SECONDS
         self.replan = True
 
-    def lost(self, session: Session, error: MillpondError | None, now: float) -> None:
+    def lost(self, session: FetcherSession, error: MillpondError | None, now: float) -> None:
         """Handle the end of a stream. `plan` subscribes its partitions again."""
         del self.sessions[session.id]
         if error is None:
@@ -424,7 +424,7 @@ class Fetcher:
                 self._record_failure(cursor, told, now)
         session.cursors.clear()
 
-    def _buffer_batches(self, session: Session, cursor: Cursor, part: FetchedPart, now: float) -> None:
+    def _buffer_batches(self, session: FetcherSession, cursor: Cursor, part: FetchedPart, now: float) -> None:
         data = memoryview(part.batches)
         aborted = frozenset(part.aborted)
         at = 0
@@ -531,7 +531,7 @@ class Fetcher:
             cursor.fetched_epoch = leader_epoch
         return True
 
-    def _on_divergence(self, session: Session, cursor: Cursor, resumed_at: int) -> None:
+    def _on_divergence(self, session: FetcherSession, cursor: Cursor, resumed_at: int) -> None:
         """Continue at `resumed_at`: an unclean election or a truncation removed records already read."""
         del session.cursors[cursor.handle]
         cursor.session = None
@@ -552,7 +552,7 @@ class Fetcher:
         self._halt(cursor, CorruptBatch(reason=error.reason, offset=cursor.fetch_offset))
 
     def _on_subscription_ended(
-        self, session: Session, cursor: Cursor, error: MillpondError, part: FetchedPart, now: float
+        self, session: FetcherSession, cursor: Cursor, error: MillpondError, part: FetchedPart, now: float
     ) -> None:
         """Handle a subscription that the leader ended."""
         del session.cursors[cursor.handle]

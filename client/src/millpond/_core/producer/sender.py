@@ -111,7 +111,7 @@ class Attempt(NamedTuple):
     data: bytes | memoryview
 
 
-class Session:
+class SenderSession:
     """One stream to one broker, from the plan to open it until it is lost."""
 
     def __init__(self, broker: int, number: int) -> None:
@@ -135,7 +135,7 @@ class Peer:
 
     def __init__(self, broker: int) -> None:
         self.broker = broker
-        self.session: Session | None = None
+        self.session: SenderSession | None = None
         self.queues: dict[PartitionQueue, int] = {}
         """Each with a number that rises in this order."""
         self._places = count()
@@ -290,7 +290,7 @@ class Sender:
         if avoided != before:
             self.accumulator.avoided = avoided
 
-    def plan(self, view: ClusterView, now: float) -> list[Session]:
+    def plan(self, view: ClusterView, now: float) -> list[SenderSession]:
         """Return the sessions to open now, for brokers that need one and have none."""
         sessions = []
         for peer in list(self.peers.values()):
@@ -302,7 +302,7 @@ class Sender:
                 if self.accumulator.has_choice:
                     peer.connect_by = min(peer.connect_by, now + UNCONNECTED_SECONDS)
                 self._sessions += 1
-                peer.session = Session(peer.broker, self._sessions)
+                peer.session = SenderSession(peer.broker, self._sessions)
                 sessions.append(peer.session)
         return sessions
 
@@ -311,14 +311,14 @@ class Sender:
             peer.queues
         )
 
-    def release(self, session: Session) -> bool:
+    def release(self, session: SenderSession) -> bool:
         """End a session without a failure if no batch is unsettled, and return whether it has ended."""
         if session.outstanding or session.failed is not None or self.accumulator.active:
             return False
         self.peers[session.broker].session = None
         return True
 
-    def lost(self, session: Session, error: MillpondError | None, now: float) -> None:
+    def lost(self, session: SenderSession, error: MillpondError | None, now: float) -> None:
         """Handle the end of a session. Its unanswered attempts may have been written if it was connected."""
         peer = self.peers[session.broker]
         assert peer.session is session, "a session ends once"
@@ -369,11 +369,11 @@ class Sender:
             queue.fail(batch, BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN))
         queue.acked(batch, -1)
 
-    def _forget_attempt(self, session: Session | None, batch: PendingBatch) -> None:
+    def _forget_attempt(self, session: SenderSession | None, batch: PendingBatch) -> None:
         if session is not None and session.outstanding.pop(batch.attempt, None) is not None:
             self._count_answered_batch(session, batch)
 
-    def _count_answered_batch(self, session: Session, batch: PendingBatch) -> None:
+    def _count_answered_batch(self, session: SenderSession, batch: PendingBatch) -> None:
         assert batch.message is not None, "it was sent in a message"
         batch.message[0] -= 1
         if not batch.message[0]:
@@ -381,7 +381,7 @@ class Sender:
 
     # --- sending ----------------------------------------------------------------------------------------
 
-    def take(self, session: Session, now: float) -> list[Attempt]:
+    def take(self, session: SenderSession, now: float) -> list[Attempt]:
         """The next message of a session. If empty, there is nothing to send until an event or `wake_at`."""
         self.accumulator.cool()
         peer = self.peers[session.broker]
@@ -419,7 +419,9 @@ class Sender:
             self._judge_brokers(now)
         return attempts
 
-    def _next_batch_to_send(self, queue: PartitionQueue, session: Session, now: float) -> PendingBatch | None:
+    def _next_batch_to_send(
+        self, queue: PartitionQueue, session: SenderSession, now: float
+    ) -> PendingBatch | None:
         """The queue's next batch to be sent, with its sequence number; None if there is none yet."""
         if now < queue.not_before:
             session.wake_at = min(session.wake_at, queue.not_before)
@@ -444,7 +446,7 @@ class Sender:
         queue.sequence(batch)
         return batch
 
-    def _should_close_batch(self, batch: PendingBatch, session: Session, now: float) -> bool:
+    def _should_close_batch(self, batch: PendingBatch, session: SenderSession, now: float) -> bool:
         """Whether an open batch is to be sent without waiting for more records."""
         if not (batch.rows or batch.values):
             return False
@@ -508,7 +510,7 @@ class Sender:
 
     # --- answers ----------------------------------------------------------------------------------------
 
-    def note_epochs(self, session: Session, epochs: Iterable[tuple[int, int]]) -> None:
+    def note_epochs(self, session: SenderSession, epochs: Iterable[tuple[int, int]]) -> None:
         """Add to `acked_in` the leader epoch in which each of these attempts was acknowledged."""
         assert self.acked_in is not None, "somebody wants them"
         for attempt, epoch in epochs:
@@ -517,7 +519,7 @@ class Sender:
                 place = batch.queue.topic_id, batch.queue.partition
                 self.acked_in[place] = max(epoch, self.acked_in.get(place, 0))
 
-    def answered(self, session: Session, answers: Iterable[Answer], now: float) -> None:
+    def answered(self, session: SenderSession, answers: Iterable[Answer], now: float) -> None:
         """Handle the answers that a session received. Answers to forgotten attempts are ignored."""
         session.heard_at = now
         peer = self.peers.get(session.broker)
@@ -563,7 +565,7 @@ class Sender:
             facts["outcome"] = Outcome.UNKNOWN
         return type(error)(**facts)
 
-    def written(self, session: Session, attempts: Iterable[Attempt]) -> None:
+    def written(self, session: SenderSession, attempts: Iterable[Attempt]) -> None:
         """With acks="none": complete the batches that were written to the stream."""
         assert not self.options.answered, "an answered batch is not complete when it is written"
         for attempt in attempts:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
+from millpond._core.consumer.cursor import FetchAsk, FetchedPart, FetcherSession
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._runtime.tasks import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
@@ -139,7 +139,7 @@ class FetchStreams:
             changed.cancel()
             woken.cancel()
 
-    async def _run(self, session: Session) -> MillpondError | None:
+    async def _run(self, session: FetcherSession) -> MillpondError | None:
         """Run one stream until it ends. Returns its error, if any."""
         try:
             link = self._connection.link(session.broker)
@@ -147,14 +147,14 @@ class FetchStreams:
         except MillpondError as failed:
             return failed
 
-    def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
+    def _on_stream_ended(self, session: FetcherSession, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
         del self._streams[session.id]
         self._fetcher.lost(session, error, self._loop.time())
         self._wake.set()
 
-    async def _stream(self, link: Link, session: Session) -> MillpondError | None:
+    async def _stream(self, link: Link, session: FetcherSession) -> MillpondError | None:
         async with StreamPump(self._tasks, link, FETCH, "Fetch", partial(self._receive, session)) as pump:
             pump.start_writer(self._streams[session.id])
             excused = 0
@@ -171,7 +171,7 @@ class FetchStreams:
                     session.excuse(self._loop.time())
             return await pump.result()
 
-    def _receive(self, session: Session, response: fetch_pb2.FetchResponse) -> None:
+    def _receive(self, session: FetcherSession, response: fetch_pb2.FetchResponse) -> None:
         parts = [
             FetchedPart(
                 part.handle,
@@ -195,7 +195,7 @@ class FetchStreams:
         if parts:
             self._progress()
 
-    def _requests(self, session: Session) -> Messages:
+    def _requests(self, session: FetcherSession) -> Messages:
         """Yield the fetcher's requests until the session is closing."""
         while not (session.closing or self._closing):
             ask = self._fetcher.take_request(session, self._loop.time())

@@ -18,7 +18,7 @@ from grpc import StatusCode
 from grpc.aio import EOF, AioRpcError, Metadata
 from h2.errors import ErrorCodes
 
-from millpond._transport.http2.session import CLOSED, Session, Stream
+from millpond._transport.http2.session import CLOSED, Http2Session, Stream
 
 _PREFIX: Final = struct.Struct(">?I")
 """Before each message: whether it is compressed, and its length."""
@@ -46,7 +46,7 @@ class Call:
 
     def __init__(
         self,
-        session: Session,
+        session: Http2Session,
         headers: list[tuple[str, str]],
         codec: tuple[Callable[[Any], bytes], Callable[[bytes], Any]],
         message_bytes_max: int,

@@ -11,7 +11,7 @@ from typing import Any, Self
 from millpond._runtime.own_loop import run_to_end
 from millpond._runtime.tasks import Tasks
 from millpond._transport.http2.call import Call, as_headers
-from millpond._transport.http2.session import CLOSED, Session
+from millpond._transport.http2.session import CLOSED, Http2Session
 from millpond._transport.tls import ClientTls
 
 
@@ -25,10 +25,10 @@ class Channel:
         """Opens connections in place of TCP to the address."""
         self._message_bytes_max = message_bytes_max
         self._tasks = Tasks("client")
-        self._sessions: list[Session] = []
+        self._sessions: list[Http2Session] = []
         """The last one takes new calls. Each of the others lasts only as long as its calls, or is late."""
 
-    def _session(self) -> Session:
+    def _session(self) -> Http2Session:
         self._sessions = [session for session in self._sessions if not session.is_lost]
         late = [session for session in self._sessions if session.is_late]
         if late and late[0].is_ready:
@@ -41,7 +41,7 @@ class Channel:
             session.close("timed out")
         if not self._sessions or self._sessions[-1].is_draining or self._sessions[-1].is_late:
             context = None if self._tls is None else self._tls.context
-            self._sessions.append(Session(self._address, context, self._tasks, self.dial))
+            self._sessions.append(Http2Session(self._address, context, self._tasks, self.dial))
         return self._sessions[-1]
 
     def leave_connection(self) -> None:

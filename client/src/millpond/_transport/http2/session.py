@@ -96,7 +96,7 @@ class _Unframed(FrameBuffer):
         return [self._room[:count]]
 
 
-class Session:
+class Http2Session:
     """Connects at once. When the connection fails, all its streams end, and `is_lost` stays true."""
 
     def __init__(

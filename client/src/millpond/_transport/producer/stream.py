@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, Session
+from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, SenderSession
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import Part
@@ -58,7 +58,7 @@ REPAIR_SECONDS: Final = 1.0
 class _Stream:
     """The stream of one session."""
 
-    def __init__(self, session: Session, requests: Messages, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, session: SenderSession, requests: Messages, loop: asyncio.AbstractEventLoop) -> None:
         self.session = session
         self.writer = MessageWriter(requests)
         self.stalled: asyncio.Future[None] = loop.create_future()
@@ -236,14 +236,14 @@ class ProduceStreams:
 
     # --- one stream -------------------------------------------------------------------------------------
 
-    async def _run(self, session: Session) -> MillpondError | None:
+    async def _run(self, session: SenderSession) -> MillpondError | None:
         try:
             link = self._connection.link(session.broker)
             return await self._pump_stream(link, self._streams[session.number])
         except MillpondError as failed:
             return failed
 
-    def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
+    def _on_stream_ended(self, session: SenderSession, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
         if (stream := self._streams.pop(session.number, None)) is None:
@@ -304,7 +304,7 @@ class ProduceStreams:
         stream.pump = None  # a cycle would keep the call alive
         stream.stalled.set_result(None)
 
-    def _serialized_requests(self, session: Session) -> Messages:
+    def _serialized_requests(self, session: SenderSession) -> Messages:
         """Yield the sender's messages until the stream is to end."""
         while session.number not in self._ending:
             with self._lock:

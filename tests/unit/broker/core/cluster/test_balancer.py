@@ -9,7 +9,7 @@ import pytest
 from millpond_broker.core.cluster.balancer import IDLE_PASS_MS, SETTLE_MS, Balancer
 from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.room import LogSize, Room
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import BrokerState
 from millpond_broker.core.metadata.balancing import rate_of_each_move
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SetBalancing
@@ -43,7 +43,9 @@ class Bench:
     @property
     def live(self):
         brokers = self.cluster.image.brokers
-        return {key: Session(it.epoch, 0, room=self.rooms.get(key, ROOMY)) for key, it in brokers.items()}
+        return {
+            key: BrokerSession(it.epoch, 0, room=self.rooms.get(key, ROOMY)) for key, it in brokers.items()
+        }
 
     def set_partitions(self, partitions):
         topics = frozen({self.topic.topic_id: replace(self.topic, partitions=tuple(partitions))})

@@ -12,7 +12,7 @@ from millpond_broker.core.cluster.clocks import (
     agreed_time,
     cluster_time,
 )
-from millpond_broker.core.cluster.sessions import Session, time_to_store
+from millpond_broker.core.cluster.sessions import BrokerSession, time_to_store
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.snapshot import from_snapshot, to_snapshot
@@ -80,7 +80,7 @@ def test_only_a_majority_of_clocks_that_have_not_jumped_sets_the_floor(reports, 
     ],
 )
 def test_the_floor_rises_in_steps_and_falls_when_most_clocks_are_set_back(level, stored_ms, expected):
-    live = dict.fromkeys((1, 2), Session(1, 0, clock=RIGHT))
+    live = dict.fromkeys((1, 2), BrokerSession(1, 0, clock=RIGHT))
     assert time_to_store(live, MetadataImage(feature_level=level, agreed_at_ms=stored_ms), 0) == expected
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.consumer.cursor import Session
+from millpond._core.consumer.cursor import FetcherSession
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
@@ -20,12 +20,12 @@ def fetcher(
     return made
 
 
-def opened(made: Fetcher, view: ClusterView | None = None, now: float = 0.0) -> Session:
+def opened(made: Fetcher, view: ClusterView | None = None, now: float = 0.0) -> FetcherSession:
     (session,) = made.plan(view or cluster(1), now)
     return session
 
 
-def exchange(made: Fetcher, session: Session, leader: Leader, now: float = 0.0) -> None:
+def exchange(made: Fetcher, session: FetcherSession, leader: Leader, now: float = 0.0) -> None:
     """Everything that both ends have to say, until neither has more."""
     for _ in range(1000):
         ask = made.take_request(session, now)

@@ -6,7 +6,12 @@ import random
 
 import pytest
 
-from millpond._core.consumer.cursor import PING_AFTER_SECONDS, PONG_WITHIN_SECONDS, FetchedPart, Session
+from millpond._core.consumer.cursor import (
+    PING_AFTER_SECONDS,
+    PONG_WITHIN_SECONDS,
+    FetchedPart,
+    FetcherSession,
+)
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import CORRUPT_ATTEMPTS, Fetcher
 from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
@@ -483,7 +488,7 @@ def test_the_fetcher_delivers_every_record_once_through_all_faults(seed: int) ->
     places = [1, 1, 2]
     now, version, produced = 0.0, 1, 0
     view = cluster(*places)
-    streams: dict[int, tuple[Session, Leader]] = {}
+    streams: dict[int, tuple[FetcherSession, Leader]] = {}
     got: dict[int, list[bytes]] = {0: [], 1: [], 2: []}
 
     def logs_of(broker: int) -> dict[int, Log]:

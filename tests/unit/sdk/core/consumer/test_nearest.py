@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
-from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
+from millpond._core.consumer.cursor import FetchAsk, FetchedPart, FetcherSession
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.nearest import AGAIN_SECONDS
 from millpond.wire.errors import NotLeader
@@ -29,7 +29,7 @@ def reader(rack: str = "b") -> Fetcher:
     return made
 
 
-def asked(made: Fetcher, session: Session, now: float = 0.0) -> FetchAsk:
+def asked(made: Fetcher, session: FetcherSession, now: float = 0.0) -> FetchAsk:
     ask = made.take_request(session, now)
     assert ask is not None
     return ask

@@ -15,7 +15,7 @@ from types import MappingProxyType
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions, TopicIntake
 from millpond._core.producer.batch import Columns, PendingBatch, Position
-from millpond._core.producer.sender import Answer, Attempt, Sender, SenderOptions, Session
+from millpond._core.producer.sender import Answer, Attempt, Sender, SenderOptions, SenderSession
 from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.errors import (
     BufferFull,
@@ -63,7 +63,7 @@ class Log:
 class Wire:
     """One stream: attempts to the broker, answers from it."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SenderSession) -> None:
         self.session = session
         self.broker = session.broker
         self.out: deque[tuple[int, int, bytes]] = deque()
@@ -164,7 +164,7 @@ class World:
         producer_id, sequences = self.pooled.pop(broker, None) or (next(self.producer_ids), {})
         position = Position(producer_id, sequences.get(partition, 0))
         batch = encode_batch([value], 0, producer=Producer(producer_id, 0, position.sequence))
-        wire = Wire(Session(broker, 0))
+        wire = Wire(SenderSession(broker, 0))
         wire.out.append((0, partition, bytes(batch.data)))
         if self.random.random() < 0.7:
             self.serve(wire)
