@@ -17,7 +17,7 @@ from bench.metadata import Row, row
 from millpond.wire.errors import CoordinatorLoading
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster.internal_topics import GROUPS
-from millpond_broker.core.coordination import Call
+from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.groups.requests import Commit, Join
 from millpond_broker.core.groups.state import Position
 from millpond_broker.groups.coordinator import GroupCoordinator
@@ -111,7 +111,7 @@ async def _commit(host: GroupCoordinator, groups: list[str]) -> None:
     partitions = sorted(host._machine.state.groups[groups[0]].held)
     for first in range(0, COMMITS, A_BATCH):
         calls = [
-            Call(
+            CoordinatorCall(
                 None,
                 Commit(
                     groups[number % MEMBERS],

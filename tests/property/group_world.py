@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from millpond.wire.errors import MillpondError, NotLeader, UnknownMember
-from millpond_broker.core.coordination import Call, Coordinator, load, slices
+from millpond_broker.core.coordination import Coordinator, CoordinatorCall, load, slices
 from millpond_broker.core.groups.events import Assigned, Released, Revoked
 from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import (
@@ -134,7 +134,7 @@ class World:
         """False: the append was refused, so that nothing has happened."""
         sent = Sent(member, member.stream if member else 0, request)
         try:
-            self.coordinator.serve([Call(sent, request)], self.now_ms)
+            self.coordinator.serve([CoordinatorCall(sent, request)], self.now_ms)
         except NotLeader:
             return False
         return True

@@ -243,7 +243,7 @@ def disturb(random: Random, queue: deque[T]) -> None:
 
 
 @dataclass(eq=False)
-class Call:
+class ControllerCall:
     """A request to the controller, or its answer on the way back."""
 
     sender: Member

@@ -29,8 +29,8 @@ from tests.property.replica_models import (
     WORK,
     Batch,
     Broker,
-    Call,
     Controller,
+    ControllerCall,
     Disk,
     Image,
     Plan,
@@ -54,7 +54,7 @@ class World:
         self.brokers = {broker_id: Broker(broker_id, Disk(), epoch=broker_id) for broker_id in ids}
         self.controller = Controller(random, plan.brokers, plan.min_insync, self.tell)
         self.streams: list[Stream] = []
-        self.calls: list[Call] = []
+        self.calls: list[ControllerCall] = []
         self.values = 0
         self.judge = Judge(waits_for_sync=plan.waits_for_sync)
         self.waiting: set[Batch] = set()
@@ -278,7 +278,7 @@ class World:
         elif self.random.random() < 0.3:
             self._altered(call, AlterOutcome.UNKNOWN)  # and it may still arrive
 
-    def _altered(self, call: Call, outcome: AlterOutcome) -> None:
+    def _altered(self, call: ControllerCall, outcome: AlterOutcome) -> None:
         broker = self.brokers[call.sender.broker_id]
         leader = broker.leader
         if leader is None or broker.epoch != call.sender.broker_epoch:
@@ -507,7 +507,7 @@ class World:
         for batch in step.too_few:
             self._settled(batch)
         if step.wanted is not None:
-            self.calls.append(Call(broker.member, step.wanted))
+            self.calls.append(ControllerCall(broker.member, step.wanted))
 
     def _settled(self, batch: Batch) -> None:
         if batch not in self.waiting:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from random import Random
 from typing import NamedTuple
 
-from millpond_broker.core.coordination import Call, Coordinator
+from millpond_broker.core.coordination import Coordinator, CoordinatorCall
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.schedules.due_index import due_ms_of
 from millpond_broker.core.schedules.events import Opened
@@ -62,7 +62,7 @@ class World:
         return self.log_end
 
     def ask(self, request):
-        self.coordinator.serve([Call(None, request)], self.now_ms)
+        self.coordinator.serve([CoordinatorCall(None, request)], self.now_ms)
         return self.coordinator.committed(self.log_end)[-1].reply
 
     def read(self, offsets):

@@ -13,7 +13,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
-from millpond._core.keys.router import Call, LostRound, check_indexed
+from millpond._core.keys.router import LostRound, RoutedCall, check_indexed
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, Serializer
 from millpond._runtime.opening import Openable
@@ -99,7 +99,7 @@ class LazyTable(Openable, Generic[K, V]):
     ) -> list[Entry[V] | None]:
         topic = await self._topic(deadline)
         bytes_max = topic.record_bytes_max
-        calls = [Call(self._coding.key(key, bytes_max), unless_version) for key in keys]
+        calls = [RoutedCall(self._coding.key(key, bytes_max), unless_version) for key in keys]
         what = "reading a key" if unless_version is None else "waiting for a change of a key"
         await self._streams.run(topic, calls, deadline, what)
         return [self._coding.entry(call.key, call.result, topic.partition_for) for call in calls]
@@ -186,7 +186,7 @@ class LazyTable(Openable, Generic[K, V]):
         """Send commands about jobs, each to the leader of the key beside it. Returns the answers."""
         deadline = self._connection.deadline(None)
         topic = await self._topic(deadline)
-        calls = [Call(key.encode(), command=command) for key, command in commands]
+        calls = [RoutedCall(key.encode(), command=command) for key, command in commands]
         await self._streams.run(topic, calls, deadline, "a command about a job")
         for call in calls:
             if call.result.error is not None:
@@ -201,7 +201,8 @@ class LazyTable(Openable, Generic[K, V]):
             lost = None  # its topic was deleted
         bytes_max, partition_of = topic.record_bytes_max, topic.partition_for
         calls = [
-            Call(each.key, None, each) for each in [self._coding.write(write, bytes_max) for write in writes]
+            RoutedCall(each.key, None, each)
+            for each in [self._coding.write(write, bytes_max) for write in writes]
         ]
         await self._streams.run(topic, calls, deadline, "writing a key", lost)
         return [

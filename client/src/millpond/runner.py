@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.worker.messages import RemoteFailure
-from millpond._runner.calls import Call, ThreadCalls, send_note
+from millpond._runner.calls import RunnerCall, ThreadCalls, send_note
 from millpond._runner.job import is_asynchronous
 from millpond._runner.running import validate_run_arguments
 from millpond.wire.errors import ClientClosed, InvalidConfig
@@ -99,7 +99,7 @@ class Runner(Generic[A, R]):
         limit_s = in_seconds(time_limit)
         if limit_s is not None and not limit_s > 0:
             raise InvalidConfig(key="time_limit", reason=f"must be greater than 0, not {time_limit}")
-        call = Call(argument, limit_s, on_note)
+        call = RunnerCall(argument, limit_s, on_note)
         self._calls.add(call)
         result: R
         try:

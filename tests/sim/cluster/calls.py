@@ -71,7 +71,7 @@ class Channel:
         self._owner = owner
         self._host_id = host_id
         self._target = broker_of(address)
-        self._calls: dict[Call, None] = {}
+        self._calls: dict[SimCall, None] = {}
 
     def unary_unary(self, path: str, **codec: Any) -> Callable[..., Awaitable[Any]]:
         async def call(request: Any, *, timeout: float, metadata: Any) -> Any:
@@ -92,19 +92,19 @@ class Channel:
 
         return call
 
-    def stream_stream(self, path: str, **codec: Any) -> Callable[..., Call]:
+    def stream_stream(self, path: str, **codec: Any) -> Callable[..., SimCall]:
         return lambda metadata, timeout=None: self._call(path, codec, timeout)
 
-    def unary_stream(self, path: str, **codec: Any) -> Callable[..., Call]:
-        def call(request: Any, *, metadata: Any, timeout: float | None = None) -> Call:
+    def unary_stream(self, path: str, **codec: Any) -> Callable[..., SimCall]:
+        def call(request: Any, *, metadata: Any, timeout: float | None = None) -> SimCall:
             del metadata
             return self._call(path, codec, timeout, request)
 
         return call
 
-    def _call(self, path: str, codec: Any, seconds: float | None, request: Any = None) -> Call:
+    def _call(self, path: str, codec: Any, seconds: float | None, request: Any = None) -> SimCall:
         wait = CONNECT_SECONDS if seconds is None else min(seconds, CONNECT_SECONDS)
-        call = Call(lambda: self._connect(wait), Begin(path, seconds), codec, self._calls, request)
+        call = SimCall(lambda: self._connect(wait), Begin(path, seconds), codec, self._calls, request)
         self._calls[call] = None
         return call
 
@@ -116,7 +116,7 @@ class Channel:
             call.cancel()
 
 
-class Call:
+class SimCall:
     """One call, as its caller has it (grpc.aio.StreamStreamCall). One task reads, one writes."""
 
     def __init__(
@@ -124,7 +124,7 @@ class Call:
         connect: Callable[[], Awaitable[End]],
         begin: Begin,
         codec: Any,
-        calls: dict[Call, None],
+        calls: dict[SimCall, None],
         request: Any,
     ) -> None:
         self._begin = begin

@@ -47,7 +47,7 @@ class _Lines:
 
 
 class _Socket:
-    """One of a pair within a process. To a `Call`, the near one is an `End`."""
+    """One of a pair within a process. To a `SimCall`, the near one is an `End`."""
 
     def __init__(self) -> None:
         self.other: _Socket

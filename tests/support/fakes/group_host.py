@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.coordination import Call, Coordinator, load, slices
+from millpond_broker.core.coordination import Coordinator, CoordinatorCall, load, slices
 from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import Confirm, Join, Rebalance, Topic, Topics
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
@@ -43,7 +43,7 @@ class Host:
 
     def ask(self, request):
         """The reply, raised if it is an error."""
-        self._coordinator.serve([Call(None, request)], self.now_ms)
+        self._coordinator.serve([CoordinatorCall(None, request)], self.now_ms)
         (answer,) = self._coordinator.committed(len(self.records))
         self.told = list(answer.effects)
         if isinstance(answer.reply, MillpondError):

@@ -28,8 +28,8 @@ from millpond.wire.errors import (
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import (
     SNAPSHOTS,
-    Call,
     Coordinator,
+    CoordinatorCall,
     SnapshotRule,
     StateMachine,
     is_snapshot_due,
@@ -152,9 +152,9 @@ class MachineHost:
 
     # --- requests -------------------------------------------------------------------------------------
 
-    def serve(self, calls: Sequence[Call]) -> None:
-        """Carry out requests. Each `Call.caller` is a `Caller` or None, and is answered once the outcome is
-        committed. As `Coordinator.serve`; also raises what `check_serving` does.
+    def serve(self, calls: Sequence[CoordinatorCall]) -> None:
+        """Carry out requests. Each `CoordinatorCall.caller` is a `Caller` or None, and is answered once the
+        outcome is committed. As `Coordinator.serve`; also raises what `check_serving` does.
         """
         self.check_serving()
         assert self._coordinator is not None, "it serves"
@@ -169,7 +169,7 @@ class MachineHost:
         deadline, after which the outcome is unknown (rule H4).
         """
         reply = Reply()
-        self.serve([Call(reply, request)])
+        self.serve([CoordinatorCall(reply, request)])
         return await reply.wait()
 
     def _append(self, events: Sequence[bytes]) -> int:

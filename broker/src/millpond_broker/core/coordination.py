@@ -131,7 +131,7 @@ class EventCodec:
             raise UnsupportedFormat(what=f"this version does not support all fields of {name!r}") from None
 
 
-class Call(NamedTuple):
+class CoordinatorCall(NamedTuple):
     """A request, and the host's handle for its caller."""
 
     caller: object
@@ -164,7 +164,7 @@ class Coordinator:
         self._feature_level = feature_level
         self._waiting: Waiters[Answer] = Waiters()
 
-    def serve(self, calls: Sequence[Call], now_ms: int) -> None:
+    def serve(self, calls: Sequence[CoordinatorCall], now_ms: int) -> None:
         """Decide, append and apply in one synchronous step (rule H3).
 
         Raises what `append` raises, and then leaves the state unchanged. Calls may share a batch only if none

@@ -23,7 +23,7 @@ from millpond_broker.coordinators.host import Caller, MachineHost, Reply
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.cluster.internal_topics import GROUPS, is_internal
-from millpond_broker.core.coordination import Call, Event
+from millpond_broker.core.coordination import CoordinatorCall, Event
 from millpond_broker.core.groups.events import Assigned
 from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import (
@@ -142,7 +142,7 @@ class GroupCoordinator:
         # The latest stream of each member. Bounded by the number of streams that a broker accepts.
         self._streams: dict[tuple[str, str], MemberStream] = {}
         # Bounded by the number of unanswered requests that a stream may have.
-        self._commits: list[Call] = []
+        self._commits: list[CoordinatorCall] = []
         self._has_commits = asyncio.Event()
         self._is_awaited = asyncio.Event()
         self._due: set[str] = set()
@@ -157,13 +157,13 @@ class GroupCoordinator:
         """
         self.host.check_serving()
         if isinstance(request, Commit):
-            self._commits.append(Call(caller, request))
+            self._commits.append(CoordinatorCall(caller, request))
             self._has_commits.set()
             if not may_wait:
                 self._is_awaited.set()
             return
         self._store_commits()
-        self.host.serve([Call(caller, request)])
+        self.host.serve([CoordinatorCall(caller, request)])
         self.reassignments.update(getattr(request, "group", ""))
         if isinstance(request, ResetPositions | CommitUnsubscribed):
             self._due.add(request.group)  # the group may not have read these topics before
@@ -191,7 +191,7 @@ class GroupCoordinator:
             for call in calls:
                 call.caller.answer(error)  # type: ignore[attr-defined]  # commits have callers
 
-    def _serve_single_commit(self, call: Call) -> None:
+    def _serve_single_commit(self, call: CoordinatorCall) -> None:
         try:
             self.host.serve([call])
         except MillpondError as error:
@@ -326,7 +326,7 @@ class GroupCoordinator:
                     group, self._topics(), level >= GROUP_BEGINNINGS_LEVEL, level >= PATTERNS_LEVEL
                 )
                 try:
-                    self.host.serve([Call(_RebalanceRetrier(self._due, group), request)])
+                    self.host.serve([CoordinatorCall(_RebalanceRetrier(self._due, group), request)])
                     self.reassignments.update(group)
                 except MillpondError:  # the next tick tries again
                     self._due.add(group)

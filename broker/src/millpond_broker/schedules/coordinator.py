@@ -25,7 +25,7 @@ from millpond_broker.coordinators.poster import Poster
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
-from millpond_broker.core.coordination import Call
+from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.commands import (
     OWN_RIGHTS_LEVEL,
     SCHEDULES_LEVEL,
@@ -180,7 +180,7 @@ class ScheduleCoordinator:
             if await self.host.preload_for_release(replaced) and self.host.next_committed() != found:
                 continue
             request = self._request_for_staged(offset, records)
-            self.host.serve([Call(None, Release(transaction, offset, request))])
+            self.host.serve([CoordinatorCall(None, Release(transaction, offset, request))])
             self._released_to = self._machine.next_offset
             if isinstance(request, Schedule):
                 self._dispatcher.wake_if_sooner(min(message.due_ms for message in request.messages))
@@ -237,7 +237,7 @@ class ScheduleCoordinator:
         if next_ms is not None:
             where = {"log": str(self.host.partition.name), "id": message.id}
             event(_log, logging.WARNING, "schedule_corrected", **where, due_ms=due_ms, next_ms=next_ms)
-            self.host.serve([Call(None, Schedule([message._replace(due_ms=next_ms, number=NEW)]))])
+            self.host.serve([CoordinatorCall(None, Schedule([message._replace(due_ms=next_ms, number=NEW)]))])
             self._dispatcher.wake_if_sooner(next_ms)
 
     async def schedule(

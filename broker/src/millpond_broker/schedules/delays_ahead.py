@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond._core.tasks.delays import wait_left_ms
 from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.coordination import Call
+from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.schedules.machine import Replace
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message
 from millpond_broker.core.schedules.requests import NewMessage
@@ -89,7 +89,7 @@ class DelaysAhead:
             return
         data, now_ms = log.records([entry.offset])[entry.offset], self._clock.now_ms()
         due = decode_message(data)._replace(due_ms=now_ms, number=NEW, delayed_at_ms=0)
-        log.serve([Call(None, Replace(entry, len(data), due))])
+        log.serve([CoordinatorCall(None, Replace(entry, len(data), due))])
         self._on_due(now_ms)
         await asyncio.sleep(0)
 

@@ -21,7 +21,7 @@ from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
 from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, TimeSlice
-from millpond_broker.core.coordination import Call
+from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.schedules.events import LossAccepted
@@ -117,7 +117,7 @@ class ScheduledLog(MachineHost):
         reply = Reply()
         self._producer = producer
         try:
-            self.serve([Call(reply, Schedule(messages))])
+            self.serve([CoordinatorCall(reply, Schedule(messages))])
         finally:
             self._producer = ANONYMOUS
         first = self.messages.next_offset - len(messages)
@@ -401,9 +401,9 @@ class ScheduledLog(MachineHost):
             offset = found.batch.header.base_offset  # there may be a gap before it
             needed = self.messages.rewrite_of_live_records(offset, _values(found.batch), self.records)
             if needed.records:
-                self.serve([Call(None, needed._replace(batches={}))])
+                self.serve([CoordinatorCall(None, needed._replace(batches={}))])
             if needed.batches:  # separately, because each may be as large as a whole batch
-                self.serve([Call(None, needed._replace(records=()))])
+                self.serve([CoordinatorCall(None, needed._replace(records=()))])
             offset = found.batch.header.next_offset
             size += len(found.batch.data)
         return offset, size

@@ -30,7 +30,7 @@ from millpond.wire.record import Headers
 from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.poster import Poster
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.coordination import Call
+from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of
 from millpond_broker.core.schedules.events import Opened
@@ -306,9 +306,9 @@ class TargetWriter:
             topic_id = self._target.topic_id.hex()
             event(_log, logging.INFO, "scheduled_dropped", topic_id=topic_id, messages=len(due))
             gone = Remove([each.entry for each in due], [each.size for each in due])
-            self._log.serve([Call(None, gone)])
+            self._log.serve([CoordinatorCall(None, gone)])
         reply = Reply()
-        self._log.serve([Call(reply, Post(list(self._sent), opened, again))])
+        self._log.serve([CoordinatorCall(reply, Post(list(self._sent), opened, again))])
         self._sent.clear()
         if again:
             self._wake(min(each.due_ms for each in again))

@@ -27,7 +27,7 @@ from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, e
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
-from millpond_gateway.http.operations import Call, Operation, TopicName
+from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.requests import convert_parameters, parse_request
 from millpond_gateway.http.routes import (
     access,
@@ -202,7 +202,7 @@ def _make_endpoint(
             path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
             with await gateways.of_caller(callers, request) as gateway, Body(bodies) as source:
                 query, body = await parse_request(operation, request, source)
-                call = Call(request, path, query, body)
+                call = HttpCall(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:
                     answer = await operation.run(gateway, call)
                 else:

@@ -75,7 +75,7 @@ KEY_CHARACTERS_MAX: Final = 200
 """The longest Idempotency-Key. The SDK takes some more characters, which tell parts of a request apart."""
 
 
-class Call(NamedTuple):
+class HttpCall(NamedTuple):
     """An HTTP request, with its path parameters, query and body parsed into its operation's types."""
 
     request: Request
@@ -101,7 +101,7 @@ class Operation:
 
     method: str
     path: str
-    run: Callable[[Gateway, Call], Awaitable[Any]]
+    run: Callable[[Gateway, HttpCall], Awaitable[Any]]
     answer: Any = None
     query: type[msgspec.Struct] | None = None
     body: Any = None

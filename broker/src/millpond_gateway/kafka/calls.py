@@ -86,7 +86,7 @@ class Caller:
 
 
 @dataclass(slots=True)
-class Call:
+class KafkaCall:
     """One decoded request and its client. `types` builds the response in the request's version."""
 
     caller: Caller
@@ -110,7 +110,7 @@ class DeferredAnswer(NamedTuple):
     answer: Awaitable[Any]
 
 
-Handler: TypeAlias = Callable[[Call], Awaitable[Any]]
+Handler: TypeAlias = Callable[[KafkaCall], Awaitable[Any]]
 """Returns an answer made with `call.types`; or Later; or None, if the client expects no answer.
 
 A MillpondError that it raises becomes an answer with that error alone, if this API has a place for it.

@@ -13,7 +13,7 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import MillpondError
-from millpond_gateway.kafka.calls import Api, Call, Caller, DeferredAnswer
+from millpond_gateway.kafka.calls import Api, Caller, DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.handlers import versions
 from millpond_gateway.kafka.handlers.sasl import handle_sasl_message
 from millpond_gateway.kafka.large import ITEMS_MAX, SMALL_ITEMS_MAX, Turn
@@ -226,7 +226,7 @@ class Connection:
             raise Malformed("the client has not finished signing in")
         types = types_of(header.key, header.version)
         request = await self._decode(pending, partial(types.read, frame, header.end))
-        call = Call(self._caller, request, header.version, types, self._loop.time())
+        call = KafkaCall(self._caller, request, header.version, types, self._loop.time())
         answer = await self._answer_or_error_response(call, api.handle(call))
         if isinstance(answer, DeferredAnswer):
             self._start_task(self._finish_deferred(pending, header, call, answer.answer), "kafka-answer")
@@ -249,12 +249,12 @@ class Connection:
         return request
 
     async def _finish_deferred(
-        self, pending: _PendingAnswer, header: Header, call: Call, answer: Awaitable[Any]
+        self, pending: _PendingAnswer, header: Header, call: KafkaCall, answer: Awaitable[Any]
     ) -> None:
         with self._ending_on_error(header):
             await self._send_answer(pending, header, call, await self._answer_or_error_response(call, answer))
 
-    async def _answer_or_error_response(self, call: Call, answer: Awaitable[Any]) -> Any:
+    async def _answer_or_error_response(self, call: KafkaCall, answer: Awaitable[Any]) -> Any:
         """Await a handler's answer. An error of the cluster becomes an error response if the API has one."""
         try:
             return await answer
@@ -274,7 +274,9 @@ class Connection:
         types = types_of(versions.KEY, 0)
         return types, versions.api_versions(types, self._apis, ErrorCode.unsupported_version)
 
-    async def _send_answer(self, pending: _PendingAnswer, header: Header, call: Call, answer: Any) -> None:
+    async def _send_answer(
+        self, pending: _PendingAnswer, header: Header, call: KafkaCall, answer: Any
+    ) -> None:
         """Log a response's errors, encode it, and send it once all earlier ones are sent."""
         if answer is None:
             self._complete_answer(pending, b"")

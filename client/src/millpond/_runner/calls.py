@@ -22,7 +22,7 @@ send_note: Final[ContextVar[Callable[[Any], object] | None]] = ContextVar("millp
 """Within a call whose caller wants notes: the function that sends one."""
 
 
-class Call:
+class RunnerCall:
     """One call of the function. `done` gets its result and its exception, one of which is None."""
 
     __slots__ = ("argument", "done", "limit_s", "on_note", "timer")
@@ -34,7 +34,7 @@ class Call:
         self.done: asyncio.Future[tuple[Any, BaseException | None]] = asyncio.Future()
         self.timer: asyncio.TimerHandle | None = None
 
-    def begin(self, on_overdue: Callable[[Call], None]) -> None:
+    def begin(self, on_overdue: Callable[[RunnerCall], None]) -> None:
         """Start the time limit, if there is one."""
         if self.limit_s is not None:
             self.timer = self.done.get_loop().call_later(self.limit_s, on_overdue, self)
@@ -58,16 +58,16 @@ class ThreadCalls:
         self._function = function
         self._concurrency = concurrency
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[Call, Context]] = deque()
+        self._waiting: deque[tuple[RunnerCall, Context]] = deque()
         """Calls without a thread. Their callers wait, which bounds them."""
-        self._running: dict[Call, float] = {}
+        self._running: dict[RunnerCall, float] = {}
         """The calls in threads, with the time at which each is overdue."""
         self._timer: asyncio.TimerHandle | None = None
         """Fires no later than the first call is overdue. A timer for each call would slow short calls."""
-        self._abandoned: dict[Call, None] = {}
-        self._inbox: SimpleQueue[tuple[Call, Context] | None] = SimpleQueue()
+        self._abandoned: dict[RunnerCall, None] = {}
+        self._inbox: SimpleQueue[tuple[RunnerCall, Context] | None] = SimpleQueue()
         self._threads = 0
-        self._ended: deque[tuple[Call, Any, BaseException | None]] = deque()
+        self._ended: deque[tuple[RunnerCall, Any, BaseException | None]] = deque()
         self._is_woken = False
 
     @property
@@ -75,12 +75,12 @@ class ThreadCalls:
         """Whether calls wait for a thread."""
         return bool(self._waiting)
 
-    def add(self, call: Call) -> None:
+    def add(self, call: RunnerCall) -> None:
         """Start a call, or let it wait for a thread."""
         self._waiting.append((call, copy_context()))
         self._start_waiting()
 
-    async def cancel(self, call: Call) -> None:
+    async def cancel(self, call: RunnerCall) -> None:
         """Return at once: a thread cannot be stopped, and starts no call whose caller has gone."""
 
     async def close(self) -> None:
@@ -109,7 +109,7 @@ class ThreadCalls:
             self._check_by(overdue_at)
             self._inbox.put(item)
 
-    def _start_thread(self, call: Call) -> None:
+    def _start_thread(self, call: RunnerCall) -> None:
         if len(self._abandoned) > self._concurrency + ABANDONED_MAX:
             what = f"each of {len(self._abandoned)} calls that cannot be stopped"
             raise OperationTimeout(what=what, timeout=call.limit_s or 0.0)
@@ -161,7 +161,7 @@ class ThreadCalls:
                 self._is_woken = True
                 self._call_on_loop(self._collect)
 
-    def _call(self, call: Call) -> Any:
+    def _call(self, call: RunnerCall) -> Any:
         if call.on_note is not None:
             send_note.set(partial(self._call_on_loop, _pass_note, call))
         return self._function(call.argument)
@@ -171,6 +171,6 @@ class ThreadCalls:
             self._loop.call_soon_threadsafe(function, *given)
 
 
-def _pass_note(call: Call, value: Any) -> None:
+def _pass_note(call: RunnerCall, value: Any) -> None:
     if call.on_note is not None and not call.done.done():
         call.on_note(value)

@@ -12,7 +12,7 @@ from itertools import count
 from typing import Any
 
 from millpond._core.worker.messages import LocalHolder, Message, RemoteFailure, reason_of
-from millpond._runner.calls import Call, send_note
+from millpond._runner.calls import RunnerCall, send_note
 from millpond._runner.failures import described
 from millpond._runner.handlers import Work
 from millpond._runner.job import finished, is_asynchronous
@@ -25,7 +25,7 @@ from millpond.wire.record import NO_HEADERS
 class _CallLease(LocalHolder):
     """Ties a message to its call, which ends when the pool settles the message."""
 
-    def __init__(self, call: Call, end: Callable[[Message[Any, Any]], None]) -> None:
+    def __init__(self, call: RunnerCall, end: Callable[[Message[Any, Any]], None]) -> None:
         super().__init__()
         self.call = call
         self._end = end
@@ -54,9 +54,9 @@ class ProcessCalls:
         self._numbers = count()
         self._waiting: deque[Message[Any, Any]] = deque()
         """Calls without a process. Their callers wait, which bounds them."""
-        self._running: dict[Call, _CallLease] = {}
+        self._running: dict[RunnerCall, _CallLease] = {}
 
-    def add(self, call: Call) -> None:
+    def add(self, call: RunnerCall) -> None:
         """Start a call, or let it wait for a process."""
         value = call.argument, call.on_note is not None
         message: Message[Any, Any] = Message("call", 0, next(self._numbers), 0, None, value, NO_HEADERS)
@@ -68,7 +68,7 @@ class ProcessCalls:
             self._handlers.start()
         self.failed() if self._handlers.failure else self._handlers.progress()
 
-    async def cancel(self, call: Call) -> None:
+    async def cancel(self, call: RunnerCall) -> None:
         """Stop a call, and wait until it no longer runs."""
         if (lease := self._running.get(call)) is not None:
             self._stop(lease)
@@ -85,7 +85,7 @@ class ProcessCalls:
         lease.is_stopped = True
         self._handlers.stop_cancelled()
 
-    def _stop_overdue(self, call: Call) -> None:
+    def _stop_overdue(self, call: RunnerCall) -> None:
         lease = self._running[call]
         lease.outcome = None, call.time_limit_error()
         self._stop(lease)

@@ -19,7 +19,7 @@ from millpond.wire.errors import ClientClosed
 T = TypeVar("T")
 
 
-class _Call:
+class _CrossingCall:
     """`future` belongs to the caller's loop, and `task` to the other."""
 
     __slots__ = ("context", "future", "task", "work")
@@ -36,14 +36,14 @@ class Crossing:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._inbox: deque[tuple[Callable[[_Call], None], _Call]] = deque()
+        self._inbox: deque[tuple[Callable[[_CrossingCall], None], _CrossingCall]] = deque()
         self._is_woken = False
-        self._ended: dict[asyncio.AbstractEventLoop, list[_Call]] = {}
+        self._ended: dict[asyncio.AbstractEventLoop, list[_CrossingCall]] = {}
         """The calls that have ended in this turn, by the loops of their callers."""
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of a coroutine, or raise its error. Cancelling this cancels that."""
-        call = _Call(work)
+        call = _CrossingCall(work)
         self._post(self._begin, call)
         try:
             result: T = await call.future
@@ -55,7 +55,7 @@ class Crossing:
             del call  # an error's traceback has this frame, and the call has that error
         return result
 
-    def _post(self, function: Callable[[_Call], None], call: _Call) -> None:
+    def _post(self, function: Callable[[_CrossingCall], None], call: _CrossingCall) -> None:
         self._inbox.append((function, call))
         if self._is_woken and not self._loop.is_closed():
             return
@@ -76,11 +76,11 @@ class Crossing:
             function, call = self._inbox.popleft()
             function(call)
 
-    def _begin(self, call: _Call) -> None:
+    def _begin(self, call: _CrossingCall) -> None:
         call.task = asyncio.Task(call.work, loop=self._loop, context=call.context)  # owned by its caller
         call.task.add_done_callback(partial(self._note_end, call))
 
-    def _note_end(self, call: _Call, task: asyncio.Task[Any]) -> None:
+    def _note_end(self, call: _CrossingCall, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
             task.exception()  # so that the loop does not log it if the caller is gone
         if not self._ended:
@@ -94,12 +94,12 @@ class Crossing:
                 loop.call_soon_threadsafe(_settle, calls)
 
 
-def _cancel(call: _Call) -> None:
+def _cancel(call: _CrossingCall) -> None:
     if call.task is not None:
         call.task.cancel()
 
 
-def _settle(calls: list[_Call]) -> None:
+def _settle(calls: list[_CrossingCall]) -> None:
     for call in calls:
         future, task = call.future, call.task
         assert task is not None, "it has ended"

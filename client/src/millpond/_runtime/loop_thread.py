@@ -38,7 +38,7 @@ _guard = reentrant_lock()
 _shared: LoopThread | None = None
 
 
-class _Call:
+class _BlockingCall:
     """One call from another thread. `done` is locked until the call has ended."""
 
     def __init__(self) -> None:
@@ -140,7 +140,7 @@ class LoopThread:
         self.check()
         self.refuse_itself()
         fill_level_caches()
-        call = _Call()
+        call = _BlockingCall()
         try:
             self._call_soon(self._start_call, call, work)
             self.wait(call.done)
@@ -213,7 +213,7 @@ class LoopThread:
                 outcome=outcome,
             )
 
-    def _start_call(self, call: _Call, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def _start_call(self, call: _BlockingCall, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         if call.cancelled:
             call.is_over = True
             call.done.release()
@@ -226,7 +226,7 @@ class LoopThread:
         return self._thread.name
 
 
-async def _run(call: _Call, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+async def _run(call: _BlockingCall, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
     try:
         call.result = await work()
     except asyncio.CancelledError as error:
@@ -239,7 +239,7 @@ async def _run(call: _Call, work: Callable[[], Coroutine[Any, Any, Any]]) -> Non
         call.done.release()
 
 
-def _cancel(call: _Call) -> None:
+def _cancel(call: _BlockingCall) -> None:
     if call.task is not None:
         call.task.cancel()
 

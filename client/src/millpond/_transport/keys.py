@@ -16,7 +16,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.keys.router import Call, LostRound, Message, Router
+from millpond._core.keys.router import LostRound, Message, RoutedCall, Router
 from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
@@ -90,7 +90,7 @@ class KeyStreams:
     async def run(
         self,
         topic: TopicView,
-        calls: Sequence[Call],
+        calls: Sequence[RoutedCall],
         deadline: Deadline,
         what: str,
         lost: LostRound | None = None,

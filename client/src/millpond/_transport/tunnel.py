@@ -25,11 +25,11 @@ METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 PIECE_BYTES: Final = 64 << 10
 """The most data that a broker takes in one message."""
 
-Call: TypeAlias = tuple[ServiceDescriptor, str, Any, float]
+TunnelledCall: TypeAlias = tuple[ServiceDescriptor, str, Any, float]
 """The arguments of `Link.call`."""
 
 
-async def call_through(entry: Link, link: Link, call: Call) -> Any:
+async def call_through(entry: Link, link: Link, call: TunnelledCall) -> Any:
     """Make one call to the member of `link`, in a temporary tunnel on `entry`."""
     far, tasks = link.for_other_loop(link.broker_id), Tasks("client")
     async with AsyncExitStack() as opened:
@@ -39,7 +39,7 @@ async def call_through(entry: Link, link: Link, call: Call) -> Any:
         return await far.call(*call)
 
 
-def call_through_now(entry: Link, link: Link, call: Call) -> Any:
+def call_through_now(entry: Link, link: Link, call: TunnelledCall) -> Any:
     """As `call_through`, for a caller that blocks its event loop."""
     answer: Future[Any] = Future()
 

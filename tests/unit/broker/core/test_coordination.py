@@ -9,8 +9,8 @@ import pytest
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, NotLeader, UnsupportedFormat
 from millpond_broker.core.coordination import (
     SNAPSHOT_AFTER_BYTES,
-    Call,
     Coordinator,
+    CoordinatorCall,
     Decision,
     EventCodec,
     is_snapshot_due,
@@ -97,7 +97,7 @@ def served(*requests):
     log, machine = Log(), Counter()
     coordinator = Coordinator(machine, log.append, lambda: FEATURE_LEVEL)
     for request in requests:
-        coordinator.serve([Call("before", request)], 0)
+        coordinator.serve([CoordinatorCall("before", request)], 0)
     coordinator.committed(log.end)
     return log, machine, coordinator
 
@@ -147,7 +147,7 @@ def test_a_refused_append_leaves_the_state_as_it_was():
     log, machine, coordinator = served(Add("a"))
     log.refusal = NotLeader(topic="__counters", partition=0)
     with pytest.raises(NotLeader):
-        coordinator.serve([Call("caller", Add("a"))], 0)
+        coordinator.serve([CoordinatorCall("caller", Add("a"))], 0)
     assert machine.counts == {"a": 1}
     assert not coordinator.committed(1 << 60)
 
@@ -155,7 +155,7 @@ def test_a_refused_append_leaves_the_state_as_it_was():
 def test_the_events_of_one_step_are_one_batch():
     """Rule H3."""
     log, _, coordinator = served()
-    coordinator.serve([Call(1, Add("a")), Call(2, Add("b"))], 0)
+    coordinator.serve([CoordinatorCall(1, Add("a")), CoordinatorCall(2, Add("b"))], 0)
     assert [len(batch) for batch in log.batches] == [2]
     assert [(answer.caller, answer.reply) for answer in coordinator.committed(2)] == [(1, 1), (2, 1)]
 
@@ -163,7 +163,7 @@ def test_the_events_of_one_step_are_one_batch():
 def test_replies_and_effects_wait_for_the_high_watermark():
     """Rule H4."""
     _, _, coordinator = served(Add("a"))
-    coordinator.serve([Call("caller", Add("a"))], 7)
+    coordinator.serve([CoordinatorCall("caller", Add("a"))], 7)
     assert not coordinator.committed(1)
     (answer,) = coordinator.committed(2)
     assert answer == ("caller", 2, ["a changed at 7"])
@@ -173,9 +173,9 @@ def test_replies_and_effects_wait_for_the_high_watermark():
 def test_a_read_waits_for_the_events_that_it_saw():
     """Rule H4: also when it made none, and when its reply is an error."""
     log, _, coordinator = served()
-    coordinator.serve([Call("writer", Add("a"))], 0)
-    coordinator.serve([Call("reader", Read("a"))], 0)
-    coordinator.serve([Call("refused", Add("a", 0))], 0)
+    coordinator.serve([CoordinatorCall("writer", Add("a"))], 0)
+    coordinator.serve([CoordinatorCall("reader", Read("a"))], 0)
+    coordinator.serve([CoordinatorCall("refused", Add("a", 0))], 0)
     assert log.end == 1
     assert not coordinator.committed(0)
     assert [answer.caller for answer in coordinator.committed(1)] == ["writer", "reader", "refused"]
@@ -184,8 +184,8 @@ def test_a_read_waits_for_the_events_that_it_saw():
 def test_calls_that_wait_at_the_end_of_an_epoch_have_an_unknown_outcome():
     """Rule H5."""
     _, _, coordinator = served()
-    coordinator.serve([Call("one", Add("a"))], 0)
-    coordinator.serve([Call("two", Read("a"))], 0)
+    coordinator.serve([CoordinatorCall("one", Add("a"))], 0)
+    coordinator.serve([CoordinatorCall("two", Read("a"))], 0)
     assert coordinator.lost() == ["one", "two"]
     assert not coordinator.committed(1)
 
@@ -195,9 +195,9 @@ def test_a_snapshot_is_of_one_instant_although_it_is_written_in_slices():
     _, machine, coordinator = served(*(Add(f"key {number}", number + 1) for number in range(100)))
     before = dict(machine.counts)
     snapshot = slices(machine, bytes_max=500)
-    coordinator.serve([Call("caller", Add("key 99", -100))], 0)
+    coordinator.serve([CoordinatorCall("caller", Add("key 99", -100))], 0)
     first = next(snapshot)
-    coordinator.serve([Call("caller", Add("key 50"))], 0)
+    coordinator.serve([CoordinatorCall("caller", Add("key 50"))], 0)
     rest = list(snapshot)
     assert len(rest) > 3
     assert all(sum(map(len, records)) < 550 for records in (first, *rest))
@@ -220,14 +220,14 @@ def test_an_event_of_a_new_kind_waits_until_all_brokers_know_it():
     level, log, machine = 2, Log(), NewerCounter()
     coordinator = Coordinator(machine, log.append, lambda: level)
     machine.codec = EventCodec({"added": counter.Added, "forgotten": Forgotten}, levels={"forgotten": 3})
-    coordinator.serve([Call(None, counter.Add("a"))], 0)
-    coordinator.serve([Call(None, Forget("a"))], 0)
+    coordinator.serve([CoordinatorCall(None, counter.Add("a"))], 0)
+    coordinator.serve([CoordinatorCall(None, Forget("a"))], 0)
     refused = coordinator.committed(log.end)[-1].reply
     assert isinstance(refused, BrokerNotReady)
     assert refused.retriable
     assert (len(log.batches), machine.counts) == (1, {"a": 1})
     level = 3
-    coordinator.serve([Call(None, Forget("a"))], 0)
+    coordinator.serve([CoordinatorCall(None, Forget("a"))], 0)
     assert (len(log.batches), machine.counts) == (2, {})
 
 

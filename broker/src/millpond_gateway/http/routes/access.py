@@ -9,7 +9,7 @@ import msgspec
 from millpond.admin.rights import AccessDecision, AccessRule, Granted, QuotaUsage
 from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation, to_milliseconds
+from millpond_gateway.http.operations import HttpCall, Operation, to_milliseconds
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
 
 EVERYTHING: Final = (("administer", "cluster"),)
@@ -117,7 +117,7 @@ class Users(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
-async def me(gateway: Gateway, _call: Call) -> Me:
+async def me(gateway: Gateway, _call: HttpCall) -> Me:
     """Say who the caller is, and what it may do."""
     found = await (await gateway.admin()).identify()
     return Me(
@@ -133,26 +133,26 @@ async def me(gateway: Gateway, _call: Call) -> Me:
     )
 
 
-async def list_rules(gateway: Gateway, call: Call) -> Rules:
+async def list_rules(gateway: Gateway, call: HttpCall) -> Rules:
     """List the access rules."""
     found = await (await gateway.admin()).list_rules()
     rules, after, total = listing_of(found, call.query, str, str)
     return Rules(rules=rules, total=total, next=after)
 
 
-async def add_rule(gateway: Gateway, call: Call) -> None:
+async def add_rule(gateway: Gateway, call: HttpCall) -> None:
     """Add an access rule."""
     rule: GivenRule = call.body
     await (await gateway.admin()).add_rule(rule.subject, rule.operation, rule.resource)
 
 
-async def remove_rule(gateway: Gateway, call: Call) -> None:
+async def remove_rule(gateway: Gateway, call: HttpCall) -> None:
     """Remove an access rule."""
     rule: GivenRule = call.body
     await (await gateway.admin()).remove_rule(rule.subject, rule.operation, rule.resource)
 
 
-async def test_access(gateway: Gateway, call: Call) -> AccessDecision:
+async def test_access(gateway: Gateway, call: HttpCall) -> AccessDecision:
     """Say whether a principal may do something, and by which rule."""
     asked: AccessQuestion = call.query
     if not asked.principal:
@@ -160,7 +160,7 @@ async def test_access(gateway: Gateway, call: Call) -> AccessDecision:
     return await (await gateway.admin()).test_access(asked.principal, asked.operation, asked.resource)
 
 
-async def list_party_members(gateway: Gateway, call: Call) -> PartyMembers:
+async def list_party_members(gateway: Gateway, call: HttpCall) -> PartyMembers:
     """List the members of roles and tenants."""
     parties = await (await gateway.admin()).list_members()
     pairs = [(party, name) for party, names in parties.items() for name in names]
@@ -169,14 +169,14 @@ async def list_party_members(gateway: Gateway, call: Call) -> PartyMembers:
     return PartyMembers(members=members, total=total, next=after)
 
 
-async def list_quotas(gateway: Gateway, call: Call) -> Quotas:
+async def list_quotas(gateway: Gateway, call: HttpCall) -> Quotas:
     """List quotas: all of them, or without the right to read the cluster, the caller's own."""
     found = await (await gateway.admin()).describe_quotas()
     quotas, after, total = listing_of(found, call.query, lambda it: (it.subject, it.limit), tuple[str, str])
     return Quotas(quotas=quotas, total=total, next=after)
 
 
-async def list_tokens(gateway: Gateway, call: Call) -> Tokens:
+async def list_tokens(gateway: Gateway, call: HttpCall) -> Tokens:
     """List tokens, without their secrets."""
     found = await (await gateway.admin()).list_tokens()
     page, after, total = listing_of(found, call.query, lambda it: (it.name, it.id), tuple[str, str])
@@ -193,7 +193,7 @@ async def list_tokens(gateway: Gateway, call: Call) -> Tokens:
     return Tokens(tokens=tokens, total=total, next=after)
 
 
-async def list_users(gateway: Gateway, call: Call) -> Users:
+async def list_users(gateway: Gateway, call: HttpCall) -> Users:
     """List the users who have passwords."""
     names, after, total = listing_of(await (await gateway.admin()).list_users(), call.query, str, str)
     return Users(users=[User(name=name) for name in names], total=total, next=after)

@@ -13,7 +13,15 @@ from millpond.admin import Admin
 from millpond.admin.scans import Cursor, Scan, cursor_of, has_field, has_text
 from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Offset, Operation, Partition, Time, Wait, milliseconds_of
+from millpond_gateway.http.operations import (
+    HttpCall,
+    Offset,
+    Operation,
+    Partition,
+    Time,
+    Wait,
+    milliseconds_of,
+)
 from millpond_gateway.http.pages import Next, Rows, decode_cursor, encode_opaque
 from millpond_gateway.http.readers import AnyRecord
 from millpond_gateway.http.steps import JsonField, Needle, Walk, verdicts
@@ -62,13 +70,13 @@ def _count(spans: dict[int, tuple[int, int]]) -> int:
     return sum(max(0, end - start) for start, end in spans.values())
 
 
-async def _offsets(admin: Admin, call: Call, at: int | Literal["beginning", "end"]) -> dict[int, int]:
+async def _offsets(admin: Admin, call: HttpCall, at: int | Literal["beginning", "end"]) -> dict[int, int]:
     partitions = None if call.query.partition is None else [call.query.partition]
     found = await admin.list_offsets(call.path.topic, at=at, partitions=partitions)
     return {key.partition: offset for key, offset in found.items()}
 
 
-async def _first_place(admin: Admin, call: Call) -> _Place:
+async def _first_place(admin: Admin, call: HttpCall) -> _Place:
     wanted: Browse = call.query
     given = [name for name in ("start", "timestamp", "offset") if getattr(wanted, name) is not None]
     if len(given) > 1:
@@ -82,7 +90,7 @@ async def _first_place(admin: Admin, call: Call) -> _Place:
     return _Place(ends, spans, wanted.start == "newest" or not given, _count(spans))
 
 
-async def _later_place(gateway: Gateway, call: Call, before: dict[int, int]) -> _Place:
+async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int]) -> _Place:
     """Return what was written after these offsets, and wait for something if the caller wants that."""
     admin, loop = await gateway.admin(), asyncio.get_running_loop()
     until = loop.time() + call.query.wait
@@ -108,7 +116,7 @@ def _matches(wanted: Browse, record: AnyRecord, decoded: bytes | None) -> bool:
     )
 
 
-async def browse(gateway: Gateway, call: Call) -> Browsed:
+async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
     """Read or search the messages of all partitions, in steps of about a second.
 
     Repeat the request with `next` as `after` until that is null. An answer may have no messages before that.

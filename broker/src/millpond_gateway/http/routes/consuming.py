@@ -13,8 +13,8 @@ from millpond.errors import InvalidRequest
 from millpond.gateways import BUILT_IN_TOPICS
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
-    Call,
     Count,
+    HttpCall,
     Offset,
     Operation,
     Partition,
@@ -60,7 +60,7 @@ class OfPartition(msgspec.Struct, kw_only=True):
     partition: Partition
 
 
-async def consume(gateway: Gateway, call: Call) -> Messages:
+async def consume(gateway: Gateway, call: HttpCall) -> Messages:
     """Read messages of one partition, from an offset on."""
     wanted: Consume = call.query
     topic, partition = wanted.topic, wanted.partition
@@ -91,7 +91,7 @@ def _main_topic_names(topics: Iterable[str]) -> list[str]:
     return sorted(name for name in names - BUILT_IN_TOPICS if not is_companion(name))
 
 
-async def read(gateway: Gateway, call: Call) -> Messages:
+async def read(gateway: Gateway, call: HttpCall) -> Messages:
     """Read messages of one partition, from an offset or a time on."""
     wanted: Read = call.query
     start: int | datetime | None = wanted.offset
@@ -105,7 +105,7 @@ async def read(gateway: Gateway, call: Call) -> Messages:
 
 async def _read_messages(
     gateway: Gateway,
-    call: Call,
+    call: HttpCall,
     key: TopicPartition,
     start: int | datetime | None,
     *,

@@ -13,7 +13,7 @@ from millpond.errors import MillpondError, UnknownGroup
 from millpond.gateways import family, sample, uncounted
 from millpond.tasks import TaskAdmin, app_of_queue
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation
+from millpond_gateway.http.operations import HttpCall, Operation
 from millpond_gateway.http.routes.queues import OfGroup, resolve_queue
 from millpond_gateway.http.routes.tasks import AppPath, tasks_of
 
@@ -39,7 +39,7 @@ class DemandOfApp(Demand, kw_only=True):
     keeps_worker: bool
 
 
-async def queue_demand(gateway: Gateway, call: Call) -> Demand:
+async def queue_demand(gateway: Gateway, call: HttpCall) -> Demand:
     """Tell an autoscaler how many messages of a queue could be in work now. A partial count is a 503."""
     admin, topic, group = await resolve_queue(gateway, call)
     for each in await admin.measure_demand(topic):
@@ -51,7 +51,7 @@ async def queue_demand(gateway: Gateway, call: Call) -> Demand:
     raise UnknownGroup(group=group)
 
 
-async def app_demand(gateway: Gateway, call: Call) -> DemandOfApp:
+async def app_demand(gateway: Gateway, call: HttpCall) -> DemandOfApp:
     """Tell an autoscaler how many jobs of an app could be running now. A partial count is a 503."""
     wanted: ServedQueues = call.query
     found = await (await tasks_of(gateway, call)).demand()
@@ -59,7 +59,7 @@ async def app_demand(gateway: Gateway, call: Call) -> DemandOfApp:
     return DemandOfApp(demand=found.of(queues), keeps_worker=found.keeps_worker)
 
 
-async def demand_metrics(gateway: Gateway, _call: Call) -> Response:
+async def demand_metrics(gateway: Gateway, _call: HttpCall) -> Response:
     """Tell Prometheus the demand of each queue. A queue that could not be counted whole is left out."""
     client, producer = await gateway.cluster.client(), await gateway.cluster.producer()
     measured = await client.admin.measure_demand()

@@ -12,8 +12,8 @@ from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of
 from millpond_gateway.http.operations import (
-    Call,
     Count,
+    HttpCall,
     Offset,
     Operation,
     Partition,
@@ -154,14 +154,14 @@ def _membership_response(member: Member, group: str) -> Membership:
     )
 
 
-async def subscribe(gateway: Gateway, call: Call) -> Membership:
+async def subscribe(gateway: Gateway, call: HttpCall) -> Membership:
     """Join a consumer group. Each partition is read by one of its members."""
     wanted: Subscribe = call.body
     member = await gateway.members.join(wanted.group, wanted.topics, wanted.start, wanted.timeout)
     return _membership_response(member, wanted.group)
 
 
-async def poll(gateway: Gateway, call: Call) -> Polled:
+async def poll(gateway: Gateway, call: HttpCall) -> Polled:
     """Return the next messages of a member. It returns the last ones again until they are `done`."""
     wanted: Poll = call.body
     async with gateway.members.use_member(call.path.group, call.path.member) as member:
@@ -176,37 +176,37 @@ async def poll(gateway: Gateway, call: Call) -> Polled:
         return Polled(messages=messages, done=done_token_of(polled))
 
 
-async def commit(gateway: Gateway, call: Call) -> Membership:
+async def commit(gateway: Gateway, call: HttpCall) -> Membership:
     """Commit what is done, without asking for more."""
     async with gateway.members.use_member(call.path.group, call.path.member) as member:
         await gateway.members.commit(member, call.body.done)
         return _membership_response(member, call.path.group)
 
 
-async def heartbeat(gateway: Gateway, call: Call) -> Membership:
+async def heartbeat(gateway: Gateway, call: HttpCall) -> Membership:
     """Stay a member while messages take long to process. Every other request of a member does the same."""
     async with gateway.members.use_member(call.path.group, call.path.member) as member:
         return _membership_response(member, call.path.group)
 
 
-async def leave(gateway: Gateway, call: Call) -> None:
+async def leave(gateway: Gateway, call: HttpCall) -> None:
     """Leave the group. Messages that are not done go to other members."""
     await gateway.members.leave(call.path.group, call.path.member)
 
 
-async def list_groups(gateway: Gateway, call: Call) -> Groups:
+async def list_groups(gateway: Gateway, call: HttpCall) -> Groups:
     """List consumer groups."""
     found = await (await gateway.cluster.client()).admin.list_groups()
     groups, after = page_of(found, call.query, lambda each: each.group, str)
     return Groups(groups=[Group(**group.as_dict()) for group in groups], next=after)
 
 
-async def describe_group(gateway: Gateway, call: Call) -> dict[str, Any]:
+async def describe_group(gateway: Gateway, call: HttpCall) -> dict[str, Any]:
     """Describe a group: its members, and how far it is in each partition."""
     return (await (await gateway.cluster.client()).admin.describe_group(call.path.group)).as_dict()
 
 
-async def reset_offsets(gateway: Gateway, call: Call) -> Offsets:
+async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     """Let a group without members go on elsewhere in a topic."""
     wanted: Reset = call.body
     given = [name for name in ("to", "timestamp", "shift") if getattr(wanted, name) is not None]
@@ -236,7 +236,7 @@ async def reset_offsets(gateway: Gateway, call: Call) -> Offsets:
     return Offsets(offsets={each.partition: each.after for each in changes}, changes=changes)
 
 
-async def delete_group(gateway: Gateway, call: Call) -> None:
+async def delete_group(gateway: Gateway, call: HttpCall) -> None:
     """Delete a group without members, and its offsets."""
     await (await gateway.cluster.client()).admin.delete_group(call.path.group)
 

@@ -17,7 +17,7 @@ from millpond.tasks import JobFilter as ChosenJobs
 from millpond.tasks import ScannedJob, State, TaskAdmin, failure_kind
 from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation, to_milliseconds
+from millpond_gateway.http.operations import HttpCall, Operation, to_milliseconds
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, Waiting, job_of, tasks_of
 from millpond_gateway.http.steps import (
@@ -159,7 +159,7 @@ def _walk(
     return Walk(scan, wanted.after)
 
 
-async def search_jobs(gateway: Gateway, call: Call) -> FoundJobs:
+async def search_jobs(gateway: Gateway, call: HttpCall) -> FoundJobs:
     """Search the jobs of an app, in steps of about a second.
 
     Unfinished jobs come first, the oldest of a state first; then failed and other ended ones, newest first.
@@ -178,7 +178,7 @@ async def search_jobs(gateway: Gateway, call: Call) -> FoundJobs:
     return FoundJobs(jobs=rows, scanned=walk.scanned, next=walk.next)
 
 
-async def job_failures(gateway: Gateway, call: Call) -> FailureGroups:
+async def job_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
     """Group failed jobs, or those in another state, by task, exception and place, in steps."""
     wanted: JobFilter = call.query
     tally = Tally()
@@ -192,7 +192,7 @@ async def job_failures(gateway: Gateway, call: Call) -> FailureGroups:
     return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
 
 
-async def change_jobs(gateway: Gateway, call: Call) -> Affected:
+async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
     """Retry, cancel or purge the jobs that match, or count them, in steps of about a second.
 
     Purging discards the dead letters of failed jobs. Such a job is no longer listed, but is found by its id.
@@ -240,7 +240,7 @@ def _percentiles(spans: list[timedelta]) -> Percentiles | None:
     return Percentiles(*(ordered[rank - 1] for rank in ranks)) if ordered else None
 
 
-async def latencies(gateway: Gateway, call: Call) -> Latencies:
+async def latencies(gateway: Gateway, call: HttpCall) -> Latencies:
     """Return percentiles of waiting and running by task, from as many jobs as can be read in a second."""
     waits, runs = defaultdict[str, list[timedelta]](list), defaultdict[str, list[timedelta]](list)
     with gateway.readers.count_reader():
@@ -258,7 +258,7 @@ async def latencies(gateway: Gateway, call: Call) -> Latencies:
     return Latencies(tasks=tasks, complete=walk.next is None)
 
 
-async def job_message(gateway: Gateway, call: Call) -> JobMessage:
+async def job_message(gateway: Gateway, call: HttpCall) -> JobMessage:
     """Say in which queue a job is, and which message it is there."""
     job = await (await tasks_of(gateway, call)).locate(call.path.job)
     return JobMessage(topic=job.topic, group=job.topic, id=job.message_id)

@@ -7,7 +7,7 @@ import msgspec
 from millpond.admin.activity import History
 from millpond_gateway.http.attention import Finding, finding_of_refused, findings, folded, rank_of
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation, TopicName
+from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
 from millpond_gateway.http.refused_jobs import find_refused_jobs
 
@@ -73,7 +73,7 @@ class BrokerSummaries(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
-async def attention(gateway: Gateway, call: Call) -> Findings:
+async def attention(gateway: Gateway, call: HttpCall) -> Findings:
     """List what needs attention, such as dead letters, queues without workers and troubles of brokers."""
     admin = await gateway.admin()
     status, figures = await admin.status(topics=False), await admin.measure()
@@ -85,12 +85,12 @@ async def attention(gateway: Gateway, call: Call) -> Findings:
     return Findings(items=items, total=total, next=after)
 
 
-async def history(gateway: Gateway, call: Call) -> History:
+async def history(gateway: Gateway, call: HttpCall) -> History:
     """Return the rates, backlog and latencies of the last hour."""
     return await (await gateway.admin()).history(call.query.topic, call.query.group)
 
 
-async def list_brokers(gateway: Gateway, call: Call) -> BrokerSummaries:
+async def list_brokers(gateway: Gateway, call: HttpCall) -> BrokerSummaries:
     """List the brokers, with their partitions, disks and troubles."""
     admin = await gateway.admin()
     status = await admin.status(topics=False)

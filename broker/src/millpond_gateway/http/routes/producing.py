@@ -24,7 +24,7 @@ from millpond_gateway.http.message_bodies import (
     syntax_of,
 )
 from millpond_gateway.http.operations import (
-    Call,
+    HttpCall,
     Operation,
     Partition,
     Priority,
@@ -127,7 +127,7 @@ _TEXT_MESSAGES: Final = Annotated[list[TextMessage], msgspec.Meta(min_length=1)]
 _VALUES: Final = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1)]
 
 
-async def produce(gateway: Gateway, call: Call) -> Produced:
+async def produce(gateway: Gateway, call: HttpCall) -> Produced:
     """Write one message. It is on disk when this answers."""
     message: Produce = call.body
     value, is_json = value_of(message.value)
@@ -142,7 +142,7 @@ async def produce(gateway: Gateway, call: Call) -> Produced:
     return Produced(partition=ack.partition, offset=ack.offset)
 
 
-async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
+async def produce_many(gateway: Gateway, call: HttpCall) -> Results | Response:
     """Write one or many messages. All of them are on disk when this answers 200.
 
     The body is JSON or JSON Lines. A body of another type is the value of one message, as it is. So is any
@@ -177,7 +177,7 @@ async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
     return Response(answer, status, retry, "application/json")
 
 
-def _whole_value(call: Call) -> tuple[bytes, dict[str, str]]:
+def _whole_value(call: HttpCall) -> tuple[bytes, dict[str, str]]:
     """Return the body as the value of a message, and the headers that keep its content type."""
     if media_type(call.request) == JSON_TYPE:  # without a charset, since readers compare it
         return call.body.data.removeprefix(BOM_UTF8), {CONTENT_TYPE: JSON_TYPE}
@@ -185,7 +185,7 @@ def _whole_value(call: Call) -> tuple[bytes, dict[str, str]]:
     return call.body.data, {} if kind is None else {CONTENT_TYPE: kind}
 
 
-async def _parse_messages(call: Call, text: bytes, for_all: dict[str, Any]) -> list[Any]:
+async def _parse_messages(call: HttpCall, text: bytes, for_all: dict[str, Any]) -> list[Any]:
     """Return the messages of a JSON body, with the options `for_all`. Raises InvalidRequest and Refusal."""
     if call.query.meaning == "values":
         values = decode_json(text, _VALUES)
@@ -219,7 +219,7 @@ def _text_columns(messages: list[Any]) -> Columns:
 
 
 async def _send_messages(
-    gateway: Gateway, call: Call, messages: list[NewMessage], values: list[tuple[bytes | None, bool]]
+    gateway: Gateway, call: HttpCall, messages: list[NewMessage], values: list[tuple[bytes | None, bool]]
 ) -> RequestSender:
     """Send or schedule messages of any form. `values` has the result of `value_of` for each."""
     check_count(
@@ -291,7 +291,7 @@ def is_scheduled(message: NewMessage) -> bool:
     return bool(times)
 
 
-async def _produce_bytes(gateway: Gateway, call: Call, value: bytes, headers: dict[str, str]) -> Results:
+async def _produce_bytes(gateway: Gateway, call: HttpCall, value: bytes, headers: dict[str, str]) -> Results:
     options: ForAll = call.query
     ack = await send_one(
         gateway,

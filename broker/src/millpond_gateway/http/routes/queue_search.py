@@ -13,7 +13,7 @@ from millpond.admin.scans import has_field, has_text, kind_of_reason
 from millpond.errors import InvalidRequest
 from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation, Time, milliseconds_of
+from millpond_gateway.http.operations import HttpCall, Operation, Time, milliseconds_of
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
 from millpond_gateway.http.steps import (
@@ -99,7 +99,7 @@ async def _matching(
     return list(compress(messages, await verdicts(pairs, lambda pair: _matches(wanted, *pair))))
 
 
-async def _walk(gateway: Gateway, call: Call, default: State | None) -> tuple[Walk[QueueMessage], str]:
+async def _walk(gateway: Gateway, call: HttpCall, default: State | None) -> tuple[Walk[QueueMessage], str]:
     """Return the scan that a request asks for, and the queue's group."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: MessageFilter = call.query
@@ -113,7 +113,7 @@ async def _walk(gateway: Gateway, call: Call, default: State | None) -> tuple[Wa
     return walk, group
 
 
-async def search_queue(gateway: Gateway, call: Call) -> FoundMessages:
+async def search_queue(gateway: Gateway, call: HttpCall) -> FoundMessages:
     """Search the messages of a queue without taking them, in steps of about a second."""
     wanted: MessageSearch = call.query
     converter = await gateway.converter()
@@ -142,7 +142,7 @@ async def search_queue(gateway: Gateway, call: Call) -> FoundMessages:
     return FoundMessages(messages=messages, scanned=walk.scanned, next=None if is_found else walk.next)
 
 
-async def queue_failures(gateway: Gateway, call: Call) -> FailureGroups:
+async def queue_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
     """Group the failures of a queue's messages by exception and place, in steps of about a second."""
     tally = Tally()
     with gateway.readers.count_reader():
@@ -165,7 +165,7 @@ async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> 
     return Affected(count=count, scanned=0, counted=encode_opaque(reach))
 
 
-async def change_queue(gateway: Gateway, call: Call) -> Affected:
+async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
     """Retry or purge the messages that match, or count them, in steps of about a second."""
     wanted: MessageBulk = call.query
     if wanted.action is None:

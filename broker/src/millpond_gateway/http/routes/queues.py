@@ -12,9 +12,9 @@ from millpond.admin.queues import QueueListing, QueueSettings
 from millpond.errors import InvalidRequest, UnknownGroup
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
-    Call,
     Count,
     GroupName,
+    HttpCall,
     Operation,
     Priority,
     Time,
@@ -174,7 +174,7 @@ class Changed(msgspec.Struct, kw_only=True):
     count: int
 
 
-async def resolve_queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
+async def resolve_queue(gateway: Gateway, call: HttpCall) -> tuple[Admin, str, str]:
     """Return the admin client, and the topic and group that the request refers to."""
     admin = await gateway.admin()
     topic, group = call.path.topic, call.query.group
@@ -198,21 +198,21 @@ def _given_settings(settings: Settings) -> dict[str, Any]:
     return {name: value for name, value in found.items() if value is not msgspec.UNSET}
 
 
-async def list_queues(gateway: Gateway, call: Call) -> Queues:
+async def list_queues(gateway: Gateway, call: HttpCall) -> Queues:
     """List queues. A queue is there from when its first worker has come, or it was created."""
     found = await (await gateway.admin()).list_queues(call.query.topic)
     queues, after = page_of(found, call.query, lambda each: (each.topic, each.group), tuple[str, str])
     return Queues(queues=[_queue_response(each) for each in queues], next=after)
 
 
-async def create_queue(gateway: Gateway, call: Call) -> Queue:
+async def create_queue(gateway: Gateway, call: HttpCall) -> Queue:
     """Create a queue before its first worker comes, or change its settings."""
     wanted: NewQueue = call.body
     made = await (await gateway.admin()).alter_queue(wanted.topic, wanted.group, **_given_settings(wanted))
     return _queue_response(made)
 
 
-async def alter_queue(gateway: Gateway, call: Call) -> Queue:
+async def alter_queue(gateway: Gateway, call: HttpCall) -> Queue:
     """Change settings of a queue. Workers that run follow within a moment."""
     admin, topic, group = await resolve_queue(gateway, call)
     if group not in [each.group for each in await admin.list_queues(topic)]:
@@ -220,25 +220,25 @@ async def alter_queue(gateway: Gateway, call: Call) -> Queue:
     return _queue_response(await admin.alter_queue(topic, group, **_given_settings(call.body)))
 
 
-async def pause_queue(gateway: Gateway, call: Call) -> None:
+async def pause_queue(gateway: Gateway, call: HttpCall) -> None:
     """Hand out no more messages. Workers finish what they have."""
     admin, topic, group = await resolve_queue(gateway, call)
     await admin.pause_queue(topic, group)
 
 
-async def resume_queue(gateway: Gateway, call: Call) -> None:
+async def resume_queue(gateway: Gateway, call: HttpCall) -> None:
     """Hand out messages again."""
     admin, topic, group = await resolve_queue(gateway, call)
     await admin.resume_queue(topic, group)
 
 
-async def describe_queue(gateway: Gateway, call: Call) -> QueueDescription:
+async def describe_queue(gateway: Gateway, call: HttpCall) -> QueueDescription:
     """Count the messages of a queue, and describe its workers."""
     admin, topic, group = await resolve_queue(gateway, call)
     return await admin.describe_queue(topic, group)
 
 
-async def count_by_priority(gateway: Gateway, call: Call) -> Priorities:
+async def count_by_priority(gateway: Gateway, call: HttpCall) -> Priorities:
     """Count the messages of a queue for each priority."""
     admin, topic, group = await resolve_queue(gateway, call)
     counts = []
@@ -248,13 +248,13 @@ async def count_by_priority(gateway: Gateway, call: Call) -> Priorities:
     return Priorities(priorities=counts)
 
 
-async def delete_queue(gateway: Gateway, call: Call) -> None:
+async def delete_queue(gateway: Gateway, call: HttpCall) -> None:
     """Forget a queue without workers. Its messages stay in the topic."""
     admin, topic, group = await resolve_queue(gateway, call)
     await admin.delete_queue(topic, group)
 
 
-async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
+async def peek(gateway: Gateway, call: HttpCall) -> QueuedMessages:
     """Look at messages of a queue without taking them."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: PageOfChosen = call.query
@@ -298,7 +298,7 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
     )
 
 
-async def workers(gateway: Gateway, call: Call) -> Workers:
+async def workers(gateway: Gateway, call: HttpCall) -> Workers:
     """List the workers of a queue."""
     admin, topic, group = await resolve_queue(gateway, call)
     found = (await admin.describe_queue(topic, group)).members
@@ -306,7 +306,7 @@ async def workers(gateway: Gateway, call: Call) -> Workers:
     return Workers(workers=members, next=after)
 
 
-async def redrive(gateway: Gateway, call: Call) -> Changed:
+async def redrive(gateway: Gateway, call: HttpCall) -> Changed:
     """Hand dead letters to the workers again: all, or those that are chosen."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: ChosenById = call.query
@@ -324,7 +324,7 @@ async def redrive(gateway: Gateway, call: Call) -> Changed:
     return Changed(count=count)
 
 
-async def purge(gateway: Gateway, call: Call) -> Changed:
+async def purge(gateway: Gateway, call: HttpCall) -> Changed:
     """Settle messages that nobody is to work on: all but the dead letters, or those that are chosen."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: ChosenById = call.query

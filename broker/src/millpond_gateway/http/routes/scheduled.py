@@ -12,7 +12,7 @@ from millpond.schedules import ScheduledMessage
 from millpond.tasks import app_of_queue
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Count, Operation, TopicName, to_milliseconds
+from millpond_gateway.http.operations import Count, HttpCall, Operation, TopicName, to_milliseconds
 from millpond_gateway.http.pages import After, Listing, Next, decode_cursor, encode_opaque
 from millpond_gateway.http.steps import Walk
 from millpond_gateway.http.values import Text, json_of
@@ -85,7 +85,7 @@ class UpcomingMessages(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
-async def list_scheduled(gateway: Gateway, call: Call) -> Scheduled:
+async def list_scheduled(gateway: Gateway, call: HttpCall) -> Scheduled:
     """List the messages that wait for a topic."""
     admin = (await gateway.cluster.client()).admin
     wanted: List = call.query
@@ -125,7 +125,7 @@ def _fields_of(message: ScheduledMessage) -> dict[str, Any]:
     }
 
 
-async def search_scheduled(gateway: Gateway, call: Call) -> UpcomingMessages:
+async def search_scheduled(gateway: Gateway, call: HttpCall) -> UpcomingMessages:
     """List the scheduled messages and crons of all topics by their next time, in steps of about a second."""
     admin = await gateway.admin()
     wanted: UpcomingListing = call.query
@@ -150,7 +150,7 @@ async def search_scheduled(gateway: Gateway, call: Call) -> UpcomingMessages:
     return UpcomingMessages(scheduled=rows, total=total, next=walk.next)
 
 
-async def show_scheduled(gateway: Gateway, call: Call) -> UpcomingContent:
+async def show_scheduled(gateway: Gateway, call: HttpCall) -> UpcomingContent:
     """Show a message that waits, with its value and headers."""
     if (found := await (await gateway.admin()).find_scheduled(call.path.topic, call.path.id)) is None:
         raise _not_waiting(call.path.id)
@@ -167,7 +167,7 @@ def _not_waiting(name: str) -> Refusal:
     return Refusal(404, "UNKNOWN_MESSAGE", what)
 
 
-async def cancel(gateway: Gateway, call: Call) -> None:
+async def cancel(gateway: Gateway, call: HttpCall) -> None:
     """Take back a message that waits."""
     producer = await gateway.cluster.producer()
     if not await producer.cancel(call.path.topic, call.path.id):

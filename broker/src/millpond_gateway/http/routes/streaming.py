@@ -20,7 +20,7 @@ from millpond.gateways import TopicView, find_topic, seek_with_epoch, view_of
 from millpond_gateway.http.errors import encode, error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
-from millpond_gateway.http.operations import Call, Operation, Partition
+from millpond_gateway.http.operations import HttpCall, Operation, Partition
 from millpond_gateway.http.positions import (
     EventId,
     Position,
@@ -62,7 +62,7 @@ class _EventStream(StreamingResponse):
             await super().__call__(scope, receive, send)
 
 
-async def stream(gateway: Gateway, call: Call) -> Response:
+async def stream(gateway: Gateway, call: HttpCall) -> Response:
     """Stream the messages of a topic as server-sent events, each with its data as JSON."""
     wanted: Stream = call.query
     if call.request.method == "HEAD":

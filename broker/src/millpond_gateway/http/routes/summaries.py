@@ -13,7 +13,7 @@ from millpond.errors import UnknownSchema
 from millpond.gateways import BUILT_IN_TOPICS
 from millpond.tasks import app_in, app_of_queue
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation, TopicName
+from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
 
 Complete = Annotated[bool, msgspec.Meta(description="False if the share of a broker is missing.")]
@@ -124,7 +124,7 @@ class SubjectSummaries(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
-async def summarize_topics(gateway: Gateway, call: Call) -> TopicSummaries:
+async def summarize_topics(gateway: Gateway, call: HttpCall) -> TopicSummaries:
     """List topics with their sizes, rates and the health of their partitions."""
     wanted: TopicListing = call.query
     figures = await (await gateway.admin()).measure(queues=False, groups=False)
@@ -137,7 +137,7 @@ async def summarize_topics(gateway: Gateway, call: Call) -> TopicSummaries:
     return TopicSummaries(topics=topics, complete=figures.complete, total=total, next=after)
 
 
-async def summarize_queues(gateway: Gateway, call: Call) -> QueueSummaries:
+async def summarize_queues(gateway: Gateway, call: HttpCall) -> QueueSummaries:
     """List queues with their counts."""
     wanted: QueueListing = call.query
     figures = await (await gateway.admin()).measure(topics=False, groups=False)
@@ -158,7 +158,7 @@ def _count_workers(queues: list[QueueFigures]) -> int:
     return len(named) + max((max(0, queue.workers - len(queue.processes)) for queue in queues), default=0)
 
 
-async def summarize_apps(gateway: Gateway, call: Call) -> AppSummaries:
+async def summarize_apps(gateway: Gateway, call: HttpCall) -> AppSummaries:
     """List the apps of tasks with the counts of their queues. No result of a job is read."""
     figures = await (await gateway.admin()).measure(groups=False)
     queues: defaultdict[str | None, list[QueueFigures]] = defaultdict(list)
@@ -186,7 +186,7 @@ async def summarize_apps(gateway: Gateway, call: Call) -> AppSummaries:
     return AppSummaries(apps=apps, complete=figures.complete, total=total, next=after)
 
 
-async def summarize_groups(gateway: Gateway, call: Call) -> GroupSummaries:
+async def summarize_groups(gateway: Gateway, call: HttpCall) -> GroupSummaries:
     """List consumer groups with their lag in records and seconds."""
     wanted: GroupListing = call.query
     figures = await (await gateway.admin()).measure(topics=False, queues=False)
@@ -195,7 +195,7 @@ async def summarize_groups(gateway: Gateway, call: Call) -> GroupSummaries:
     return GroupSummaries(groups=groups, complete=figures.complete, total=total, next=after)
 
 
-async def summarize_subjects(gateway: Gateway, call: Call) -> SubjectSummaries:
+async def summarize_subjects(gateway: Gateway, call: HttpCall) -> SubjectSummaries:
     """List the subjects of the schema registry."""
     admin = await gateway.admin()
     versions = Counter(each.subject for each in await admin.list_schemas())

@@ -16,8 +16,8 @@ from millpond.tasks import JobInfo, State, StepInfo, TaskAdmin, failure_kind, li
 from millpond_gateway.http.errors import encode
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
-    Call,
     Count,
+    HttpCall,
     Operation,
     Priority,
     Seconds,
@@ -316,26 +316,26 @@ class BatchPath(AppPath):
     batch: str
 
 
-async def tasks_of(gateway: Gateway, call: Call) -> TaskAdmin:
+async def tasks_of(gateway: Gateway, call: HttpCall) -> TaskAdmin:
     """Return the calls for the request's app. They use the shared producer, and need no closing."""
     cluster = gateway.cluster
     return TaskAdmin(await cluster.client(), call.path.app, producer=await cluster.producer())
 
 
-async def apps(gateway: Gateway, call: Call) -> Apps:
+async def apps(gateway: Gateway, call: HttpCall) -> Apps:
     """List the apps that have used the cluster."""
     names, after = page_of(await list_apps(await gateway.cluster.client()), call.query, str, str)
     return Apps(apps=names, next=after)
 
 
-async def list_tasks(gateway: Gateway, call: Call) -> Tasks:
+async def list_tasks(gateway: Gateway, call: HttpCall) -> Tasks:
     """List the tasks that the workers of an app have declared."""
     declared = await (await tasks_of(gateway, call)).tasks()
     page, after = page_of(declared, call.query, lambda task: task.name, str)
     return Tasks(tasks=msgspec.convert(page, list[DeclaredTask], from_attributes=True), next=after)
 
 
-async def enqueue(gateway: Gateway, call: Call) -> EnqueuedJob:
+async def enqueue(gateway: Gateway, call: HttpCall) -> EnqueuedJob:
     """Enqueue a job. The task must have had a worker. The names and types of the arguments are checked here,
     and the rest by the worker. An Idempotency-Key becomes the job's id.
     """
@@ -362,7 +362,7 @@ async def enqueue(gateway: Gateway, call: Call) -> EnqueuedJob:
     return EnqueuedJob(id=job.id, is_new=job.is_new)
 
 
-async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
+async def list_jobs(gateway: Gateway, call: HttpCall) -> Jobs:
     """List the jobs of an app, the newest first."""
     wanted: ListJobs = call.query
     found = await (await tasks_of(gateway, call)).jobs(
@@ -378,7 +378,7 @@ async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
     return Jobs(jobs=jobs, next=encode_opaque(jobs[-1].id) if has_more else None)
 
 
-async def list_members(gateway: Gateway, call: Call) -> Members:
+async def list_members(gateway: Gateway, call: HttpCall) -> Members:
     """List the jobs of a batch, such as the children of a step."""
     wanted: ListMembers = call.query
     start = 0 if wanted.after is None else max(0, decode_cursor(wanted.after, int))
@@ -401,7 +401,7 @@ def _fitting_a_page(infos: Iterable[JobInfo]) -> list[Job]:
     return jobs
 
 
-async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
+async def count_jobs(gateway: Gateway, call: HttpCall) -> JobCounts:
     """Count the jobs of an app by state."""
     tasks, limit = await tasks_of(gateway, call), call.query.limit or sys.maxsize
     counts, complete = await tasks.counts_within(limit, queue=call.query.queue, task=call.query.task)
@@ -413,7 +413,7 @@ async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
     )
 
 
-async def show_job(gateway: Gateway, call: Call) -> Job:
+async def show_job(gateway: Gateway, call: HttpCall) -> Job:
     """Show a job. With `wait`, answer when it has ended, or with its state at the end of that time."""
     tasks, loop = await tasks_of(gateway, call), asyncio.get_running_loop()
     all_results = call.query.all_results
@@ -434,7 +434,7 @@ async def show_job(gateway: Gateway, call: Call) -> Job:
     return job_of(info)
 
 
-async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:
+async def cancel_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
     """Cancel a job. One that has not begun never does; a running one is told to stop.
 
     A job with `graceful_cancel` that has begun stays unfinished until it has undone its steps.
@@ -443,19 +443,19 @@ async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:
     return ChangedJob(id=call.path.job, state=state)
 
 
-async def retry_job(gateway: Gateway, call: Call) -> ChangedJob:
+async def retry_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
     """Run a job again that has failed, was cancelled or has expired."""
     state = await (await tasks_of(gateway, call)).retry(call.path.job, from_step=call.query.from_step)
     return ChangedJob(id=call.path.job, state=state)
 
 
-async def signal_job(gateway: Gateway, call: Call) -> SentSignal:
+async def signal_job(gateway: Gateway, call: HttpCall) -> SentSignal:
     """Send a signal to a job with steps. It is kept until the job asks for it, and can be repeated."""
     tasks = await tasks_of(gateway, call)
     return SentSignal(counts=await tasks.signal(call.path.job, call.body.name, call.body.value))
 
 
-async def message_job(gateway: Gateway, call: Call) -> SentChannelMessage:
+async def message_job(gateway: Gateway, call: HttpCall) -> SentChannelMessage:
     """Add a message to a channel of a job with steps, which takes its messages in order, each once.
 
     With an Idempotency-Key, the request can be repeated. The key counts for this job and channel.

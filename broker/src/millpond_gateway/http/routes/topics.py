@@ -10,7 +10,7 @@ import msgspec
 from millpond.admin import ClusterStatus, TopicDescription, TopicSetting
 from millpond.errors import Unauthenticated
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Operation, Partition, TopicName
+from millpond_gateway.http.operations import HttpCall, Operation, Partition, TopicName
 from millpond_gateway.http.pages import Next, Page, page_of
 
 Setting = str | int | float | bool | None
@@ -54,14 +54,14 @@ class Ready(msgspec.Struct, kw_only=True):
     ready: Annotated[bool, msgspec.Meta(examples=[True])] = True
 
 
-async def list_topics(gateway: Gateway, call: Call) -> Topics:
+async def list_topics(gateway: Gateway, call: HttpCall) -> Topics:
     """List topics."""
     found = await (await gateway.cluster.client()).admin.list_topics()
     topics, after = page_of(found, call.query, lambda each: each.name, str)
     return Topics(topics=topics, next=after)
 
 
-async def create_topic(gateway: Gateway, call: Call) -> TopicDescription:
+async def create_topic(gateway: Gateway, call: HttpCall) -> TopicDescription:
     """Create a topic."""
     wanted: NewTopic = call.body
     return await (await gateway.cluster.client()).admin.create_topic(
@@ -74,12 +74,12 @@ async def create_topic(gateway: Gateway, call: Call) -> TopicDescription:
     )
 
 
-async def describe_topic(gateway: Gateway, call: Call) -> TopicDescription:
+async def describe_topic(gateway: Gateway, call: HttpCall) -> TopicDescription:
     """Describe a topic: its settings, its partitions, and where their logs begin and end."""
     return await (await gateway.cluster.client()).admin.describe_topic(call.path.topic)
 
 
-async def alter_topic(gateway: Gateway, call: Call) -> TopicDescription:
+async def alter_topic(gateway: Gateway, call: HttpCall) -> TopicDescription:
     """Add partitions or change settings."""
     change: TopicChange = call.body
     return await (await gateway.cluster.client()).admin.alter_topic(
@@ -87,22 +87,22 @@ async def alter_topic(gateway: Gateway, call: Call) -> TopicDescription:
     )
 
 
-async def delete_topic(gateway: Gateway, call: Call) -> None:
+async def delete_topic(gateway: Gateway, call: HttpCall) -> None:
     """Delete a topic and all its messages."""
     await (await gateway.cluster.client()).admin.delete_topic(call.path.topic)
 
 
-async def topic_settings(gateway: Gateway, _call: Call) -> TopicSettings:
+async def topic_settings(gateway: Gateway, _call: HttpCall) -> TopicSettings:
     """Describe the settings that topics can have, with their defaults."""
     return TopicSettings(settings=await (await gateway.admin()).topic_settings())
 
 
-async def cluster(gateway: Gateway, _call: Call) -> ClusterStatus:
+async def cluster(gateway: Gateway, _call: HttpCall) -> ClusterStatus:
     """Describe the brokers and what is wrong with them, and all topics."""
     return await (await gateway.cluster.client()).admin.status()
 
 
-async def ready(gateway: Gateway, _call: Call) -> Ready:
+async def ready(gateway: Gateway, _call: HttpCall) -> Ready:
     """Whether this gateway has reached the cluster since it started, for health checks."""
     with suppress(Unauthenticated):  # the cluster is there, and asks callers for a token
         await gateway.cluster.client()

@@ -12,9 +12,9 @@ from millpond.admin.traces import Trace, TraceStats
 from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
-    Call,
     Count,
     GroupName,
+    HttpCall,
     Offset,
     Operation,
     Partition,
@@ -57,7 +57,7 @@ class Traced(msgspec.Struct, kw_only=True):
     message: Message | None
 
 
-async def trace(gateway: Gateway, call: Call) -> Traced:
+async def trace(gateway: Gateway, call: HttpCall) -> Traced:
     """Say where a message is: replicated, delivered, settled or dead, and what it waits for."""
     wanted: Which = call.query
     topic = wanted.topic if wanted.topic is not None else wanted.id
@@ -160,7 +160,7 @@ def _trace_response(trace: Trace) -> Recorded:
     )
 
 
-async def list_traces(gateway: Gateway, call: Call) -> RecordedTraces:
+async def list_traces(gateway: Gateway, call: HttpCall) -> RecordedTraces:
     """List recorded traces of messages. Clients record them if they are told to."""
     wanted: Found = call.query
     found = await (await gateway.cluster.client()).admin.list_traces(
@@ -175,12 +175,12 @@ async def list_traces(gateway: Gateway, call: Call) -> RecordedTraces:
     return RecordedTraces(traces=[_trace_response(trace) for trace in found])
 
 
-async def describe_trace(gateway: Gateway, call: Call) -> Recorded:
+async def describe_trace(gateway: Gateway, call: HttpCall) -> Recorded:
     """Show one recorded trace."""
     return _trace_response(await (await gateway.cluster.client()).admin.describe_trace(call.path.id))
 
 
-async def count_traces(gateway: Gateway, call: Call) -> TraceStats:
+async def count_traces(gateway: Gateway, call: HttpCall) -> TraceStats:
     """Count recorded traces, and tell how long their steps took."""
     wanted: Counted = call.query
     return await (await gateway.cluster.client()).admin.trace_stats(
@@ -190,7 +190,7 @@ async def count_traces(gateway: Gateway, call: Call) -> TraceStats:
     )
 
 
-async def metrics(gateway: Gateway, _call: Call) -> Response:
+async def metrics(gateway: Gateway, _call: HttpCall) -> Response:
     """Tell Prometheus what this gateway has sent and received, how fast, and what has failed."""
     text = (await gateway.cluster.client()).stats().prometheus()
     return Response(text, media_type="text/plain")

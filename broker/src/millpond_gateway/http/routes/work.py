@@ -13,7 +13,7 @@ from millpond.errors import InvalidRequest, MillpondError
 from millpond.receipts import Outcome, is_receipt
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Count, GroupName, Operation, Seconds, Wait
+from millpond_gateway.http.operations import Count, GroupName, HttpCall, Operation, Seconds, Wait
 from millpond_gateway.http.readers import count_fitting
 from millpond_gateway.http.sending import Result
 from millpond_gateway.http.values import Message, messages_of
@@ -80,7 +80,7 @@ class Settled(msgspec.Struct, kw_only=True):
     results: list[Result]
 
 
-async def receive(gateway: Gateway, call: Call) -> Work:
+async def receive(gateway: Gateway, call: HttpCall) -> Work:
     """Take messages of a queue. Each comes again unless it is settled in time."""
     wanted: Receive = call.body
     receipts = (await gateway.cluster.client()).receipts
@@ -111,7 +111,7 @@ async def receive(gateway: Gateway, call: Call) -> Work:
     )
 
 
-async def settle(gateway: Gateway, call: Call) -> Settled | Response:
+async def settle(gateway: Gateway, call: HttpCall) -> Settled | Response:
     """Say what became of messages. It is durable when this answers 200."""
     wanted: list[Settle] = call.body
     receipts = (await gateway.cluster.client()).receipts
@@ -125,7 +125,7 @@ async def settle(gateway: Gateway, call: Call) -> Settled | Response:
     return await _apply_to_receipts([each.receipt for each in wanted], change)
 
 
-async def extend(gateway: Gateway, call: Call) -> Settled | Response:
+async def extend(gateway: Gateway, call: HttpCall) -> Settled | Response:
     """Keep messages for longer, from now on."""
     wanted: Extend = call.body
     receipts = (await gateway.cluster.client()).receipts

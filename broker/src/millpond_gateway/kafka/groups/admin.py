@@ -12,7 +12,7 @@ from kio.schema.errors import ErrorCode
 from millpond import TopicPartition
 from millpond.errors import MillpondError, UnknownGroup
 from millpond.gateways import committed_offsets, set_offsets, view_of
-from millpond_gateway.kafka.calls import Call, DeferredAnswer
+from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import Group
 from millpond_gateway.kafka.groups.members import Code, State
@@ -36,12 +36,12 @@ _STATES: Final[Mapping[str, State]] = MappingProxyType(
 """Kafka's names for the states of the SDK's groups."""
 
 
-async def list_groups(call: Call) -> Any:
+async def list_groups(call: KafkaCall) -> Any:
     """ListGroups: the groups that this gateway coordinates, with or without members."""
     return DeferredAnswer(_list_groups(call))
 
 
-async def _list_groups(call: Call) -> Any:
+async def _list_groups(call: KafkaCall) -> Any:
     request, types, groups = call.request, call.types, groups_of(call)
     client = await call.caller.cluster.client()
     listed = {
@@ -67,17 +67,17 @@ async def _list_groups(call: Call) -> Any:
     )
 
 
-async def describe_groups(call: Call) -> Any:
+async def describe_groups(call: KafkaCall) -> Any:
     """DescribeGroups: the members of groups, and their assignments."""
     return DeferredAnswer(_describe_groups(call))
 
 
-async def _describe_groups(call: Call) -> Any:
+async def _describe_groups(call: KafkaCall) -> Any:
     found = await each_of(partial(_describe_group, call), call.request.groups)
     return call.types.DescribeGroupsResponse(throttle_time=NO_TIME, groups=tuple(found))
 
 
-async def _describe_group(call: Call, name: str) -> Any:
+async def _describe_group(call: KafkaCall, name: str) -> Any:
     groups = groups_of(call)
     if (refusal := groups.check_coordinator(name)) is not Code.NONE:
         return _group_description(call, name, "", code=ErrorCode(refusal))
@@ -113,7 +113,7 @@ async def _describe_group(call: Call, name: str) -> Any:
     return _group_description(call, name, _STATES.get(ours.state, State.STABLE), CONSUMER, members=members)
 
 
-def _describe_members(call: Call, group: Group) -> tuple[Any, ...]:
+def _describe_members(call: KafkaCall, group: Group) -> tuple[Any, ...]:
     is_stable = group.machine.state is State.STABLE  # Kafka shows nothing of an assignment that changes
     return tuple(
         call.types.DescribedGroupMember(
@@ -129,7 +129,7 @@ def _describe_members(call: Call, group: Group) -> tuple[Any, ...]:
 
 
 def _group_description(
-    call: Call,
+    call: KafkaCall,
     name: str,
     state: str,
     protocol_type: str = "",
@@ -153,12 +153,12 @@ def _group_description(
 # --- deleting -------------------------------------------------------------------------------------------
 
 
-async def delete_groups(call: Call) -> Any:
+async def delete_groups(call: KafkaCall) -> Any:
     """DeleteGroups: delete groups without members, and their offsets."""
     return DeferredAnswer(_delete_groups(call))
 
 
-async def _delete_groups(call: Call) -> Any:
+async def _delete_groups(call: KafkaCall) -> Any:
     names = call.request.groups_names
     codes = await each_of(partial(_delete_group, call), names)
     return call.types.DeleteGroupsResponse(
@@ -170,7 +170,7 @@ async def _delete_groups(call: Call) -> Any:
     )
 
 
-async def _delete_group(call: Call, name: str) -> ErrorCode:
+async def _delete_group(call: KafkaCall, name: str) -> ErrorCode:
     if (refusal := groups_of(call).check_coordinator(name)) is not Code.NONE:
         return ErrorCode(refusal)
     try:
@@ -182,14 +182,14 @@ async def _delete_group(call: Call, name: str) -> ErrorCode:
     return NONE
 
 
-async def offset_delete(call: Call) -> Any:
+async def offset_delete(call: KafkaCall) -> Any:
     """OffsetDelete. Brokers can only delete all offsets of a group together, so single ones are hidden from
     Kafka clients instead.
     """
     return DeferredAnswer(_delete_offsets(call))
 
 
-async def _delete_offsets(call: Call) -> Any:
+async def _delete_offsets(call: KafkaCall) -> Any:
     request, types = call.request, call.types
     wanted = {
         TopicPartition(topic.name, each.partition_index)
@@ -224,7 +224,7 @@ async def _delete_offsets(call: Call) -> Any:
     )
 
 
-def _subscribed_topics(call: Call, name: str) -> set[str]:
+def _subscribed_topics(call: KafkaCall, name: str) -> set[str]:
     """Return the topics that a group's members at this gateway subscribe to."""
     groups = groups_of(call)
     classic, served = groups.find(name), groups.served.active.get(name)
@@ -232,7 +232,7 @@ def _subscribed_topics(call: Call, name: str) -> set[str]:
     return topics.union(*(member.topics for member in (served.members.values() if served else ())))
 
 
-async def _hide_offsets(call: Call, name: str, partitions: Iterable[TopicPartition]) -> ErrorCode:
+async def _hide_offsets(call: KafkaCall, name: str, partitions: Iterable[TopicPartition]) -> ErrorCode:
     """Hide a group's offsets in these partitions from Kafka clients. Deletes the group if it has no
     others.
     """

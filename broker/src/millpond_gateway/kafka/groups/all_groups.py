@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from millpond.gateways import GroupDelegate, group_delegate
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.groups.generations import Generations
 from millpond_gateway.kafka.groups.group import Delegate, Group
 from millpond_gateway.kafka.groups.members import Code
@@ -200,6 +200,6 @@ class _GroupsByCredential:
             del self._by_cluster[cluster]
 
 
-def groups_of(call: Call) -> AllGroups:
+def groups_of(call: KafkaCall) -> AllGroups:
     """Return the groups of the credential with which a request was sent."""
     return call.gateway.part(_GroupsByCredential).of(call.caller.cluster)

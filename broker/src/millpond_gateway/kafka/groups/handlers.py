@@ -7,7 +7,7 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import MillpondError
-from millpond_gateway.kafka.calls import Call, DeferredAnswer
+from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.groups.all_groups import AllGroups, groups_of
 from millpond_gateway.kafka.groups.members import Code, Join, JoinResult, Protocol, Sync, SyncResult
 from millpond_gateway.kafka.handlers.metadata import address_of
@@ -22,7 +22,7 @@ MANY: Final = 4
 """The version of FindCoordinator that asks for several at once."""
 
 
-async def find_coordinator(call: Call) -> Any:
+async def find_coordinator(call: KafkaCall) -> Any:
     """FindCoordinator: name the gateway for a group or a transactional id."""
     request, types = call.request, call.types
     kind = getattr(request, "key_type", 0)
@@ -49,14 +49,14 @@ async def find_coordinator(call: Call) -> Any:
     return types.FindCoordinatorResponse(throttle_time=NO_TIME, **found[0])
 
 
-def _coordinator_of(call: Call, kind: int, key: str) -> Peer:
+def _coordinator_of(call: KafkaCall, kind: int, key: str) -> Peer:
     """Return the coordinator for a key. Any gateway can serve a transaction, so this only spreads them."""
     if kind == TRANSACTION:
         return required_gateway(call) or call.gateway.peers.owner_of("transaction", key)
     return call.gateway.peers.owner_of("group", key)
 
 
-async def join_group(call: Call) -> Any:
+async def join_group(call: KafkaCall) -> Any:
     """JoinGroup: it is answered once all members have joined."""
     request = call.request
     session_s = request.session_timeout.total_seconds()
@@ -75,7 +75,7 @@ async def join_group(call: Call) -> Any:
     return DeferredAnswer(_join(call, join))
 
 
-async def _join(call: Call, join: Join) -> Any:
+async def _join(call: KafkaCall, join: Join) -> Any:
     name = call.request.group_id
     groups = groups_of(call)
     code = groups.check_coordinator(name)
@@ -88,7 +88,7 @@ async def _join(call: Call, join: Join) -> Any:
     return _join_response(call, await group.join(join))
 
 
-def _join_response(call: Call, joined: JoinResult) -> Any:
+def _join_response(call: KafkaCall, joined: JoinResult) -> Any:
     types = call.types
     return types.JoinGroupResponse(
         throttle_time=NO_TIME,
@@ -108,12 +108,12 @@ def _join_response(call: Call, joined: JoinResult) -> Any:
     )
 
 
-async def sync_group(call: Call) -> Any:
+async def sync_group(call: KafkaCall) -> Any:
     """SyncGroup: it is answered once the leader has sent the assignment."""
     return DeferredAnswer(_sync(call))
 
 
-async def _sync(call: Call) -> Any:
+async def _sync(call: KafkaCall) -> Any:
     request = call.request
     groups = groups_of(call)
     code, group = groups.check_coordinator(request.group_id), groups.find(request.group_id)
@@ -139,7 +139,7 @@ async def _sync(call: Call) -> Any:
     )
 
 
-async def heartbeat(call: Call) -> Any:
+async def heartbeat(call: KafkaCall) -> Any:
     """Heartbeat: renew a member's session, and tell it whether to join again."""
     request = call.request
     groups = groups_of(call)
@@ -153,7 +153,7 @@ async def heartbeat(call: Call) -> Any:
     return call.types.HeartbeatResponse(throttle_time=NO_TIME, error_code=ErrorCode(code))
 
 
-async def leave_group(call: Call) -> Any:
+async def leave_group(call: KafkaCall) -> Any:
     """LeaveGroup: members leave, or an administrator removes them."""
     request, types = call.request, call.types
     groups = groups_of(call)

@@ -20,7 +20,7 @@ from millpond.gateways import (
     set_offsets,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, DeferredAnswer
+from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, Group
 from millpond_gateway.kafka.groups.members import Code
@@ -117,12 +117,12 @@ def commit_response_topics(types: Any, name: str, topics: Iterable[Any], codes: 
 # --- committing -----------------------------------------------------------------------------------------
 
 
-async def offset_commit(call: Call) -> Any:
+async def offset_commit(call: KafkaCall) -> Any:
     """OffsetCommit: commit offsets for a member, or for a client that reads without being one."""
     return DeferredAnswer(_handle_commit(call))
 
 
-async def _handle_commit(call: Call) -> Any:
+async def _handle_commit(call: KafkaCall) -> Any:
     request = call.request
     client = await call.caller.cluster.client()
     commits = commits_of(client, request.topics)
@@ -160,7 +160,7 @@ async def commits_hiding_offsets(
     return {key: known[key]._replace(note=FORGOTTEN) for key in partitions if key in known}
 
 
-async def _commit_offsets(call: Call, client: millpond.Client, commits: Commits) -> Codes:
+async def _commit_offsets(call: KafkaCall, client: millpond.Client, commits: Commits) -> Codes:
     request, groups = call.request, groups_of(call)
     if (refusal := groups.check_coordinator(request.group_id)) is not Code.NONE:
         return commits.codes_with(ErrorCode(refusal))
@@ -199,7 +199,7 @@ async def _commit_offsets(call: Call, client: millpond.Client, commits: Commits)
 
 
 async def _commit_as_non_member(
-    call: Call, client: millpond.Client, group: Group | None, commits: Commits
+    call: KafkaCall, client: millpond.Client, group: Group | None, commits: Commits
 ) -> Codes:
     """Commit for a client that chose its own partitions. A group that has members refuses the commit."""
     name = call.request.group_id
@@ -229,12 +229,12 @@ class _FetchedOffsets(NamedTuple):
     offsets: Mapping[TopicPartition, GroupOffset | None]
 
 
-async def offset_fetch(call: Call) -> Any:
+async def offset_fetch(call: KafkaCall) -> Any:
     """OffsetFetch: return the committed offsets of groups."""
     return DeferredAnswer(_handle_fetch(call))
 
 
-async def _handle_fetch(call: Call) -> Any:
+async def _handle_fetch(call: KafkaCall) -> Any:
     request, types = call.request, call.types
     if call.version < MANY:
         found = await _fetch_group_offsets(call, request.group_id, request.topics)
@@ -277,7 +277,7 @@ def _fetch_response_topics(types: Any, found: _FetchedOffsets, topic: str, parti
     return tuple(make_topic(name=name, partitions=tuple(rows)) for name, rows in by_topic.items())
 
 
-async def _fetch_group_offsets(call: Call, name: str, topics: Iterable[Any] | None) -> _FetchedOffsets:
+async def _fetch_group_offsets(call: KafkaCall, name: str, topics: Iterable[Any] | None) -> _FetchedOffsets:
     keys = [TopicPartition(each.name, number) for each in topics or () for number in each.partition_indexes]
     nothing = dict.fromkeys(keys, NO_OFFSET)
     # The cluster has the offsets, so any gateway can answer. After NOT_COORDINATOR, librdkafka would keep its

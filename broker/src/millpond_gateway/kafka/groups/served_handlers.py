@@ -11,7 +11,7 @@ from kio.schema.errors import ErrorCode
 
 from millpond import TopicPartition
 from millpond.gateways import view_of
-from millpond_gateway.kafka.calls import Api, Call, Caller, DeferredAnswer
+from millpond_gateway.kafka.calls import Api, Caller, DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import Heartbeat, ServedGroup, ServedMember
@@ -37,12 +37,12 @@ class _ConnectionMembers:
             group.on_connection_lost(member)
 
 
-async def consumer_group_heartbeat(call: Call) -> Any:
+async def consumer_group_heartbeat(call: KafkaCall) -> Any:
     """ConsumerGroupHeartbeat: a member joins, stays or leaves, and gets its assignment."""
     return DeferredAnswer(_handle_heartbeat(call))
 
 
-async def _handle_heartbeat(call: Call) -> Any:
+async def _handle_heartbeat(call: KafkaCall) -> Any:
     request, groups = call.request, groups_of(call)
     if not request.group_id:
         return _error_response(call, Code.INVALID_REQUEST, "the group has no name")
@@ -80,7 +80,7 @@ async def _handle_heartbeat(call: Call) -> Any:
     )
 
 
-def _error_response(call: Call, code: Code, text: str | None = None) -> Any:
+def _error_response(call: KafkaCall, code: Code, text: str | None = None) -> Any:
     return call.types.ConsumerGroupHeartbeatResponse(
         throttle_time=NO_TIME,
         error_code=ErrorCode(code),
@@ -92,7 +92,7 @@ def _error_response(call: Call, code: Code, text: str | None = None) -> Any:
     )
 
 
-def _parse_heartbeat(call: Call, names: Mapping[UUID, str]) -> Heartbeat:
+def _parse_heartbeat(call: KafkaCall, names: Mapping[UUID, str]) -> Heartbeat:
     request = call.request
     topics, owned = request.subscribed_topic_names, request.topic_partitions
     rebalance_s = request.rebalance_timeout.total_seconds()
@@ -130,7 +130,7 @@ def _partitions_by_topic(partitions: Iterable[TopicPartition]) -> dict[str, list
 # --- describing -----------------------------------------------------------------------------------------
 
 
-async def consumer_group_describe(call: Call) -> Any:
+async def consumer_group_describe(call: KafkaCall) -> Any:
     """ConsumerGroupDescribe: describe KIP-848 groups. For other groups, tools fall back to DescribeGroups."""
     topics = view_of(await call.caller.cluster.client()).topics
     ids = {name: topic_uuid(topic) for name, topic in topics.items()}
@@ -140,7 +140,7 @@ async def consumer_group_describe(call: Call) -> Any:
     )
 
 
-def _describe_group(call: Call, name: str, ids: Mapping[str, UUID]) -> Any:
+def _describe_group(call: KafkaCall, name: str, ids: Mapping[str, UUID]) -> Any:
     groups = groups_of(call)
     group = groups.served.active.get(name)
     code = groups.check_coordinator(name)
@@ -161,7 +161,7 @@ def _describe_group(call: Call, name: str, ids: Mapping[str, UUID]) -> Any:
     )
 
 
-def _describe_member(call: Call, member: ServedMember, ids: Mapping[str, UUID]) -> Any:
+def _describe_member(call: KafkaCall, member: ServedMember, ids: Mapping[str, UUID]) -> Any:
     types = call.types
 
     def assignment(partitions: Iterable[TopicPartition]) -> Any:

@@ -10,7 +10,7 @@ from kio.schema.errors import ErrorCode
 
 from millpond.errors import InvalidConfig, MillpondError
 from millpond.gateways import TopicView, view_of
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.handlers.metadata import find_named_topic
 from millpond_gateway.kafka.handlers.topic_settings import (
     ConfigEntry,
@@ -41,7 +41,7 @@ TIMEOUT_SECONDS: Final = 30.0
 # --- what is set ------------------------------------------------------------------------------------------
 
 
-async def describe_configs(call: Call) -> Any:
+async def describe_configs(call: KafkaCall) -> Any:
     """DescribeConfigs: the settings of topics, and those broker settings that mean something for a
     gateway.
     """
@@ -68,7 +68,7 @@ async def describe_configs(call: Call) -> Any:
     return types.DescribeConfigsResponse(throttle_time=NO_TIME, results=results)
 
 
-async def _settings_of_resource(call: Call, resource: Any) -> tuple[list[ConfigEntry], int]:
+async def _settings_of_resource(call: KafkaCall, resource: Any) -> tuple[list[ConfigEntry], int]:
     """Return the settings of a topic or broker, and Kafka's config source for them. Raises Refused."""
     if resource.resource_type == TOPIC:
         topic = await _find_topic(call, resource.resource_name)
@@ -82,7 +82,7 @@ async def _settings_of_resource(call: Call, resource: Any) -> tuple[list[ConfigE
     raise Refused(ErrorCode.invalid_request, "only topics and brokers have settings here")
 
 
-def _gateway_settings(call: Call) -> Iterator[ConfigEntry]:
+def _gateway_settings(call: KafkaCall) -> Iterator[ConfigEntry]:
     """Yield the gateway's values for the Kafka broker settings that clients look for. They are not the
     configuration of the cluster's brokers.
     """
@@ -94,7 +94,7 @@ def _gateway_settings(call: Call) -> Iterator[ConfigEntry]:
     yield ConfigEntry("delete.topic.enable", "true", Type.BOOLEAN, is_default=True, is_read_only=True)
 
 
-def _describe_setting(call: Call, setting: ConfigEntry, source: int, *, has_synonyms: bool) -> Any:
+def _describe_setting(call: KafkaCall, setting: ConfigEntry, source: int, *, has_synonyms: bool) -> Any:
     types = call.types
     synonym = {"name": setting.name, "value": setting.value, "source": source}
     return types.DescribeConfigsResourceResult(
@@ -109,14 +109,14 @@ def _describe_setting(call: Call, setting: ConfigEntry, source: int, *, has_syno
     )
 
 
-async def _find_topic(call: Call, name: str) -> TopicView:
+async def _find_topic(call: KafkaCall, name: str) -> TopicView:
     return await find_named_topic(await call.caller.cluster.client(), name, TIMEOUT_SECONDS)
 
 
 # --- changes ----------------------------------------------------------------------------------------------
 
 
-async def incremental_alter_configs(call: Call) -> Any:
+async def incremental_alter_configs(call: KafkaCall) -> Any:
     """IncrementalAlterConfigs: change the named settings of topics, and leave the others."""
 
     def operations(resource: Any, _: TopicView) -> Iterator[tuple[int, str, str | None]]:
@@ -126,7 +126,7 @@ async def incremental_alter_configs(call: Call) -> Any:
     return call.types.IncrementalAlterConfigsResponse(throttle_time=NO_TIME, responses=answers)
 
 
-async def alter_configs(call: Call) -> Any:
+async def alter_configs(call: KafkaCall) -> Any:
     """AlterConfigs: replace all settings of topics. Those that are not named return to their defaults."""
 
     def operations(resource: Any, topic: TopicView) -> Iterator[tuple[int, str, str | None]]:
@@ -142,7 +142,7 @@ async def alter_configs(call: Call) -> Any:
     return call.types.AlterConfigsResponse(throttle_time=NO_TIME, responses=answers)
 
 
-async def _alter_resources(call: Call, operations: Any) -> tuple[Any, ...]:
+async def _alter_resources(call: KafkaCall, operations: Any) -> tuple[Any, ...]:
     times = Counter((resource.resource_type, resource.resource_name) for resource in call.request.resources)
 
     async def alter(resource: Any) -> Any:
@@ -163,7 +163,7 @@ async def _alter_resources(call: Call, operations: Any) -> tuple[Any, ...]:
 
 
 async def _apply_operations(
-    call: Call, topic: TopicView, operations: list[tuple[int, str, str | None]]
+    call: KafkaCall, topic: TopicView, operations: list[tuple[int, str, str | None]]
 ) -> None:
     """Validate a topic's config operations, and apply them all in one step."""
     if len({name for _, name, _ in operations}) < len(operations):

@@ -31,7 +31,7 @@ from millpond.gateways import (
     declared_body_bytes,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, Caller
+from millpond_gateway.kafka.calls import Caller, KafkaCall
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
 from millpond_gateway.kafka.handlers.fetch_sessions import (
     KafkaFetchSession,
@@ -120,7 +120,7 @@ class _Conversion:
         return None
 
 
-async def fetch(call: Call) -> Any:
+async def fetch(call: KafkaCall) -> Any:
     """Fetch: return records, after waiting for some as long as the client allows."""
     request, types = call.request, call.types
     try:
@@ -191,12 +191,12 @@ async def fetch(call: Call) -> Any:
     )
 
 
-def _rack_of_client(call: Call) -> str:
+def _rack_of_client(call: KafkaCall) -> str:
     """Return the client's `client.rack`, or an empty text. Older versions of Fetch have none."""
     return getattr(call.request, "rack_id", "")
 
 
-def _rack_to_read_from(call: Call) -> str:
+def _rack_to_read_from(call: KafkaCall) -> str:
     """Return the rack whose replicas serve this client, or an empty text for the leaders.
 
     Records pass through this gateway, so its own rack counts if it is known, wherever the client is.
@@ -207,7 +207,7 @@ def _rack_to_read_from(call: Call) -> str:
 
 
 def _nearer_gateways(
-    call: Call, view: ClusterView, keys: Mapping[PartitionKey, TopicPartition]
+    call: KafkaCall, view: ClusterView, keys: Mapping[PartitionKey, TopicPartition]
 ) -> dict[PartitionKey, int]:
     """Return the ids of the gateways in the client's rack, for the partitions that it should read there."""
     rack = _rack_of_client(call)
@@ -270,7 +270,7 @@ def _ends_of(read: Read) -> tuple[int, int]:
 
 
 async def _partition_response(
-    call: Call, number: int, offset: int, read: Read | None, conversion: _Conversion, *, nearer_id: int
+    call: KafkaCall, number: int, offset: int, read: Read | None, conversion: _Conversion, *, nearer_id: int
 ) -> Any:
     code, records, (stable_end, end), start = ErrorCode.unknown_topic_id, b"", (-1, -1), -1
     converted = FetchedRecords(has_zstd=call.version >= ZSTD_VERSION)

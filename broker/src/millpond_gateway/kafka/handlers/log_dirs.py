@@ -12,7 +12,7 @@ from typing import Any, Final
 from millpond import TopicPartition
 from millpond.errors import MillpondError
 from millpond.gateways import ClusterView, Question, ask_offsets, is_reserved_name, view_of
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -21,7 +21,7 @@ ANSWER_SECONDS: Final = 5.0
 """How long the leaders may take to answer."""
 
 
-async def describe_log_dirs(call: Call) -> Any:
+async def describe_log_dirs(call: KafkaCall) -> Any:
     """DescribeLogDirs: partitions that do not exist are left out, as Kafka does."""
     types, client = call.types, await call.caller.cluster.client()
     questions = list(_questions(call, view_of(client)))
@@ -51,7 +51,7 @@ async def describe_log_dirs(call: Call) -> Any:
     return types.DescribeLogDirsResponse(throttle_time=NO_TIME, error_code=NONE, results=(directory,))
 
 
-def _questions(call: Call, view: ClusterView) -> Iterator[Question]:
+def _questions(call: KafkaCall, view: ClusterView) -> Iterator[Question]:
     """Yield a question for each requested partition that this gateway serves."""
     peers, asked = call.gateway.peers, call.request.topics
     wanted = {TopicPartition(each.topic, number) for each in asked or () for number in each.partitions}

@@ -15,7 +15,7 @@ from kio.schema.errors import ErrorCode
 import millpond
 from millpond.errors import InvalidTopicName, MillpondError, UnknownTopic
 from millpond.gateways import ClusterView, PartitionView, TopicView, find_topic, is_reserved_name, view_of
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.topic_settings import new_topic
 from millpond_gateway.kafka.large import each_of
@@ -55,7 +55,7 @@ class TopicIds:
         return names
 
 
-async def metadata(call: Call) -> Any:
+async def metadata(call: KafkaCall) -> Any:
     """Metadata: topics with their partitions, and the gateway that serves each."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
@@ -83,7 +83,7 @@ async def metadata(call: Call) -> Any:
     )
 
 
-async def describe_cluster(call: Call) -> Any:
+async def describe_cluster(call: KafkaCall) -> Any:
     """DescribeCluster: list the gateways as brokers."""
     types, peers = call.types, call.gateway.peers
     if (kind := getattr(call.request, "endpoint_type", BROKERS)) != BROKERS:
@@ -126,14 +126,14 @@ def topic_uuid(topic: TopicView) -> UUID:
     return UUID(bytes=topic.topic_id)
 
 
-def address_of(call: Call, peer: Peer) -> dict[str, Any]:
+def address_of(call: KafkaCall, peer: Peer) -> dict[str, Any]:
     """Return the `host` and `port` fields with which this client can reach a gateway."""
     host, port = call.gateway.peers.address_of(peer, call.caller.reached_at)
     return {"host": host, "port": port}
 
 
 async def _describe_requested(
-    call: Call, client: millpond.Client, wanted: Iterable[Any], *, may_create: bool
+    call: KafkaCall, client: millpond.Client, wanted: Iterable[Any], *, may_create: bool
 ) -> list[Any]:
     """Describe the requested topics, which are given by name or id."""
     names = call.gateway.part(TopicIds).of(client) if call.version >= 10 else {}
@@ -169,7 +169,7 @@ async def find_named_topic(client: millpond.Client, name: str, timeout_s: float)
 
 
 async def _find_or_create_topic(
-    call: Call, client: millpond.Client, name: str, *, may_create: bool
+    call: KafkaCall, client: millpond.Client, name: str, *, may_create: bool
 ) -> TopicView:
     """Look up a topic that is not in the cached metadata, and create it if that is allowed."""
     try:
@@ -186,7 +186,7 @@ async def _find_or_create_topic(
     return await find_topic(client, name, FIND_SECONDS)
 
 
-def replica_gateways(call: Call, view: ClusterView, topic: str, partition: PartitionView) -> list[Peer]:
+def replica_gateways(call: KafkaCall, view: ClusterView, topic: str, partition: PartitionView) -> list[Peer]:
     """Return the gateways that a client sees as a partition's replicas. The first is its leader.
 
     Clients know only gateways. The number counts: Quix Streams gives a changelog as many replicas as it sees
@@ -198,7 +198,7 @@ def replica_gateways(call: Call, view: ClusterView, topic: str, partition: Parti
     return call.gateway.peers.replicas_of(topic, partition.partition, racks)
 
 
-def _describe_topic(call: Call, view: ClusterView, topic: TopicView) -> Any:
+def _describe_topic(call: KafkaCall, view: ClusterView, topic: TopicView) -> Any:
     """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare."""
     types = call.types
     partitions = []
@@ -225,7 +225,7 @@ def _describe_topic(call: Call, view: ClusterView, topic: TopicView) -> Any:
     )
 
 
-def _topic_with_error(call: Call, name: str | None, topic_id: UUID | None, code: ErrorCode) -> Any:
+def _topic_with_error(call: KafkaCall, name: str | None, topic_id: UUID | None, code: ErrorCode) -> Any:
     return call.types.MetadataResponseTopic(
         error_code=code,
         name=name if name is not None or call.version >= 12 else "",

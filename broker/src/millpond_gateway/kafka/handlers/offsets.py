@@ -26,7 +26,7 @@ from millpond.gateways import (
     find_topic,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, DeferredAnswer
+from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.records import is_large
@@ -52,7 +52,7 @@ def _timestamp_at(batch: Batch, offset: int) -> int | None:
 
 
 async def _read_timestamps(
-    call: Call, offsets: Mapping[TopicPartition, int], *, is_uncommitted: bool
+    call: KafkaCall, offsets: Mapping[TopicPartition, int], *, is_uncommitted: bool
 ) -> dict[TopicPartition, int]:
     """Return the timestamps of the records at these offsets, for those that can be read in time."""
     found: dict[TopicPartition, int] = {}
@@ -87,7 +87,7 @@ class _Newest(NamedTuple):
 
 
 async def _find_max_timestamps(
-    call: Call, client: millpond.Client, questions: Sequence[Question]
+    call: KafkaCall, client: millpond.Client, questions: Sequence[Question]
 ) -> dict[TopicPartition, _Newest | MillpondError | None]:
     """Return each partition's first record with the greatest timestamp, or None
     if the partition is empty.
@@ -139,12 +139,12 @@ async def _find_max_timestamps(
     return found
 
 
-async def list_offsets(call: Call) -> Any:
+async def list_offsets(call: KafkaCall) -> Any:
     """ListOffsets: the start or end of each log, or its first record from a time on."""
     return DeferredAnswer(_handle_list_offsets(call))
 
 
-async def _handle_list_offsets(call: Call) -> Any:
+async def _handle_list_offsets(call: KafkaCall) -> Any:
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
     is_uncommitted = getattr(request, "isolation_level", UNCOMMITTED) == UNCOMMITTED
@@ -200,7 +200,7 @@ async def _handle_list_offsets(call: Call) -> Any:
 
 
 def _partition_response(
-    call: Call, part: Any, answer: OffsetAnswer | MillpondError | ErrorCode, time: int | None
+    call: KafkaCall, part: Any, answer: OffsetAnswer | MillpondError | ErrorCode, time: int | None
 ) -> Any:
     code, offset, timestamp = NONE, -1, -1
     if isinstance(answer, ErrorCode):
@@ -223,7 +223,7 @@ def _partition_response(
     )
 
 
-def _max_timestamp_response(call: Call, part: Any, found: _Newest | MillpondError | None) -> Any:
+def _max_timestamp_response(call: KafkaCall, part: Any, found: _Newest | MillpondError | None) -> Any:
     offset, timestamp, leader_epoch = found if isinstance(found, _Newest) else (-1, -1, -1)
     return call.types.ListOffsetsPartitionResponse(
         partition_index=part.partition_index,
@@ -234,7 +234,7 @@ def _max_timestamp_response(call: Call, part: Any, found: _Newest | MillpondErro
     )
 
 
-async def offset_for_leader_epoch(call: Call) -> Any:
+async def offset_for_leader_epoch(call: KafkaCall) -> Any:
     """OffsetForLeaderEpoch: where an earlier leader's records end. Records read beyond that were lost."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()

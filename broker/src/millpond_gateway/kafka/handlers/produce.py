@@ -27,7 +27,7 @@ from millpond.gateways import (
     find_topic,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, DeferredAnswer
+from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.metadata import TopicIds
 from millpond_gateway.kafka.large import Turn
@@ -84,7 +84,7 @@ class _Outcome(NamedTuple):
     """The indexes of the records that the error is about, if it is not about the whole batch."""
 
 
-async def produce(call: Call) -> Any:
+async def produce(call: KafkaCall) -> Any:
     """Produce: start writing the batches in order, and answer when they are written."""
     request = call.request
     acks = ACKS.get(request.acks)
@@ -149,7 +149,7 @@ async def _resolve_topic(
 
 
 async def _start_write(
-    call: Call,
+    call: KafkaCall,
     client: millpond.Client,
     topic: TopicView,
     partition: Any,
@@ -201,7 +201,7 @@ def _error_outcome(error: MillpondError) -> _Outcome:
 
 
 async def _wait_for_batches(
-    call: Call, topics: list[list[Awaitable[Written] | _Outcome]], timeout_s: float
+    call: KafkaCall, topics: list[list[Awaitable[Written] | _Outcome]], timeout_s: float
 ) -> Any:
     """Wait until the batches are written or the request's timeout has passed, and build the response."""
     waiting = [each for topic in topics for each in topic if isinstance(each, asyncio.Future)]
@@ -253,7 +253,7 @@ def _indexes_to_name(outcome: _Outcome) -> Sequence[int]:
     return outcome.invalid
 
 
-def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:
+def _produce_response(call: KafkaCall, topics: list[list[_Outcome]]) -> Any:
     types = call.types
     return types.ProduceResponse(
         responses=tuple(

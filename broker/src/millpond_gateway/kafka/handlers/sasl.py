@@ -13,7 +13,7 @@ from kio.schema.errors import ErrorCode
 
 from millpond.errors import InvalidRequest, MillpondError, Unauthenticated
 from millpond.gateways import ScramExchange
-from millpond_gateway.kafka.calls import Call, Caller
+from millpond_gateway.kafka.calls import Caller, KafkaCall
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.shared.credential import TOKEN_PREFIX, Credential, credential_of
@@ -50,7 +50,7 @@ class SignIn:
         self.name = ""
 
 
-async def sasl_handshake(call: Call) -> Any:
+async def sasl_handshake(call: KafkaCall) -> Any:
     """SaslHandshake: agree on a mechanism. From then on, only SASL requests are served until the login
     ends.
     """
@@ -64,7 +64,7 @@ async def sasl_handshake(call: Call) -> Any:
     return call.types.SaslHandshakeResponse(error_code=code, mechanisms=tuple(_MECHANISMS))
 
 
-async def sasl_authenticate(call: Call) -> Any:
+async def sasl_authenticate(call: KafkaCall) -> Any:
     """SaslAuthenticate: handle the next SASL message. After a refusal the connection is closed."""
     make = call.types.SaslAuthenticateResponse
     if call.caller.sign_in is None:

@@ -11,7 +11,7 @@ from kio.schema.errors import ErrorCode
 
 from millpond.errors import Forbidden, InvalidConfig, InvalidTopicName, MillpondError, Unauthenticated
 from millpond.gateways import find_topic, view_of
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.handlers.metadata import topic_uuid
 from millpond_gateway.kafka.handlers.topic_settings import (
     default_replicas,
@@ -75,7 +75,7 @@ async def map_concurrently(items: Iterable[T], change: Callable[[T], Awaitable[R
     return tuple(await each_of(change, items, TOGETHER))
 
 
-async def create_topics(call: Call) -> Any:
+async def create_topics(call: KafkaCall) -> Any:
     """CreateTopics: create topics, or with `validate_only` just check the request."""
     request, types = call.request, call.types
     names = Counter(topic.name for topic in request.topics)
@@ -98,7 +98,7 @@ async def create_topics(call: Call) -> Any:
     )
 
 
-async def _remember_refusal(call: Call, name: str, reason: str) -> None:
+async def _remember_refusal(call: KafkaCall, name: str, reason: str) -> None:
     """Keep a refused topic from being created by use, if the caller has the right to create it."""
     client = await call.caller.cluster.client()
     if name in view_of(client).topics:
@@ -114,7 +114,7 @@ async def _remember_refusal(call: Call, name: str, reason: str) -> None:
         )
 
 
-async def _create_topic(call: Call, topic: Any) -> Any:
+async def _create_topic(call: KafkaCall, topic: Any) -> Any:
     client = await call.caller.cluster.client()
     view = view_of(client)
     if topic.assignments:
@@ -172,7 +172,7 @@ async def _create_topic(call: Call, topic: Any) -> Any:
     )
 
 
-async def delete_topics(call: Call) -> Any:
+async def delete_topics(call: KafkaCall) -> Any:
     """DeleteTopics: delete topics by name or, from version 6 on, by id."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
@@ -203,7 +203,7 @@ async def delete_topics(call: Call) -> Any:
     return types.DeleteTopicsResponse(throttle_time=NO_TIME, responses=answers)
 
 
-async def create_partitions(call: Call) -> Any:
+async def create_partitions(call: KafkaCall) -> Any:
     """CreatePartitions: add partitions to topics."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
@@ -228,7 +228,7 @@ async def create_partitions(call: Call) -> Any:
     return types.CreatePartitionsResponse(throttle_time=NO_TIME, results=answers)
 
 
-async def delete_records(call: Call) -> Any:
+async def delete_records(call: KafkaCall) -> Any:
     """DeleteRecords: delete the records before an offset. Any gateway does this for any partition."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()

@@ -16,7 +16,7 @@ from kio.schema.errors import ErrorCode
 import millpond
 from millpond.errors import MillpondError
 from millpond.gateways import DelegatedTransaction, TopicView, TransactionName, delegated_transactions
-from millpond_gateway.kafka.calls import Call, Caller
+from millpond_gateway.kafka.calls import Caller, KafkaCall
 from millpond_gateway.kafka.transactions.errors import produce_code
 from millpond_gateway.kafka.transactions.older_gateways import is_misrouted
 
@@ -101,7 +101,7 @@ class TransactionChecks:
 class RequestTransactions:
     """The transactions of one Produce request. All clients send the batches of only one."""
 
-    def __init__(self, call: Call, client: millpond.Client, topics: Sequence[TopicView | None]) -> None:
+    def __init__(self, call: KafkaCall, client: millpond.Client, topics: Sequence[TopicView | None]) -> None:
         """`topics`: those of the request, with None for an unknown one."""
         self._call = call
         self._client = client

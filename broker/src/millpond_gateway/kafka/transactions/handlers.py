@@ -14,7 +14,7 @@ from kio.schema.errors import ErrorCode
 from millpond import TopicPartition
 from millpond.errors import InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
 from millpond.gateways import TransactionName, delegated_transactions, view_of
-from millpond_gateway.kafka.calls import Api, Call, DeferredAnswer
+from millpond_gateway.kafka.calls import Api, DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code as GroupCode
 from millpond_gateway.kafka.groups.offsets import Codes, Commits, commit_response_topics, commits_of
@@ -47,12 +47,12 @@ def _identity_of(request: Any) -> TransactionName:
     return TransactionName(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
 
 
-async def init_producer_id(call: Call) -> Any:
+async def init_producer_id(call: KafkaCall) -> Any:
     """InitProducerId: assign a producer id. With a transactional id, this fences the previous producer."""
     return DeferredAnswer(_handle_init(call))
 
 
-async def _handle_init(call: Call) -> Any:
+async def _handle_init(call: KafkaCall) -> Any:
     before = _identity_of(call.request)
     if call.request.transactional_id is None:
         code, identity = NONE, _plain_producer_identity(before)
@@ -66,7 +66,9 @@ async def _handle_init(call: Call) -> Any:
     )
 
 
-async def _take_transactional_id(call: Call, before: TransactionName) -> tuple[ErrorCode, TransactionName]:
+async def _take_transactional_id(
+    call: KafkaCall, before: TransactionName
+) -> tuple[ErrorCode, TransactionName]:
     request = call.request
     timeout_ms = round(request.transaction_timeout.total_seconds() * 1000)
     if not request.transactional_id or (before.producer_id < 0) != (before.epoch < 0):
@@ -95,7 +97,7 @@ def _plain_producer_identity(before: TransactionName) -> TransactionName:
     return TransactionName(random.getrandbits(PRODUCER_ID_BITS), 0)
 
 
-async def add_partitions(call: Call) -> Any:
+async def add_partitions(call: KafkaCall) -> Any:
     """AddPartitionsToTxn: register the partitions that the producer is going to write to."""
     request, types = call.request, call.types
     topics = request.v3_and_below_topics
@@ -143,7 +145,7 @@ async def add_partitions(call: Call) -> Any:
     )
 
 
-async def add_offsets(call: Call) -> Any:
+async def add_offsets(call: KafkaCall) -> Any:
     """AddOffsetsToTxn: register a group whose offsets the producer is going to commit."""
     request, code, identity = call.request, NONE, _identity_of(call.request)
     try:
@@ -160,12 +162,12 @@ async def add_offsets(call: Call) -> Any:
     return call.types.AddOffsetsToTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 
-async def end_transaction(call: Call) -> Any:
+async def end_transaction(call: KafkaCall) -> Any:
     """EndTxn: commit or abort."""
     return DeferredAnswer(_handle_end(call))
 
 
-async def _handle_end(call: Call) -> Any:
+async def _handle_end(call: KafkaCall) -> Any:
     request, code, identity = call.request, NONE, _identity_of(call.request)
     try:
         transactions = delegated_transactions(await call.caller.cluster.client())
@@ -177,12 +179,12 @@ async def _handle_end(call: Call) -> Any:
     return call.types.EndTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 
-async def commit_offsets(call: Call) -> Any:
+async def commit_offsets(call: KafkaCall) -> Any:
     """TxnOffsetCommit: make a group's offsets part of the transaction."""
     return DeferredAnswer(_commit_offsets(call))
 
 
-async def _commit_offsets(call: Call) -> Any:
+async def _commit_offsets(call: KafkaCall) -> Any:
     request = call.request
     commits = commits_of(await call.caller.cluster.client(), request.topics)
     try:
@@ -200,7 +202,7 @@ def code_for_offsets(error: MillpondError) -> ErrorCode:
     return ErrorCode.coordinator_not_available if error.retriable else code_of(error)
 
 
-async def _commit_in_transaction(call: Call, commits: Commits) -> Codes:
+async def _commit_in_transaction(call: KafkaCall, commits: Commits) -> Codes:
     """Commit a request's offsets in its transaction, and return the error code of each partition."""
     request, groups = call.request, groups_of(call)
     if (refusal := groups.check_coordinator(request.group_id)) is not GroupCode.NONE:

@@ -11,7 +11,7 @@ from kio.schema.errors import ErrorCode
 import millpond
 from millpond.errors import MillpondError
 from millpond.gateways import ActiveProducer, TransactionStatus, delegated_transactions, view_of
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -31,7 +31,7 @@ def _failure_code(error: MillpondError) -> ErrorCode:
     return ErrorCode.coordinator_not_available if error.retriable else code_of(error)
 
 
-async def list_transactions(call: Call) -> Any:
+async def list_transactions(call: KafkaCall) -> Any:
     """ListTransactions: clients ask every gateway, so each lists the ids that it is the coordinator of."""
     request, types = call.request, call.types
     try:
@@ -59,7 +59,7 @@ async def list_transactions(call: Call) -> Any:
     )
 
 
-async def describe_transactions(call: Call) -> Any:
+async def describe_transactions(call: KafkaCall) -> Any:
     """DescribeTransactions: the producer and the open transaction of each transactional id."""
     code, known = ErrorCode.transactional_id_not_found, {}
     try:
@@ -78,7 +78,7 @@ async def describe_transactions(call: Call) -> Any:
     )
 
 
-def _describe_transaction(call: Call, status: TransactionStatus) -> Any:
+def _describe_transaction(call: KafkaCall, status: TransactionStatus) -> Any:
     topics: dict[str, list[int]] = {}
     for key in status.partitions:
         topics.setdefault(key.topic, []).append(key.partition)
@@ -95,7 +95,7 @@ def _describe_transaction(call: Call, status: TransactionStatus) -> Any:
     )
 
 
-def _missing_transaction(call: Call, name: str, code: ErrorCode) -> Any:
+def _missing_transaction(call: KafkaCall, name: str, code: ErrorCode) -> Any:
     return call.types.TransactionState(
         error_code=code,
         transactional_id=name,
@@ -108,7 +108,7 @@ def _missing_transaction(call: Call, name: str, code: ErrorCode) -> Any:
     )
 
 
-async def describe_producers(call: Call) -> Any:
+async def describe_producers(call: KafkaCall) -> Any:
     """DescribeProducers: the producers that each partition remembers, and their open transactions."""
     types, client = call.types, await call.caller.cluster.client()
     topics = []
@@ -140,7 +140,7 @@ async def _producers_of(
         return code_of(error), []
 
 
-def _describe_producer(call: Call, producer: ActiveProducer) -> Any:
+def _describe_producer(call: KafkaCall, producer: ActiveProducer) -> Any:
     offset = producer.transaction_offset
     return call.types.ProducerState(
         producer_id=producer.producer_id,

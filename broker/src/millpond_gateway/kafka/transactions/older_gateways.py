@@ -12,7 +12,7 @@ import time
 from typing import Final
 
 from millpond.gateways import TransactionName, view_of
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.shared.credential import ANONYMOUS
 
@@ -21,7 +21,7 @@ CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
 WRITE_SECONDS: Final = 5.0
 
 
-def required_gateway(call: Call) -> Peer | None:
+def required_gateway(call: KafkaCall) -> Peer | None:
     """Return the gateway that has to get a client's batches and transactions, or None if any may."""
     peers = call.gateway.peers
     if all(peer.shares_transactions for peer in peers.all):
@@ -29,25 +29,25 @@ def required_gateway(call: Call) -> Peer | None:
     return peers.owner_of("client", call.caller.client_id)
 
 
-def is_misrouted(call: Call) -> bool:
+def is_misrouted(call: KafkaCall) -> bool:
     """Whether older gateways expect this client's transactions at another gateway."""
     return required_gateway(call) not in (None, call.gateway.peers.own)
 
 
-async def announce_client(call: Call) -> None:
+async def announce_client(call: KafkaCall) -> None:
     """Tell older gateways that a client uses transactions. Raises MillpondError."""
     if required_gateway(call) is not None:
         await _write(call, f"c/{call.caller.client_id}", {})
 
 
-async def announce_transaction(call: Call, identity: TransactionName, name: TransactionName) -> None:
+async def announce_transaction(call: KafkaCall, identity: TransactionName, name: TransactionName) -> None:
     """Tell older gateways under which name to commit a transaction's offsets. Raises MillpondError."""
     if required_gateway(call) is not None:
         full_name = view_of(await call.caller.cluster.client()).full_name(call.request.transactional_id)
         await _write(call, f"t/{full_name}", {"identity": identity, "name": name})
 
 
-async def _write(call: Call, key: str, fields: dict[str, TransactionName]) -> None:
+async def _write(call: KafkaCall, key: str, fields: dict[str, TransactionName]) -> None:
     with call.gateway.clusters.use(ANONYMOUS) as cluster:
         client = await cluster.client()
         if TOPIC not in view_of(client).topics:

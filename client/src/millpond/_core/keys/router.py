@@ -62,7 +62,7 @@ def _nothing() -> None:
     return
 
 
-class Call:
+class RoutedCall:
     """One read, write or command. `on_done` is called once it has its `result`."""
 
     __slots__ = ("command", "id", "key", "on_done", "result", "route", "unless_version", "was_sent", "write")
@@ -94,7 +94,7 @@ class _Route:
         self.partition: Final = partition
         self.kind: Final = kind
         self.broker = topic.partitions[partition].leader
-        self.queue: OrderedDict[Call, None] = OrderedDict()
+        self.queue: OrderedDict[RoutedCall, None] = OrderedDict()
         self.failures = 0
         self.error: MillpondError | None = None
         """Why the last attempt failed."""
@@ -102,9 +102,9 @@ class _Route:
         self.writer_id = 0
         self.round = ROUNDS_MAX
         self.round_size = 0
-        self.undecided: dict[Call, int] = {}
+        self.undecided: dict[RoutedCall, int] = {}
         """The writes of the current round that have no result, with their positions in it."""
-        self.again: list[Call] = []
+        self.again: list[RoutedCall] = []
         """The writes of the current round that go into the next."""
         self.is_lost = False
         """Whether the results of the current round were lost, and the leader has yet to be asked."""
@@ -130,7 +130,7 @@ class Reads(NamedTuple):
     topic_id: bytes
     partition: int
     first_id: int
-    calls: list[Call]
+    calls: list[RoutedCall]
 
 
 class Writes(NamedTuple):
@@ -172,24 +172,24 @@ class Router:
         self._jitter = jitter
         self._routes: dict[tuple[bytes, int, Kind] | LostRound, _Route] = {}
         # The routes that exist only for one adopted write.
-        self._adopted: dict[LostRound, Call] = {}
+        self._adopted: dict[LostRound, RoutedCall] = {}
         # The routes that may have work.
         self._due: dict[_Route, None] = {}
-        self._sent: dict[int, Call] = {}
+        self._sent: dict[int, RoutedCall] = {}
         # By broker, the reads that it need not answer any more.
         self._cancelled: dict[int, list[int]] = {}
         self._next_id = 1
 
     # --- callers ----------------------------------------------------------------------------------------
 
-    def add(self, topic: TopicView, calls: Iterable[Call]) -> None:
+    def add(self, topic: TopicView, calls: Iterable[RoutedCall]) -> None:
         """Queue calls for a topic of the current view. Raises UnsupportedFormat for an unknown hash."""
         place, partitions = topic.key_placer, len(topic.partitions)
         for call in calls:
             kind = Kind.WRITE if call.write else Kind.READ if call.unless_version is None else Kind.WAIT
             self._enqueue(call, topic, place(call.key, partitions), Kind.COMMAND if call.command else kind)
 
-    def adopt(self, topic: TopicView, call: Call, lost: LostRound) -> None:
+    def adopt(self, topic: TopicView, call: RoutedCall, lost: LostRound) -> None:
         """Go on with a write as if its round had been sent from here, and its result were lost."""
         route = self._routes[lost] = _Route(topic, lost.partition, Kind.WRITE)
         route.writer_id, route.round = lost.writer_id, lost.round
@@ -198,13 +198,13 @@ class Router:
         self._adopted[lost] = call
         self._due[route] = None
 
-    def _enqueue(self, call: Call, topic: TopicView, partition: int, kind: Kind) -> None:
+    def _enqueue(self, call: RoutedCall, topic: TopicView, partition: int, kind: Kind) -> None:
         if (route := self._routes.get((topic.topic_id, partition, kind))) is None:
             route = self._routes[topic.topic_id, partition, kind] = _Route(topic, partition, kind)
         call.route = route
         route.queue[call] = self._due[route] = None
 
-    def withdraw(self, call: Call, error: MillpondError) -> None:
+    def withdraw(self, call: RoutedCall, error: MillpondError) -> None:
         """End a call that has no result with a copy of this error. A time-out gets the cause of the delay."""
         if (route := call.route) is None:
             return
@@ -228,20 +228,20 @@ class Router:
         for call in calls:
             self.withdraw(call, error)
 
-    def _recall(self, call: Call, route: _Route) -> None:
+    def _recall(self, call: RoutedCall, route: _Route) -> None:
         """Ignore the broker's answer to a call."""
         if self._sent.pop(call.id, None) is not None and route.kind in (Kind.READ, Kind.WAIT):
             assert route.broker is not None, "it was sent there"
             self._cancelled.setdefault(route.broker, []).append(call.id)
         call.id = 0
 
-    def _finish(self, call: Call, route: _Route, result: KeyResult) -> None:
+    def _finish(self, call: RoutedCall, route: _Route, result: KeyResult) -> None:
         route.queue.pop(call, None)
         call.route, call.result = None, result
         self._leave_round(call, route)
         call.on_done()
 
-    def _leave_round(self, call: Call, route: _Route) -> None:
+    def _leave_round(self, call: RoutedCall, route: _Route) -> None:
         if route.undecided.pop(call, None) is not None and not route.undecided:
             for each in reversed(route.again):
                 if each.route is route:
@@ -250,7 +250,7 @@ class Router:
             route.again, route.is_lost, route.is_resolving = [], False, False
             self._due[route] = None
 
-    def _repeat(self, call: Call, route: _Route) -> None:
+    def _repeat(self, call: RoutedCall, route: _Route) -> None:
         """Queue a call again that has certainly had no effect."""
         if route.kind is Kind.WRITE:
             route.again.append(call)
@@ -309,7 +309,7 @@ class Router:
             message.writes.append(Writes(*place, route.writer_id, route.round, [], route.round_size))
             self._number(route.undecided, route.round_size)
             return 0
-        positions: dict[Call, int] = {}
+        positions: dict[RoutedCall, int] = {}
         for call in route.queue:
             size = len(call.key) + len(call.write.value or b"" if call.write else call.command)
             if positions and (size_bytes + size > ROUND_BYTES_MAX or len(positions) == ROUND_WRITES_MAX):
@@ -331,7 +331,7 @@ class Router:
         message.writes.append(Writes(*place, route.writer_id, route.round, writes))
         return size_bytes
 
-    def _number(self, positions: dict[Call, int], count: int) -> None:
+    def _number(self, positions: dict[RoutedCall, int], count: int) -> None:
         for call, position in positions.items():
             call.id, call.was_sent = self._next_id + position, True
             self._sent[call.id] = call
@@ -352,7 +352,7 @@ class Router:
                     )
                     self._decide(call, its, now)
 
-    def _decide(self, call: Call, result: KeyResult, now: float) -> None:
+    def _decide(self, call: RoutedCall, result: KeyResult, now: float) -> None:
         route = call.route
         assert route is not None, "a call that was sent has no result yet"
         if result.error is not None:
@@ -369,7 +369,7 @@ class Router:
         else:
             self._finish(call, route, result)
 
-    def _failed(self, call: Call, route: _Route, error: MillpondError, now: float) -> None:
+    def _failed(self, call: RoutedCall, route: _Route, error: MillpondError, now: float) -> None:
         is_unknown = route.kind is Kind.WRITE and (route.is_resolving or error.outcome is Outcome.UNKNOWN)
         if not (error.retriable or isinstance(error, _BROKER_BEHIND)):
             error = copy(error)

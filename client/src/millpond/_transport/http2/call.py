@@ -41,7 +41,7 @@ _RESET_CODES: Final[dict[int | None, StatusCode]] = {
 }
 
 
-class Call:
+class Http2Call:
     """A call of any kind. Awaiting it returns its only response. Cancelling a wait cancels the call."""
 
     def __init__(
@@ -59,7 +59,7 @@ class Call:
         """None until the call has ended. Responses that came before the end can still be read."""
         self._details = ""
         self._is_half_closed = False
-        self._callbacks: list[Callable[[Call], object]] = []
+        self._callbacks: list[Callable[[Http2Call], object]] = []
         self._timer: asyncio.TimerHandle | None = None
         if timeout is not None:
             self._timer = session.loop.call_later(timeout, self._abort, StatusCode.DEADLINE_EXCEEDED)
@@ -159,7 +159,7 @@ class Call:
         """Whether the call has ended."""
         return self._code is not None
 
-    def add_done_callback(self, callback: Callable[[Call], object]) -> None:
+    def add_done_callback(self, callback: Callable[[Http2Call], object]) -> None:
         """Call this at the end. For a call that was just made, and so has not ended."""
         self._callbacks.append(callback)
 

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from millpond._runtime.own_loop import run_to_end
 from millpond._runtime.tasks import Tasks
-from millpond._transport.http2.call import Call, as_headers
+from millpond._transport.http2.call import Http2Call, as_headers
 from millpond._transport.http2.session import CLOSED, Http2Session
 from millpond._transport.tls import ClientTls
 
@@ -54,7 +54,7 @@ class Channel:
         path: str,
         request_serializer: Callable[[Any], bytes],
         response_deserializer: Callable[[bytes], Any],
-    ) -> Callable[..., Call]:
+    ) -> Callable[..., Http2Call]:
         """Return a function that begins a call of this method: with its only request, or with none yet."""
         headers = [
             (":method", "POST"),
@@ -71,8 +71,8 @@ class Channel:
             *,
             timeout: float | None = None,
             metadata: Iterable[tuple[str, str | bytes]] = (),
-        ) -> Call:
-            call = Call(
+        ) -> Http2Call:
+            call = Http2Call(
                 self._session(), headers + as_headers(metadata), codec, self._message_bytes_max, timeout
             )
             if request is not None:
