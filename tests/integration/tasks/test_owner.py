@@ -110,7 +110,7 @@ def test_the_released_sdk_opens_a_directory_only_without_owned_jobs(start_releas
     assert outcome_of(start_released("look", directory)) == "done"
 
 
-async def errands_of(app, bootstrap):
+async def repair_messages_of(app, bootstrap):
     """Count the messages with which a released caller asks a worker to repeat its signal or cancellation."""
     topic = f"tasks.{app}.queue-default"
     async with millpond.connect(bootstrap) as client:
@@ -136,7 +136,7 @@ def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, na
         after_signal = ["queued", "done", "queued", "scheduled", "queued"]  # the jobs that wait get a pass
         assert released("meddle") == [list(pair) for pair in zip(states, after_signal, strict=True)]
         with working(app):
-            block_until(lambda: not asyncio.run(errands_of(name, millpond_cluster.bootstrap)))
+            block_until(lambda: not asyncio.run(repair_messages_of(name, millpond_cluster.bootstrap)))
             assert delayed.info().state == "scheduled"
             assert [job.result(WAIT_SECONDS) for job in (signalled, parent, queued)] == [
                 "signalled",

@@ -55,7 +55,7 @@ MUTANTS = {
         judge.THEN, batches.hold, "group.counted == group.size", "group.counted >= group.size - 1"
     ),
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
-    "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
+    "a forsaken tick stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
     "only the newest release's types count": Mutant(
         judge.TYPES, schemas.with_earlier_schemas, "task.schemas + others", "task.schemas"
     ),

@@ -17,7 +17,7 @@ from millpond._core.tasks.attempts import (
     wait_after,
 )
 from millpond._core.tasks.call import Pause, TaskCall
-from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.control_messages import purpose_of
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, Status

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from millpond._core.tasks.asking import ask, ask_each
 from millpond._core.tasks.batches import keep_batch
 from millpond._core.tasks.call import NULL, Pause, TaskCall, TaskInfo
-from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.control_messages import purpose_of
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.outcomes import Kind, ReportedOutcome, after_attempt
@@ -42,7 +42,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.ownership import trace_fields
 from millpond._core.tasks.passes import Admission, Heard
 from millpond._core.tasks.port import Lease, Put
-from millpond._core.tasks.released import claims, errands
+from millpond._core.tasks.released import claims, repair_messages
 from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.released.members import count_released_members
 from millpond._core.tasks.released.workers import running_workers
@@ -234,7 +234,7 @@ class Attempts:
     async def handle_other(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
         """Handle and settle a tick that was due at this time, or a released SDK's message that is no job."""
         if purpose_of(call):
-            await self._run_errand(call, lease, due_ms)
+            await self._run_control_message(call, lease, due_ms)
             return
         if call.kind == "tick":
             await enqueue_run(self._jobs, call, call.task, due_ms)
@@ -243,7 +243,7 @@ class Attempts:
             return
         lease.ack()
 
-    async def _run_errand(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
+    async def _run_control_message(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
         is_job = call.kind == "job"  # a released SDK has made it one
         admission = await self.admit(self.delivery_of(call, lease), lease) if is_job else None
         if is_job and admission is None:
@@ -251,7 +251,7 @@ class Attempts:
         if purpose_of(call) == "schedule":
             is_done = await run_schedule(self._jobs, call, due_ms, self._find)
         else:
-            is_done = await errands.handle(self._jobs, call)
+            is_done = await repair_messages.handle(self._jobs, call)
         if not is_done:
             lease.release(_pause_after(self._port.now_ms() - (due_ms or call.enqueued_ms)))
         elif admission is None:

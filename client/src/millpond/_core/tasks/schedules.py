@@ -1,7 +1,7 @@
-"""Schedules that programs make at run time. Each is a key, and a repeated errand that makes its jobs.
+"""Schedules that programs make at run time. Each is a key, and a repeated tick that makes its jobs.
 
-Scheduling has no conditions, so each change of the times gets an errand of its own, which counts once the
-key names it. It is scheduled before that, and any other errand removes itself when it comes. So callers that
+Scheduling has no conditions, so each change of the times gets a tick of its own, which counts once the
+key names it. It is scheduled before that, and any other tick removes itself when it comes. So callers that
 die or stall cannot stop a schedule, or bring one back.
 """
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Options, TaskCall, TaskInfo, call_of, encode, is_id
-from millpond._core.tasks.errands import schedule_tick
+from millpond._core.tasks.control_messages import schedule_tick
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import (
     ROUNDS_MAX,
@@ -45,7 +45,7 @@ INDEX_KEYS: Final = 256
 LATE_MS: Final = 10_000
 """How long a broker may take to send a run, by the clock of a caller."""
 CALLER_MS: Final = 60_000
-"""How long an errand waits for its caller to name it."""
+"""How long a tick waits for its caller to name it."""
 
 
 class Schedule(Struct, frozen=True, omit_defaults=True):
@@ -56,17 +56,17 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     skips_overlap: bool = False
     is_paused: bool = False
     token: str = ""
-    """That of its errand, and of its entry in the index."""
+    """That of its tick, and of its entry in the index."""
     active_ms: int = 0
     """When it was made or resumed."""
     changed_ms: int = 0
-    """When it got this errand. Up to then, the runs of earlier errands count."""
+    """When it got this tick. Up to then, the runs of earlier ticks count."""
     queue: str | None = None
     priority: Priority | None = None
     """This and `queue` are set if the caller has chosen others than the task's."""
 
     def inherits(self, due_ms: int) -> bool:
-        """Whether a run of an earlier errand counts."""
+        """Whether a run of an earlier tick counts."""
         is_planned = due_ms <= self.changed_ms or next_run(self.when, due_ms - 1) == due_ms
         return is_planned and self.active_ms < due_ms
 
@@ -82,11 +82,11 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
 
     @property
     def ticks(self) -> object:
-        """All that its errand depends on."""
+        """All that its tick depends on."""
         return self.when, self.is_paused, self.call.queue, self.call.priority, self.call.fair
 
 
-class _Errand(Struct, frozen=True):
+class _TickArguments(Struct, frozen=True):
     schedule: str
     token: str
     version: int
@@ -113,7 +113,7 @@ class ScheduleInfo(AsDict):
 
 
 _decode: Final[Callable[[bytes], Schedule | None]] = json.Decoder(Schedule | None).decode
-_decode_errand: Final = json.Decoder(_Errand).decode
+_decode_tick: Final = json.Decoder(_TickArguments).decode
 _decode_index: Final = json.Decoder(dict[str, str]).decode
 
 
@@ -157,24 +157,24 @@ async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: i
 async def run_schedule(
     jobs: Jobs, call: TaskCall, due_ms: int, find: Callable[[str], TaskInfo | None]
 ) -> bool:
-    """Handle an errand that was due at this time. Returns False if it has to come again."""
-    port, errand = jobs.port, _decode_errand(call.arguments)
-    (stored,) = await port.get([key := _key_of(errand.schedule)])
-    if stored.version == errand.version:
-        if port.now_ms() - errand.made_ms < CALLER_MS and not is_ahead(errand.made_ms, port.now_ms()):
+    """Handle a tick that was due at this time. Returns False if it has to come again."""
+    port, tick = jobs.port, _decode_tick(call.arguments)
+    (stored,) = await port.get([key := _key_of(tick.schedule)])
+    if stored.version == tick.version:
+        if port.now_ms() - tick.made_ms < CALLER_MS and not is_ahead(tick.made_ms, port.now_ms()):
             return False
         (stored,) = await port.put(
             [_put_of(key, _schedule_in(stored), stored.version)]
         )  # it stops that caller
     schedule = _schedule_in(stored)
-    is_named = schedule is not None and schedule.token == errand.token
+    is_named = schedule is not None and schedule.token == tick.token
     if schedule and not schedule.is_paused and (is_named or schedule.inherits(due_ms)):
         job = schedule.call_for(find(schedule.call.task))
         if schedule.skips_overlap and not job.is_unique:
             job = replace(job, key=hashlib.blake2b(key.encode(), digest_size=16).hexdigest(), is_unique=True)
-        await enqueue_run(jobs, job, f"schedule-{errand.schedule}", due_ms)
+        await enqueue_run(jobs, job, f"schedule-{tick.schedule}", due_ms)
     if not is_named:
-        await _drop(port, errand.schedule, call.queue, errand.token)
+        await _drop(port, tick.schedule, call.queue, tick.token)
     return True
 
 
@@ -209,7 +209,7 @@ async def _change(
 
 
 async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, version: int) -> Schedule:
-    """Give a schedule its errand and its entry in the index."""
+    """Give a schedule its tick and its entry in the index."""
     if old is not None and old.ticks == new.ticks:
         new = replace(new, token=old.token, active_ms=old.active_ms, changed_ms=old.changed_ms)
         with suppress(Forbidden):  # it exists, and is another principal's
@@ -233,14 +233,14 @@ async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, 
 async def _repeat(port: Port, name: str, schedule: Schedule, version: int) -> None:
     if not schedule.is_paused:
         token = schedule.token
-        errand = schedule_tick(token, schedule.call, _Errand(name, token, version, port.now_ms()))
+        tick = schedule_tick(token, schedule.call, _TickArguments(name, token, version, port.now_ms()))
         await port.repeat(
-            Outgoing(errand.lane, f"schedule-{token}", encode(errand), errand.priority), schedule.when
+            Outgoing(tick.lane, f"schedule-{token}", encode(tick), tick.priority), schedule.when
         )
 
 
 async def _drop(port: Port, name: str, queue: str, token: str) -> None:
-    """Remove an errand that will never count again."""
+    """Remove a tick that will never count again."""
 
     def without(value: bytes | None) -> bytes | None:
         entries = _decode_index(value or b"{}")

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from millpond._core.tasks.call import TaskCall
-from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.control_messages import purpose_of
 from millpond._core.tasks.status import State, Status, View
 
 _ID_BYTES: Final = 16

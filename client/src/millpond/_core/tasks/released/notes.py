@@ -22,6 +22,7 @@ class LatestEdit(Struct, frozen=True):
     job: str = ""
     """It is empty while the edit waits."""
     errand: tuple[str, str] | None = None
+    """The lane and the key of the repair message that carries the edit, while that waits."""
     after: str = ""
     """The job for whose end it waits, or has waited."""
 

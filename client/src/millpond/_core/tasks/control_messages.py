@@ -1,8 +1,9 @@
-"""The ticks of schedules that are made at run time, and how to tell such messages from jobs.
+"""Control messages: requests to workers that travel in a queue of jobs, and how to tell them from jobs.
 
-Workers of feature level 10 would reject a new kind of message. So such a tick is one of a task that no
-program has. They turn it into a job, and leave that for another release, as with any unknown task. Released
-SDKs have sent other requests to workers in the same form (`released.errands`).
+Today's SDK sends one kind: the tick of a schedule that is made at run time. Workers of feature level 10 would
+reject a new kind of message, so it is a tick of a task that no program has. They turn it into a job, and
+leave that for another release, as with any unknown task. Released SDKs have sent their repair messages in the
+same form (`released.repair_messages`).
 """
 
 from __future__ import annotations
@@ -35,6 +36,6 @@ def schedule_tick(token: str, job: TaskCall, content: object) -> TaskCall:
 
 
 def purpose_of(call: TaskCall) -> str:
-    """Return what such a message is for: `schedule`, `edit` or `wake`. It is empty for other messages."""
+    """Return what a control message is for: `schedule`, `edit` or `wake`. It is empty for other messages."""
     has_purpose = not call.keep_ms and call.task.startswith(_PREFIX) and call.kind != "reminder"
     return call.task.split(":")[1] if has_purpose else ""

@@ -1,4 +1,4 @@
-"""The errands of released SDKs: messages that ask a worker to finish what their sender may not have.
+"""The repair messages of released SDKs. They ask a worker to finish what their sender may not have.
 
 An `edit` is a debounced call that waits for the end of a running job. A `wake` repeats a signal or a
 cancellation, or says that a job's children have ended. Each becomes a command to the job's owner.
@@ -13,8 +13,8 @@ from msgspec import Struct, json
 
 from millpond._core.tasks.asking import ask
 from millpond._core.tasks.call import TaskCall, encode
+from millpond._core.tasks.control_messages import purpose_of
 from millpond._core.tasks.describing import whole_history
-from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.history import Entry, run_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Enqueue, Wake
@@ -46,13 +46,13 @@ _decode_edit: Final = json.Decoder(_Edit).decode
 _decode_wake: Final = json.Decoder(_Wake).decode
 
 
-async def handle(jobs: Jobs, errand: TaskCall) -> bool:
-    """Do what an errand asks for. Returns False if it has to come again."""
-    match purpose_of(errand):
+async def handle(jobs: Jobs, message: TaskCall) -> bool:
+    """Do what a repair message asks for. Returns False if it has to come again."""
+    match purpose_of(message):
         case "edit":
-            return await _enqueue_edit(jobs, _decode_edit(errand.arguments))
+            return await _enqueue_edit(jobs, _decode_edit(message.arguments))
         case "wake":
-            return await _wake(jobs, _decode_wake(errand.arguments))
+            return await _wake(jobs, _decode_wake(message.arguments))
     return False  # it is for a later millpond
 
 
@@ -89,8 +89,8 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
             await port.unschedule(wanted.lane, wanted.timer)
 
     # The sender of a cancellation or a signal got Forbidden if the owner has refused its next write. The
-    # errand must then have no effect. Any write that the owner has taken is seen here: as `cancel_ms`, or as
-    # a released history that is still to be imported.
+    # repair message must then have no effect. Any write that the owner has taken is seen here: as
+    # `cancel_ms`, or as a released history that is still to be imported.
     is_unchanged = status.owned is None and stored.version == wanted.cancels
     has_released_steps = status.owned is None or status.owned.has_released_steps
     with suppress(UnknownJob):
