@@ -43,7 +43,7 @@ def recipe(page: str, words: str) -> str:
     return _only_block(PAGES / page, words).text
 
 
-def takers_by_block(pages: Path = PAGES, tests: Path = ROOT / "tests") -> dict[Block, list[str]]:
+def callers_by_block(pages: Path = PAGES, tests: Path = ROOT / "tests") -> dict[Block, list[str]]:
     """Return each block with the tests that take it, as FILE or FILE::FUNCTION."""
     found: dict[Block, list[str]] = {it: [] for page in sorted(pages.glob("*.md")) for it in blocks_of(page)}
     for path in sorted(tests.rglob("*.py")):
@@ -53,9 +53,9 @@ def takers_by_block(pages: Path = PAGES, tests: Path = ROOT / "tests") -> dict[B
         name = path.relative_to(tests.parent).as_posix()
         for function, page, words in _calls_in(source):
             found[_only_block(pages / page, words)].append(f"{name}::{function}" if function else name)
-        for block, takers in found.items():
+        for block, callers in found.items():
             if block.page in READ_AS_A_WHOLE and re.search(rf"operate\W+{block.page}", source):
-                takers.append(name)
+                callers.append(name)
     return found
 
 
@@ -77,10 +77,10 @@ def _calls_in(source: str) -> Iterator[tuple[str, str, str]]:
 
 
 def _print_list() -> None:
-    for block, takers in takers_by_block().items():
+    for block, callers in callers_by_block().items():
         print(f"{block.page}:{block.line}  {block.text.splitlines()[0][:80]}")
-        for taker in dict.fromkeys(takers or ["NO TEST"]):
-            print(f"    {taker}")
+        for caller in dict.fromkeys(callers or ["NO TEST"]):
+            print(f"    {caller}")
 
 
 if __name__ == "__main__":

@@ -82,15 +82,15 @@ async def main(name: str, *roles: str) -> None:
                 tell("failed", f"{role}: {type(error).__name__}: {error}")
 
         writers = [asyncio.create_task(play(role)) for role in roles if role in writing]
-        takers = [asyncio.create_task(play(role)) for role in roles if role in taking]
+        taking_tasks = [asyncio.create_task(play(role)) for role in roles if role in taking]
         await asyncio.to_thread(sys.stdin.readline)
         stopping.set()
         await asyncio.gather(*writers)
         tell("written")
         await asyncio.to_thread(sys.stdin.readline)
-        for task in takers:
+        for task in taking_tasks:
             task.cancel()
-        await asyncio.gather(*takers, return_exceptions=True)
+        await asyncio.gather(*taking_tasks, return_exceptions=True)
 
 
 if __name__ == "__main__":

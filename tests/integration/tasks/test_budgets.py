@@ -111,7 +111,7 @@ def test_only_quick_jobs_are_prefetched_since_a_death_counts_against_them(real, 
         time.sleep(0.02)
         waiting.append(prefetcher.ready)
 
-    prefetcher = real.start(concurrency=2)._takers["default"].pause.__self__._prefetcher
+    prefetcher = real.start(concurrency=2)._lane_workers["default"].pause.__self__._prefetcher
     prefetcher._pace = 1000
     batch = pay.enqueue_many([()] * 40)
     sent.set()

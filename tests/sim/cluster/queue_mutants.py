@@ -92,8 +92,8 @@ async def _settles_before_it_posts(self: Any, delivery: Any, found: Any) -> None
         await self._letters.post(self._partition, self._group, found, posting)
 
 
-def _stops_for_newcomers(self: Any, taker: Any) -> None:
-    _join(self, taker)
+def _stops_for_newcomers(self: Any, subscription: Any) -> None:
+    _join(self, subscription)
     self._has_room_at = self._clock.monotonic() + PAUSE_SECONDS
 
 

@@ -89,15 +89,15 @@ class Teller(Program):
 
     async def _transfer(self, producer: Producer[Any, Any]) -> None:
         balances = self._balances
-        giver, taker = self.random.sample(list(balances), 2)
+        payer, payee = self.random.sample(list(balances), 2)
         closes = self.chance("closes an account", 0.3)
-        amount = balances[giver] if closes else self.random.randint(1, 1000)
-        balances[giver] -= amount
-        balances[taker] += amount
+        amount = balances[payer] if closes else self.random.randint(1, 1000)
+        balances[payer] -= amount
+        balances[payee] += amount
         if closes:
-            del balances[giver]
+            del balances[payer]
             balances[next(self._names)] = 0
-        self._unwritten |= dict.fromkeys((giver, taker))
+        self._unwritten |= dict.fromkeys((payer, payee))
         for key in self._unwritten:
             await producer.enqueue(BALANCES, b"%d" % balances[key] if key in balances else None, key=key)
             await asyncio.sleep(self.habit("teller hesitates", 0.0, 0.0, 0.2))

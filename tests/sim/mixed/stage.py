@@ -68,7 +68,7 @@ class Stage:
         """Those of them which teams leave, as the manual asks."""
         self.teams_are_away = False
         """Whether the teams of `topics` do nothing until the faults end."""
-        self.takers: Counter[str] = Counter()
+        self.producers_by_id: Counter[str] = Counter()
         """How many producers have asked for each transactional id."""
         self.faults: tuple[str, ...] = ()
         """The kinds that may strike."""

@@ -71,8 +71,8 @@ class Transactor(Writing):
         self._offsets = self.habit("offsets", "bound", "bound", "first", "last")
         self._style = self.habit("style", "loop", "loop", "loop", "process", "tasks")
         self._id = name
-        if stage.takers and self.chance("takes an id", 0.3):
-            self._id = self.random.choice(list(stage.takers))
+        if stage.producers_by_id and self.chance("takes an id", 0.3):
+            self._id = self.random.choice(list(stage.producers_by_id))
 
     @property
     def _may_work(self) -> bool:
@@ -94,7 +94,7 @@ class Transactor(Writing):
         if not self._may_work:
             await self.rest(POLL_SECONDS)
             return
-        self.stage.takers[self._id] += 1
+        self.stage.producers_by_id[self._id] += 1
         try:
             async with AsyncExitStack() as stack:
                 tools = await self._open(client, stack)
@@ -194,7 +194,7 @@ class Transactor(Writing):
             self._look_at_table(tools, act)
 
     def _judge_refusal(self, error: MillpondError, *, has_begun: bool) -> None:
-        if isinstance(error, ProducerFenced) and self.stage.takers[self._id] == 1:
+        if isinstance(error, ProducerFenced) and self.stage.producers_by_id[self._id] == 1:
             raise Anomaly("false-fence", f"{self.name} is told {error!r}, and has its id alone")
         if isinstance(error, InvalidRequest) and not has_begun:
             raise Anomaly("refused", f"{self.name} is told {error!r}")

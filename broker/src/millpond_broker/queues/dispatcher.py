@@ -59,7 +59,7 @@ from millpond_broker.queues.flush_timer import (
 )
 from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.message_keys import MessageKeys
-from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
+from millpond_broker.queues.ordering import OFFER_SECONDS, Turns, WorkerSubscription
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.gaps import gaps_of
@@ -158,7 +158,7 @@ class Dispatcher:
         """The slots that the last stored step has got."""
         self._priority = name if (name := partition.name.topic.rpartition(".")[2]) in WEIGHTS else "normal"
         self._weight = WEIGHTS[self._priority]
-        self._takers: dict[str, Taker] = {}
+        self._subscriptions: dict[str, WorkerSubscription] = {}
         """By worker id, in round-robin order."""
         self._wake = asyncio.Event()
         self._offer_timer: asyncio.TimerHandle | None = None
@@ -173,7 +173,7 @@ class Dispatcher:
         self._has_room_at = 0.0
         """When the bucket has tokens again; 0 if nobody waits for that."""
         self._count = count
-        self._turns: Final = Turns(partition.name.partition, self._takers, count)
+        self._turns: Final = Turns(partition.name.partition, self._subscriptions, count)
         self.counters: Final = counters
         self._died, self._has_letters = died, has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
@@ -183,27 +183,27 @@ class Dispatcher:
 
     # --- workers --------------------------------------------------------------------------------------
 
-    def join(self, taker: Taker) -> None:
+    def join(self, subscription: WorkerSubscription) -> None:
         """Add a worker that has connected. Its `ready` is called as soon as the state is loaded."""
-        older = self._takers.pop(taker.worker, None)
+        older = self._subscriptions.pop(subscription.worker, None)
         if older is not None:
             older.end(BrokerNotReady(reason="a newer stream of this worker has replaced this one"))
-        self._takers[taker.worker] = taker
+        self._subscriptions[subscription.worker] = subscription
         self.counters.was_visited = True
         self._has_room_at = 0.0  # the worker may specify another rate
         if self.table is not None:
-            taker.ready()
+            subscription.ready()
         self._wake.set()
 
-    def leave(self, taker: Taker, *, is_done: bool = False) -> None:
+    def leave(self, subscription: WorkerSubscription, *, is_done: bool = False) -> None:
         """Remove a worker whose stream has ended. `is_done`: the worker has announced an orderly end."""
-        if self._takers.get(taker.worker) is taker:
-            del self._takers[taker.worker]
+        if self._subscriptions.get(subscription.worker) is subscription:
+            del self._subscriptions[subscription.worker]
             self._has_room_at = 0.0
             if self.table is not None and is_done:
-                self.table.leave(taker.worker, self._clock.now_ms())
+                self.table.leave(subscription.worker, self._clock.now_ms())
             elif self.table is not None:
-                self.table.disconnect(taker.worker, self._clock.monotonic())
+                self.table.disconnect(subscription.worker, self._clock.monotonic())
             self._wake.set()
 
     def interrupt(self) -> None:
@@ -214,16 +214,16 @@ class Dispatcher:
             return
         for worker in list(self.table.interrupted):
             del self.table.interrupted[worker]
-            if (taker := self._takers.get(worker)) is not None:
-                taker.end(
+            if (subscription := self._subscriptions.get(worker)) is not None:
+                subscription.end(
                     BrokerNotReady(reason="the queue has changed, or takes back messages that cannot begin")
                 )
-                self.leave(taker)
+                self.leave(subscription)
 
     @property
     def has_workers(self) -> bool:
         """Whether a worker is connected."""
-        return bool(self._takers)
+        return bool(self._subscriptions)
 
     def wake(self) -> None:
         """Implement `Watcher`: offer new messages at once, and leave any other change to the task."""
@@ -324,8 +324,8 @@ class Dispatcher:
             if self._offer_timer is not None:
                 self._offer_timer.cancel()
             self._stop()
-            for taker in list(self._takers.values()):
-                taker.end(error)
+            for subscription in list(self._subscriptions.values()):
+                subscription.end(error)
 
     def _stop(self) -> None:
         """Stop leasing messages."""
@@ -374,8 +374,8 @@ class Dispatcher:
             self._load = loaded.load
             self.table = self.build_table(loaded)
             self.is_quiet = False
-            for taker in self._takers.values():
-                taker.ready()
+            for subscription in self._subscriptions.values():
+                subscription.ready()
             return True
         return False
 
@@ -429,7 +429,7 @@ class Dispatcher:
                 if table.holders.plan(table.workers, may_store=self._level() >= HOLDERS_LEVEL):
                     table.changes.pending.has_claims = True
                 has_letters = table.letters.has_next
-                if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
+                if self._subscriptions or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
                 elif now - idle_since >= IDLE_SECONDS and not (
                     table.changes.progress.deferred.count or table.filter_verdicts
@@ -444,9 +444,9 @@ class Dispatcher:
                     self._has_room_at = 0.0
                     self._offer(table, table.available(now), now)
                 self.partition.watch(self)
-                has_offered = self._takers and table.available(now)
+                has_offered = self._subscriptions and table.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
-                if self._takers and table.is_full:
+                if self._subscriptions and table.is_full:
                     latest = now + OFFER_SECONDS  # to notice that it may defer messages
                 retry_at = self._key_reader.retry_at, self._filter_reader.retry_at
                 latest = min(at for at in (latest, self._has_room_at, *retry_at) if at > now)
@@ -475,17 +475,19 @@ class Dispatcher:
                 asyncio.get_running_loop().call_soon(self.look)
         except MillpondError as error:
             if not table.available(now):  # what lies before the damage is done first
-                self._end_takers([it for it in self._takers.values() if it.worker in table.workers], error)
+                self._end_subscriptions(
+                    [it for it in self._subscriptions.values() if it.worker in table.workers], error
+                )
 
-    def _end_takers(self, takers: Sequence[Taker], error: MillpondError) -> None:
-        for taker in takers:
-            taker.end(error)
-            self.leave(taker)
+    def _end_subscriptions(self, subscriptions: Sequence[WorkerSubscription], error: MillpondError) -> None:
+        for subscription in subscriptions:
+            subscription.end(error)
+            self.leave(subscription)
 
     def _tell_cancelled(self, table: LeaseTable) -> None:
         for worker, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
-            if (taker := self._takers.get(worker)) is not None:
-                taker.cancelled(ticket, offset)
+            if (subscription := self._subscriptions.get(worker)) is not None:
+                subscription.cancelled(ticket, offset)
 
     async def _wait_for_lease(self, table: LeaseTable) -> None:
         """Lease nothing until a controller answers this broker again. If the leadership lasts, no other
@@ -493,7 +495,9 @@ class Dispatcher:
         what they hold.
         """
         began = self._clock.monotonic()
-        self._end_takers([*self._takers.values()], BrokerNotReady(reason="no controller answers this broker"))
+        self._end_subscriptions(
+            [*self._subscriptions.values()], BrokerNotReady(reason="no controller answers this broker")
+        )
         while self._is_leading and not self._has_lease():
             await self._sleep(LEASE_POLL_SECONDS)
         table.extend_deadlines(self._clock.monotonic() - began)
@@ -515,38 +519,38 @@ class Dispatcher:
         if messages > 0 and in_order and self._turns.offer(table, now):
             return
         served = []
-        for worker, taker in self._takers.items():
+        for worker, subscription in self._subscriptions.items():
             if messages <= 0:
                 break
-            if taken := taker.ready():
+            if taken := subscription.ready():
                 messages -= messages if in_order else taken
                 served.append(worker)
         for worker in served:
-            self._takers[worker] = self._takers.pop(worker)
+            self._subscriptions[worker] = self._subscriptions.pop(worker)
 
-    def room(self, taker: Taker, rate: float, now: float, weight: float = 0.0) -> int:
+    def room(self, subscription: WorkerSubscription, rate: float, now: float, weight: float = 0.0) -> int:
         """Return how many messages a worker may take now. `rate`: the group's messages per second, as the
         worker specifies it, as it does the `weight` of this priority.
         """
         table = self.table
-        if table is None or taker.worker in table.holders.unlisted:
+        if table is None or subscription.worker in table.holders.unlisted:
             return 0
-        if table.is_in_order and not self._turns.may_take(table, taker, now):
+        if table.is_in_order and not self._turns.may_take(table, subscription, now):
             return 0
         rate = rate or table.settings.rate or 0.0
         if rate <= 0:
             self._bucket = None
-            return taker.credit
+            return subscription.credit
         if now < self._has_room_at:
             return 0
         self._bucket, share = self._find_bucket(rate, now)
         backlog, weight = table.available(now), weight or self._weight
-        if not (wanted := min(taker.credit, backlog)):
+        if not (wanted := min(subscription.credit, backlog)):
             return 0
         if not (room := self._bucket.room(share, now, self._priority, weight, wanted, backlog=backlog)):
             self._has_room_at = now + self._bucket.wait_s(share)
             self._wake.set()
-        return min(room, taker.credit)
+        return min(room, subscription.credit)
 
     def note_lost(self, records: Range) -> None:
         """Log and count, once, offsets that the group passes because their records are lost (rule 52)."""
@@ -609,8 +613,8 @@ class Dispatcher:
             answers = table.changes.answers
             while answers:
                 answer: Any = answers.popleft()
-                taker, number = answer.caller
-                taker.settled(type(answer)(number, *answer[1:]))
+                subscription, number = answer.caller
+                subscription.settled(type(answer)(number, *answer[1:]))
             self._wake.set()
 
     async def _store_step(self, change: Change, holders: HoldersChange | None) -> bool:

@@ -21,7 +21,7 @@ MOVE_BACKOFF: Final = Backoff.fixed(60.0)
 """The pause before another attempt to move the partition, if the owner took longer."""
 
 
-class Taker(Protocol):
+class WorkerSubscription(Protocol):
     """A worker's subscription to one partition."""
 
     worker: str
@@ -46,12 +46,14 @@ class Taker(Protocol):
 class Turns:
     """Moves one partition of an ordered queue to its preferred worker."""
 
-    def __init__(self, number: int, takers: Mapping[str, Taker], count: Callable[[], int]) -> None:
-        """`number`: the partition's number. `takers`: the connected workers, by id. `count`: returns the
-        topic's number of partitions.
+    def __init__(
+        self, number: int, subscriptions: Mapping[str, WorkerSubscription], count: Callable[[], int]
+    ) -> None:
+        """`number`: the partition's number. `subscriptions`: those of the connected workers, by id.
+        `count`: returns the topic's number of partitions.
         """
         self._number = number
-        self._takers = takers
+        self._subscriptions = subscriptions
         self._count = count
         self._chosen, self._chosen_of = "", -1
         """The preferred worker, and the value of `LeaseTable.members` for which it was chosen."""
@@ -70,11 +72,11 @@ class Turns:
         """
         if self._free_since is not None and now - self._free_since >= OFFER_SECONDS:
             return False
-        wanted = self._preferred_worker(table), self._takers.get(table.owner or "")
-        credit = [taker.ready() for taker in wanted if taker is not None]
+        wanted = self._preferred_worker(table), self._subscriptions.get(table.owner or "")
+        credit = [subscription.ready() for subscription in wanted if subscription is not None]
         return any(credit)
 
-    def _preferred_worker(self, table: LeaseTable) -> Taker | None:
+    def _preferred_worker(self, table: LeaseTable) -> WorkerSubscription | None:
         """Return the worker that should own the partition, if it is connected."""
         if table.members != self._chosen_of:
             self._chosen_of = table.members
@@ -87,16 +89,16 @@ class Turns:
             else:
                 self._chosen = preferred(names, self._number, partitions) or ""
             self._compared = names if are_many else set()
-        return self._takers.get(self._chosen)
+        return self._subscriptions.get(self._chosen)
 
-    def may_take(self, table: LeaseTable, taker: Taker, now: float) -> bool:
+    def may_take(self, table: LeaseTable, subscription: WorkerSubscription, now: float) -> bool:
         """Whether a worker may take messages. It must yield to the preferred worker if that one has
         credit.
         """
         first = self._preferred_worker(table)
-        if first is taker and table.owner != taker.worker and not table.is_free:
+        if first is subscription and table.owner != subscription.worker and not table.is_free:
             return True  # it gets nothing yet, and the owner's time to finish keeps running
-        if first is None or first is taker or first.credit <= 0 or now < self._stays_until:
+        if first is None or first is subscription or first.credit <= 0 or now < self._stays_until:
             self._yields_since = self._free_since = None
             return True
         if table.is_free:
@@ -108,6 +110,6 @@ class Turns:
         if self._yields_since is None:
             self._yields_since = now
         if now - self._yields_since < YIELD_SECONDS and not table.has_waiting(now + YIELD_SECONDS):
-            return table.is_held_up(taker.worker)  # the owner finishes what it holds
+            return table.is_held_up(subscription.worker)  # the owner finishes what it holds
         self._yields_since, self._stays_until = None, now + MOVE_BACKOFF.fixed_s
         return True

@@ -17,7 +17,7 @@ _numbers: Final = count(1)
 
 
 class ReceiptCall:
-    """Acts as a `Taker` of the dispatcher inside an `async with` block. The caller sets the deadline."""
+    """Acts as a `WorkerSubscription` inside an `async with` block. The caller sets the deadline."""
 
     def __init__(self, dispatcher: Dispatcher, messages_max: int = 0) -> None:
         """`messages_max`: how many messages the call waits for."""

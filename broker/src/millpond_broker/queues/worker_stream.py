@@ -105,7 +105,7 @@ NOTHING: Final = WorkMessage()
 
 
 class PartitionWork:
-    """A worker's subscription to one partition. Implements `Taker`."""
+    """A worker's subscription to one partition. Implements `WorkerSubscription`."""
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ from millpond._runner import forks
 from millpond._runner.handlers import Handlers, Work
 from millpond._runner.running import made
 from millpond._runner.waiters import Waiters
-from millpond.embedded.work import Group, Taker
+from millpond.embedded.work import Group, WorkerState
 
 
 class Handling:
@@ -22,11 +22,13 @@ class Handling:
 
     is_shared = has_ready = True
 
-    def __init__(self, group: Group, taker: Taker, take: Callable[[], Message[Any, Any] | None]) -> None:
+    def __init__(
+        self, group: Group, worker: WorkerState, take: Callable[[], Message[Any, Any] | None]
+    ) -> None:
         self.take = take
         self.has_ended = False
         self._group = group
-        self._taker = taker
+        self._worker = worker
         self._loop: asyncio.AbstractEventLoop | None = None
         self._handlers: Handlers | None = None
         self._is_told = False
@@ -35,7 +37,7 @@ class Handling:
     @property
     def ahead_max(self) -> int:
         """How many messages may be taken before handlers are free for them."""
-        return self._taker.ahead_max
+        return self._worker.ahead_max
 
     async def run(self, work: Work, grace: float) -> None:
         """Handle messages until the worker ends. Raises the error that stopped it, if any."""
@@ -44,18 +46,18 @@ class Handling:
         try:
             with forks.guarded():
                 self._handlers = handlers = await made(self, work)
-                self._taker.listeners[self._schedule_progress] = None
+                self._worker.listeners[self._schedule_progress] = None
                 try:
                     handlers.start()
                     self._on_worker_change()
                     await self._over.wait()
                 finally:
-                    self._taker.end()
+                    self._worker.end()
                     await handlers.finish(grace)
         finally:
-            self._taker.listeners.pop(self._schedule_progress, None)
+            self._worker.listeners.pop(self._schedule_progress, None)
             self.has_ended = True
-            self._taker.arrivals.notify()
+            self._worker.arrivals.notify()
         self._group.check()
         if handlers.failure is not None:
             raise handlers.failure
@@ -91,19 +93,19 @@ class Handling:
     def _on_worker_change(self) -> None:
         assert self._handlers is not None, "it runs"
         self._is_told = False
-        if self._cancellations != (cancellations := self._taker.cancellations):
+        if self._cancellations != (cancellations := self._worker.cancellations):
             self._cancellations = cancellations
             self._handlers.stop_cancelled()
         if self.is_over:
             self._over.set()
         else:
-            self._waiters.wake(len(self._taker.ready))
+            self._waiters.wake(len(self._worker.ready))
             self._handlers.progress()
 
     @property
     def is_over(self) -> bool:
         """Whether no more messages will come, because the worker is ending or its group has failed."""
-        return self._taker.is_ending or self._group.failure is not None
+        return self._worker.is_ending or self._group.failure is not None
 
     async def wait(self) -> None:
         self._group.wake()

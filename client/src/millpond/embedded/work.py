@@ -81,7 +81,7 @@ class Job(Message[Any, Any]):
     """Set once the outcome is durable."""
 
 
-class Taker:
+class WorkerState:
     """A worker's state, which it shares with its group's thread."""
 
     def __init__(self, terms: Terms, weights: Mapping[str, float]) -> None:
@@ -196,12 +196,12 @@ class Group:
         self._name = name
         self.running: Final = Running(home.files, home.path, name)
         self._wake = Arrivals()
-        self._joining: deque[Taker] = deque()
-        self._outcomes: deque[tuple[Taker, int, Job]] = deque()
+        self._joining: deque[WorkerState] = deque()
+        self._outcomes: deque[tuple[WorkerState, int, Job]] = deque()
         self._questions: deque[tuple[int, Callable[[LeaseTable], Any], Future[Any]]] = deque()
         """Functions to call with the lease table of a place. Their callers wait, which bounds them."""
         self._bucket = Bucket(time.monotonic())
-        self._takers: list[Taker] = []
+        self._workers: list[WorkerState] = []
         self._turn = 0
         self._ahead = ReadAhead(home.log_at)
         self._leased_bytes = 0
@@ -269,19 +269,19 @@ class Group:
 
     # --- for workers, in any thread -------------------------------------------------------------------
 
-    def join(self, taker: Taker) -> None:
+    def join(self, worker: WorkerState) -> None:
         """Add a worker to the group."""
-        self._joining.append(taker)
+        self._joining.append(worker)
         self._wake.notify()
 
-    def leave(self, taker: Taker) -> None:
+    def leave(self, worker: WorkerState) -> None:
         """Remove a worker. Its `has_left` is set once its remaining messages are given back."""
-        taker.is_ending = taker.is_leaving = True
+        worker.is_ending = worker.is_leaving = True
         self._wake.notify()
 
-    def settle(self, taker: Taker, ticket: int, job: Job) -> None:
+    def settle(self, worker: WorkerState, ticket: int, job: Job) -> None:
         """Hand a message's outcome to the group's thread."""
-        self._outcomes.append((taker, ticket, job))
+        self._outcomes.append((worker, ticket, job))
         self._wake.notify()
 
     def wake(self) -> None:
@@ -316,8 +316,8 @@ class Group:
             self._loop_until_closed()
         except BaseException as error:  # workers raise it, instead of waiting for ever
             self.failure = error
-            for taker in (*self._takers, *self._joining):
-                taker.tell()
+            for worker in (*self._workers, *self._joining):
+                worker.tell()
 
     def check(self) -> None:
         """Raise the error that ended the thread, if any."""
@@ -351,16 +351,16 @@ class Group:
         """Process outcomes, leases and dead letters once. Returns whether there may be more to do."""
         home, now, now_ms = self._home, time.monotonic(), _now_ms()
         self._connect_new_workers(now)
-        leaving = [taker for taker in self._takers if taker.is_leaving]
-        is_wanted = any(taker.is_idle for taker in self._takers)
-        for taker in self._takers:
-            taker.watch(now)
-            if taker.is_ending or taker.is_paused or (is_wanted and taker.is_stuck(now)):
-                self._release_prefetched(taker)
+        leaving = [worker for worker in self._workers if worker.is_leaving]
+        is_wanted = any(worker.is_idle for worker in self._workers)
+        for worker in self._workers:
+            worker.watch(now)
+            if worker.is_ending or worker.is_paused or (is_wanted and worker.is_stuck(now)):
+                self._release_prefetched(worker)
         while self._outcomes:
             self._take_outcome(*self._outcomes.popleft(), now_ms)
-        for taker in leaving:  # after their last outcomes were taken
-            self._disconnect(taker, now_ms)
+        for worker in leaving:  # after their last outcomes were taken
+            self._disconnect(worker, now_ms)
         has_news = home.intake.poll()
         questions = len(self._questions)  # later ones may be about records that the tables do not know yet
         self._add_new_places(
@@ -370,19 +370,19 @@ class Group:
             partition = home.log_at(number)
             with partition.lock:
                 table.advance(partition.log.log_start, partition.readable_end)
-            for taker in self._takers:
-                table.renew(taker.name, now)
+            for worker in self._workers:
+                table.renew(worker.name, now)
             table.tick(now, now_ms)
             has_news |= self._pass_keys(number, table, now, now_ms)
         for _ in range(questions):
             self._answer(*self._questions.popleft())
-        served = [it for it in self._takers if (it.is_idle or not is_wanted) and self._fill_worker(it, now)]
+        served = [it for it in self._workers if (it.is_idle or not is_wanted) and self._fill_worker(it, now)]
         # They go last, or one that releases what it cannot use would get it again and again.
-        self._takers = sorted(self._takers, key=served.__contains__)
+        self._workers = sorted(self._workers, key=served.__contains__)
         is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, served))
         self._tell_cancelled()
-        for taker in served:
-            taker.discount_step(time.monotonic())
+        for worker in served:
+            worker.discount_step(time.monotonic())
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
             raise unreadable
@@ -400,20 +400,20 @@ class Group:
         """Mark the cancelled messages that workers hold, and take back those that have not started."""
         for table in self._tables.values():
             for name, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
-                taker = next(each for each in self._takers if each.name == name)
-                if (holder := taker.holders.get(ticket)) is not None and offset not in holder.cancelled:
+                worker = next(each for each in self._workers if each.name == name)
+                if (holder := worker.holders.get(ticket)) is not None and offset not in holder.cancelled:
                     holder.cancelled += (offset,)
-                    taker.cancellations += 1
-                    if any(job.is_cancelled for job in list(taker.ready)):
-                        self._release_prefetched(taker)
-                    taker.tell()
+                    worker.cancellations += 1
+                    if any(job.is_cancelled for job in list(worker.ready)):
+                        self._release_prefetched(worker)
+                    worker.tell()
 
     def _connect_new_workers(self, now: float) -> None:
         while self._joining:
-            taker = self._joining.popleft()
-            self._takers.append(taker)
+            worker = self._joining.popleft()
+            self._workers.append(worker)
             for number, table in self._tables.items():
-                table.connect(taker.name, (), now, taker.terms, redriven_only=number == LETTERS)
+                table.connect(worker.name, (), now, worker.terms, redriven_only=number == LETTERS)
 
     def _add_new_places(self, now: float, *, has_letters: bool) -> None:
         """Load lease tables for logs that the first message of a priority has created meanwhile, and for the
@@ -426,64 +426,64 @@ class Group:
             new = {number: log for number, log in logs.items() if number not in self._tables}
             for number, table in self._load_lease_tables(new, (), Terms()).items():
                 self._tables[number] = table
-                for taker in self._takers:
-                    table.connect(taker.name, (), now, taker.terms, redriven_only=number == LETTERS)
+                for worker in self._workers:
+                    table.connect(worker.name, (), now, worker.terms, redriven_only=number == LETTERS)
 
-    def _release_prefetched(self, taker: Taker) -> None:
+    def _release_prefetched(self, worker: WorkerState) -> None:
         """Release the messages that a worker has not started."""
-        while taker.ready:
+        while worker.ready:
             with suppress(IndexError):
-                taker.ready.popleft().put_back()
+                worker.ready.popleft().put_back()
 
-    def _disconnect(self, taker: Taker, now_ms: int) -> None:
-        self._takers.remove(taker)
+    def _disconnect(self, worker: WorkerState, now_ms: int) -> None:
+        self._workers.remove(worker)
         for table in self._tables.values():
-            table.leave(taker.name, now_ms)
-            table.changes.pending.answers.append(Settled(taker))
+            table.leave(worker.name, now_ms)
+            table.changes.pending.answers.append(Settled(worker))
 
-    def _take_outcome(self, taker: Taker, ticket: int, job: Job, now_ms: int) -> None:
+    def _take_outcome(self, worker: WorkerState, ticket: int, job: Job, now_ms: int) -> None:
         assert job.outcome is not None, "it was settled"
         records = Range(job.offset + job.lease.shift, job.offset + job.lease.shift + 1)
         verdict = Verdict[job.outcome.name]
         settlement = Settlement(
-            (taker, job), ticket, records, verdict, job.delay, job.reason, is_unstarted=job.is_unstarted
+            (worker, job), ticket, records, verdict, job.delay, job.reason, is_unstarted=job.is_unstarted
         )
         if job.limit is not None:
             settlement = settlement._replace(limit=Limit(*job.limit))
-            if taker.terms.rate:
+            if worker.terms.rate:
                 self._bucket.take(-1)  # a parked message has not used the rate
-        self._tables[job.lease.place].settle(taker.name, settlement, now_ms)
+        self._tables[job.lease.place].settle(worker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def _fill_worker(self, taker: Taker, now: float) -> bool:
+    def _fill_worker(self, worker: WorkerState, now: float) -> bool:
         """Prefetch messages for a worker up to its limit, from its priorities by weight. Return whether it
         got any.
         """
-        taker.is_fair, self._leased_bytes = any(table.placement.source for table in self._tables.values()), 0
-        room, count = taker.room(now), len(self._home.places.partitions)
-        if taker.terms.rate:
-            room = max(0, min(room, self._bucket.room(taker.terms.rate, now)))
+        worker.is_fair, self._leased_bytes = any(table.placement.source for table in self._tables.values()), 0
+        room, count = worker.room(now), len(self._home.places.partitions)
+        if worker.terms.rate:
+            room = max(0, min(room, self._bucket.room(worker.terms.rate, now)))
         self._turn += 1
         places = {"normal": [(self._turn + step) % count for step in range(count)]}
         places |= {priority_at(number): [number] for number in self._tables if number > LETTERS}
         if LETTERS in self._tables:
             places["normal"].insert(0, LETTERS)
-        places = {name: numbers for name, numbers in places.items() if name in taker.turns.weights}
+        places = {name: numbers for name, numbers in places.items() if name in worker.turns.weights}
         if len(places) == 1:
-            jobs = self._lease_messages(taker, next(iter(places.values())), room, now, 1.0)
+            jobs = self._lease_messages(worker, next(iter(places.values())), room, now, 1.0)
         else:
             available = {name: self._count_available(numbers, now) for name, numbers in places.items()}
-            turns = taker.turns.take(available, room, now)
+            turns = worker.turns.take(available, room, now)
             leased = {
-                name: iter(self._lease_messages(taker, places[name], wanted, now, wanted / len(turns)))
+                name: iter(self._lease_messages(worker, places[name], wanted, now, wanted / len(turns)))
                 for name, wanted in Counter(turns).items()
             }
             jobs = [job for name in turns if (job := next(leased[name], None)) is not None]
-        if taker.terms.rate:
+        if worker.terms.rate:
             self._bucket.take(len(jobs))
         if jobs:
-            taker.fill(jobs, self._leased_bytes, now)
+            worker.fill(jobs, self._leased_bytes, now)
         return bool(jobs)
 
     def _pass_keys(self, number: int, table: LeaseTable, now: float, now_ms: int) -> bool:
@@ -521,7 +521,7 @@ class Group:
         return sum(table.available(now) for table in tables)
 
     def _lease_messages(
-        self, taker: Taker, places: Sequence[int], count: int, now: float, share: float
+        self, worker: WorkerState, places: Sequence[int], count: int, now: float, share: float
     ) -> list[Job]:
         """Lease up to `count` messages to a worker, with about this share of the bytes that it may have,
         trying the logs in `places` in order.
@@ -531,17 +531,17 @@ class Group:
         places = [number for number in places if self._count_available([number], now)]
         for at, number in enumerate(places):
             # With fair turns, the keys of the other partitions must not wait for a whole fill.
-            most = count - (count * (len(places) - at - 1) // len(places) if taker.is_fair else 0)
+            most = count - (count * (len(places) - at - 1) // len(places) if worker.is_fair else 0)
             while len(jobs) < most and self._leased_bytes < full:
-                leases = self._take_leases(taker, number, most - len(jobs), now)
-                found = [job for lease in leases for job in self._jobs_of_lease(taker, number, lease)]
+                leases = self._take_leases(worker, number, most - len(jobs), now)
+                found = [job for lease in leases for job in self._jobs_of_lease(worker, number, lease)]
                 self._leased_bytes += size_of(found)
                 jobs += found
                 if not found or self._unreadable is not None:
                     break
         return jobs
 
-    def _take_leases(self, taker: Taker, number: int, count: int, now: float) -> list[Lease]:
+    def _take_leases(self, worker: WorkerState, number: int, count: int, now: float) -> list[Lease]:
         """Lease the next messages of a log, as far as one read reaches."""
         table = self._tables[number]
         if number in self._damaged or not table.available(now):
@@ -552,12 +552,12 @@ class Group:
             if chunk := self._ahead.chunk_at(number, offset, is_scattered=due is not None):
                 end = chunk.end
         if due is None:
-            return table.take(taker.name, count, now, end)
-        lease = table.take_due(taker.name, 1 if number == LETTERS else count, now, end)
+            return table.take(worker.name, count, now, end)
+        lease = table.take_due(worker.name, 1 if number == LETTERS else count, now, end)
         return [] if lease is None else [lease]
 
-    def _jobs_of_lease(self, taker: Taker, number: int, lease: Lease) -> list[Job]:
-        holder = taker.holders[lease.ticket] = _LeaseHolder(self, taker, number, lease)
+    def _jobs_of_lease(self, worker: WorkerState, number: int, lease: Lease) -> list[Job]:
+        holder = worker.holders[lease.ticket] = _LeaseHolder(self, worker, number, lease)
         jobs = []
         missing = range(*lease.records)
         found, unread_from = self._read(number, lease.records)
@@ -575,7 +575,7 @@ class Group:
                 # released.
                 verdict = Verdict.ACK if offset < unread_from else Verdict.RELEASE
                 settlement = Settlement(None, lease.ticket, Range(offset, offset + 1), verdict)
-                self._tables[number].settle(taker.name, settlement, 0)
+                self._tables[number].settle(worker.name, settlement, 0)
         return jobs
 
     def _read(self, number: int, records: Range) -> tuple[list[RawRecord], int]:
@@ -622,7 +622,7 @@ class Group:
         }
         stored, self._storing = self._storing, {}
         now, now_ms = time.monotonic(), _now_ms()
-        told: dict[Taker, None] = {}
+        told: dict[WorkerState, None] = {}
         for number in stored:
             table = self._tables[number]
             table.stored(now, now_ms, *granted.get(number, ()))
@@ -630,16 +630,16 @@ class Group:
                 answer = table.changes.answers.popleft()
                 assert isinstance(answer, Settled), "nobody asks for anything else"
                 if isinstance(answer.caller, tuple):
-                    taker, job = answer.caller
+                    worker, job = answer.caller
                     job.fate = answer
-                    told[taker] = None
+                    told[worker] = None
                 elif isinstance(answer.caller, partial):
                     answer.caller()
-                elif isinstance(answer.caller, Taker):
+                elif isinstance(answer.caller, WorkerState):
                     answer.caller.has_left = True
                     told[answer.caller] = None
-        for taker in told:
-            taker.tell()
+        for worker in told:
+            worker.tell()
         return True
 
     def _post_dead_letters(self) -> bool:
@@ -681,7 +681,7 @@ def wait_for(arrivals: Arrivals, holds: Callable[[], object], timeout: float | N
 class _LeaseHolder:
     """The lease that a message belongs to, through which it is settled. Implements `Holder`."""
 
-    def __init__(self, group: Group, taker: Taker, place: int, lease: Lease) -> None:
+    def __init__(self, group: Group, worker: WorkerState, place: int, lease: Lease) -> None:
         self.place: Final = place
         self.failures: int = lease.failures
         self.is_last: bool = lease.is_last
@@ -690,7 +690,7 @@ class _LeaseHolder:
         """The offset in the log minus the message's. A redriven dead letter has its original offset."""
         self.cancelled: tuple[int, ...] = ()
         self._group = group
-        self._taker = taker
+        self._worker = worker
         self._ticket = lease.ticket
         self._is_fresh = lease.is_fresh
         self._slot = lease.slot
@@ -712,18 +712,18 @@ class _LeaseHolder:
         assert isinstance(message, Job), "it was made here"
         row, message.running_row = message.running_row, 0
         if row:
-            self._taker.begun.pop(row, None)
+            self._worker.begun.pop(row, None)
             if message.is_in_work and message.outcome is None:
                 message.running_row = row
             else:
                 self._group.running.end(row)
-            self._taker.arrivals.notify()
+            self._worker.arrivals.notify()
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Free the message's row in the `Running` file, and pass its outcome to the group's thread."""
         assert isinstance(message, Job), "it was made here"
         self.defer(message)
-        self._group.settle(self._taker, self._ticket, message)
+        self._group.settle(self._worker, self._ticket, message)
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:
         """Raise InvalidRequest: only messages from a cluster have receipts."""
@@ -738,13 +738,13 @@ class _LeaseHolder:
             with suppress(RuntimeError):  # the loop has ended
                 loop.call_soon_threadsafe(news.set)
 
-        self._taker.listeners[listen] = None
+        self._worker.listeners[listen] = None
         try:
             while not (message.fate or self._group.failure):
                 await news.wait()
                 news.clear()
         finally:
-            del self._taker.listeners[listen]
+            del self._worker.listeners[listen]
         self.wait(message, 0.0)
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
@@ -752,7 +752,7 @@ class _LeaseHolder:
         assert isinstance(message, Job), "it was made here"
         what = f"waiting for the outcome of {message.id}"
         group = self._group
-        wait_for(self._taker.arrivals, lambda: message.fate or group.failure, timeout, what)
+        wait_for(self._worker.arrivals, lambda: message.fate or group.failure, timeout, what)
         if message.fate is None:
             group.check()
         assert message.fate is not None, "it was waited for"

@@ -25,7 +25,7 @@ from millpond._runtime.own_loop import run_to_end
 from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
 from millpond.embedded.sending import has_expired
-from millpond.embedded.work import READY_MAX, Group, Job, Taker, wait_for
+from millpond.embedded.work import READY_MAX, Group, Job, WorkerState, wait_for
 from millpond.wire.errors import ClientClosed, DeserializationError, InvalidConfig, OperationTimeout
 from millpond_broker.core.queues.leases import Terms
 
@@ -63,11 +63,11 @@ class Worker(Generic[Key, Value]):
         self._group = group
         self._concurrency = concurrency
         self._time_limit = time_limit
-        self._taker = Taker(Terms(concurrency, retries, rate=rate, fair=fair), weights)
+        self._state = WorkerState(Terms(concurrency, retries, rate=rate, fair=fair), weights)
         if time_limit is not None:
-            self._taker.watch = self._enforce_time_limit
+            self._state.watch = self._enforce_time_limit
         self._handlings: list[Handling] = []
-        group.join(self._taker)
+        group.join(self._state)
 
     # --- messages -------------------------------------------------------------------------------------
 
@@ -93,12 +93,12 @@ class Worker(Generic[Key, Value]):
             target=copy_context().run, args=(run,), name="millpond-handlers", daemon=True
         )
         try:
-            with on_sigterm(self._taker.end):
+            with on_sigterm(self._state.end):
                 thread.start()
                 while not handling.has_ended:
-                    wait_until(self._taker, lambda: handling.has_ended, POLL_SECONDS)
+                    wait_until(self._state, lambda: handling.has_ended, POLL_SECONDS)
         finally:
-            self._taker.end()
+            self._state.end()
             if thread.ident is not None:
                 thread.join()  # waits for the handlers' grace period
         if failures:
@@ -109,14 +109,14 @@ class Worker(Generic[Key, Value]):
     ) -> None:
         """The same as `run`, but on the caller's event loop. Cancelling it ends the worker."""
         _, running = self._prepare_handling(handler, grace, options)
-        with on_sigterm(self._taker.end, asyncio.get_running_loop()):
+        with on_sigterm(self._state.end, asyncio.get_running_loop()):
             await running()
 
     def _prepare_handling(
         self, handler: Handler[Key, Value], grace: Duration, options: RunOptions
     ) -> tuple[Handling, Callable[[], Coroutine[Any, Any, None]]]:
         work = validate_run_arguments(handler, self._concurrency, self._time_limit, None, **options)
-        handling = Handling(self._group, self._taker, partial(self._take_message, is_watched=False))
+        handling = Handling(self._group, self._state, partial(self._take_message, is_watched=False))
         running = partial(handling.run, work, seconds(grace, "grace"))
         self._handlings = [*(each for each in self._handlings if not each.has_ended), handling]
         return handling, running
@@ -131,7 +131,7 @@ class Worker(Generic[Key, Value]):
 
     def _pause(self, is_paused: bool) -> None:
         """Release the messages that have not started and take no more, or take them again."""
-        self._taker.is_paused = is_paused
+        self._state.is_paused = is_paused
         self._group.wake()
 
     def _flush(self) -> None:
@@ -143,40 +143,40 @@ class Worker(Generic[Key, Value]):
         return self
 
     def __next__(self) -> Message[Key | MaybeNone, Value | MaybeNone]:
-        while not self._taker.is_ending:
-            seen = self._taker.arrivals.count
+        while not self._state.is_ending:
+            seen = self._state.arrivals.count
             if (job := self._take_message()) is not None:
                 return job
             self._group.check()
             self._group.wake()
-            self._taker.arrivals.wait(seen, POLL_SECONDS)
+            self._state.arrivals.wait(seen, POLL_SECONDS)
         raise StopIteration
 
     def poll(
         self, max_messages: int = 100, timeout: Duration = 1.0
     ) -> list[Message[Key | MaybeNone, Value | MaybeNone]]:
         """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
-        if self._taker.is_ending:
+        if self._state.is_ending:
             raise ClientClosed(what="worker")
-        taker, group = self._taker, self._group
-        taker.wanted = max(self._concurrency, min(max_messages, READY_MAX))
-        if not taker.ready:
+        state, group = self._state, self._group
+        state.wanted = max(self._concurrency, min(max_messages, READY_MAX))
+        if not state.ready:
             group.wake()
         deadline = time.monotonic() + in_seconds(timeout)
         found: list[Message[Key | MaybeNone, Value | MaybeNone]] = []
         while True:  # ready messages may turn out to have expired
             left_s = deadline - time.monotonic()
-            wait_until(taker, lambda: taker.ready or taker.is_ending or group.failure, left_s)
+            wait_until(state, lambda: state.ready or state.is_ending or group.failure, left_s)
             group.check()
             while len(found) < max_messages and (job := self._take_message()) is not None:
                 found.append(job)
-            if len(found) >= min(1, max_messages) or taker.is_ending or time.monotonic() >= deadline:
+            if len(found) >= min(1, max_messages) or state.is_ending or time.monotonic() >= deadline:
                 return found
 
     def _take_message(self, *, is_watched: bool = True) -> Job | None:
         """Take a ready message and record it as started. `is_watched`: `_enforce_time_limit` applies."""
         try:
-            while (job := self._taker.ready.popleft()).headers and has_expired(job.headers):
+            while (job := self._state.ready.popleft()).headers and has_expired(job.headers):
                 job.expire()
         except IndexError:
             return None
@@ -185,13 +185,13 @@ class Worker(Generic[Key, Value]):
         job.running_row = self._group.running.begin(
             Begun(job.lease.place, job.offset + job.lease.shift, job.lease.failures)
         )
-        self._taker.taken_at = now = time.monotonic()
-        self._taker.begun[job.running_row] = (
+        self._state.taken_at = now = time.monotonic()
+        self._state.begun[job.running_row] = (
             job,
             now if is_watched else math.inf,
             threading.current_thread().name,
         )
-        if not self._taker.ready:
+        if not self._state.ready:
             self._group.wake()
         return job
 
@@ -209,7 +209,7 @@ class Worker(Generic[Key, Value]):
         """Nack the messages whose handlers are past the time limit. Their threads cannot be stopped."""
         limit_s = self._time_limit
         assert limit_s is not None, "there is a limit"
-        for job, since, thread in list(self._taker.begun.values()):
+        for job, since, thread in list(self._state.begun.values()):
             if now >= since + limit_s and job.outcome is None:
                 job.nack(reason=f"TimeoutError: the handler took longer than its time limit of {limit_s:g} s")
                 _logger.warning(
@@ -223,15 +223,15 @@ class Worker(Generic[Key, Value]):
     @property
     def finished(self) -> bool:
         """Whether no more messages come, because the worker is closed."""
-        return self._taker.is_ending
+        return self._state.is_ending
 
     @property
     def has_left(self) -> bool:
         """Whether `close` has completed."""
-        return self._taker.has_left
+        return self._state.has_left
 
     def _release_unsettled(self) -> None:
-        for job, _, thread in list(self._taker.begun.values()):
+        for job, _, thread in list(self._state.begun.values()):
             if job.outcome is None:
                 _logger.warning("%s is still at message %s, which is given back", thread, job.id)
                 job.release()
@@ -242,23 +242,23 @@ class Worker(Generic[Key, Value]):
         queue. Closing again does nothing. If a handler calls this, it only lets `run` end.
         """
         deadline = time.monotonic() + (CLOSE_SECONDS if timeout is None else in_seconds(timeout))
-        self._taker.end()
+        self._state.end()
         task = None if asyncio._get_running_loop() is None else asyncio.current_task()  # noqa: SLF001 - documented, and raises nothing
         if any(each.has_caller(task, threading.get_ident()) for each in self._handlings):
             return
         for handling in self._handlings:
             handling.hurry(deadline - time.monotonic())
         own = threading.current_thread().name
-        others = [job for job, _, thread in list(self._taker.begun.values()) if thread != own]
+        others = [job for job, _, thread in list(self._state.begun.values()) if thread != own]
         wait_until(
-            self._taker,
+            self._state,
             lambda: all(job.outcome is not None for job in others),
             deadline - time.monotonic(),
         )
         self._release_unsettled()
-        self._group.leave(self._taker)
+        self._group.leave(self._state)
         left_s = max(1.0, deadline - time.monotonic())
-        wait_until(self._taker, lambda: self._taker.has_left or self._group.failure, left_s)
+        wait_until(self._state, lambda: self._state.has_left or self._group.failure, left_s)
 
     def __enter__(self) -> Self:
         return self
@@ -280,7 +280,7 @@ def check_options(concurrency: int, time_limit: float | None, rate: float | None
         raise InvalidConfig(key="rate", reason=f"must be greater than 0, and finite, not {rate}")
 
 
-def wait_until(taker: Taker, holds: Callable[[], object], timeout: float) -> None:
+def wait_until(state: WorkerState, holds: Callable[[], object], timeout: float) -> None:
     """Wait until `holds()`, or until `timeout` seconds have passed."""
     with suppress(OperationTimeout):
-        wait_for(taker.arrivals, holds, timeout, "a worker")
+        wait_for(state.arrivals, holds, timeout, "a worker")

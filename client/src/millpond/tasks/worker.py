@@ -42,7 +42,7 @@ from millpond.tasks._working.executors import watch_executors
 from millpond.tasks._working.metrics import Metrics, prometheus
 from millpond.tasks._working.overruns import Overruns
 from millpond.tasks.app import App
-from millpond.tasks.backends.base import CONCURRENCY_MAX, Backend, Taker
+from millpond.tasks.backends.base import CONCURRENCY_MAX, Backend, LaneWorker
 from millpond.tasks.backends.thread import ThreadSession
 from millpond.tasks.dispatch import Dispatch, PoolOptions
 from millpond.tasks.hooks import manager_of
@@ -108,7 +108,7 @@ class Worker:
         self._is_burst, self._logs_jobs = burst, log_jobs
         self._started: Future[None] = Future()
         self._stopping: Future[None] = Future()
-        self._takers: dict[str, Taker] = {}
+        self._lane_workers: dict[str, LaneWorker] = {}
         self._drained = threading.Event()
         self.is_interrupted = False  # by SIGTERM or Ctrl-C
         self.has_signal: Callable[[], bool] = bool  # the same, while a body blocks the event loop
@@ -225,7 +225,7 @@ class Worker:
                     return error
                 if not has_warned:
                     _log.warning("the worker of app %s cannot start; trying again: %s", self._app.name, error)
-                self._obstacle, self._dispatch, self._takers, has_warned = str(error), None, {}, True
+                self._obstacle, self._dispatch, self._lane_workers, has_warned = str(error), None, {}, True
                 _reach(self._started)
                 await asyncio.sleep(AGAIN_SECONDS)
         return None
@@ -252,7 +252,9 @@ class Worker:
         """Return what blocks the worker, for health checks. It can be called in any thread."""
         if obstacle := self._obstacle:
             return [f"the worker of app {self._app.name} takes no jobs: {obstacle}"]
-        found = [trouble for taker in list(self._takers.values()) for trouble in taker.troubles()]
+        found = [
+            trouble for lane_worker in list(self._lane_workers.values()) for trouble in lane_worker.troubles()
+        ]
         return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.troubles())]
 
     def prometheus(self) -> str:
@@ -291,18 +293,18 @@ class Worker:
             queues = cache(self._budget_of)
             pool = Budget(self._pool.processes, dispatch.is_pool_starting)
 
-            async def take(taker: Taker, gate: Gate) -> None:
+            async def take(lane_worker: LaneWorker, gate: Gate) -> None:
                 try:
-                    await taker.run(partial(dispatch.handle, gate), self._grace)
+                    await lane_worker.run(partial(dispatch.handle, gate), self._grace)
                 except Exception as error:  # raised when all lanes have ended
                     failures.append(error)
                 finally:
-                    taker.pause(True)
+                    lane_worker.pause(True)
                 self.stop()
 
             async def open_new_lanes() -> None:
                 for lane in await self._lanes(backend):
-                    if lane not in self._takers:
+                    if lane not in self._lane_workers:
                         opening = self._opened(backend, lane, queues(queue_of(lane)), pool)
                         lanes.start(take(*await leases.enter_async_context(opening)), "lane")
 
@@ -331,8 +333,8 @@ class Worker:
                 await overruns.release_when_ended()
 
         if overruns.kept:
-            for taker in self._takers.values():
-                await taker.flush()
+            for lane_worker in self._lane_workers.values():
+                await lane_worker.flush()
             if isinstance(session := self._app.session, ThreadSession) and (tasks := session.tasks):
                 tasks.start(keep(leases.pop_all()), "leases")
 
@@ -351,14 +353,14 @@ class Worker:
         return Budget(max(self._concurrency, self._pool_concurrency if own and all(own) else 0))
 
     async def _close_gates(self) -> None:
-        for lane, taker in list(self._takers.items()):
+        for lane, lane_worker in list(self._lane_workers.items()):
             await self._gates[lane].close()
-            taker.pause(True)
+            lane_worker.pause(True)
 
     @asynccontextmanager
     async def _opened(
         self, backend: Backend, lane: str, queue: Budget, pool: Budget
-    ) -> AsyncIterator[tuple[Taker, Gate]]:
+    ) -> AsyncIterator[tuple[LaneWorker, Gate]]:
         tasks = [task for task in self._app.tasks.values() if lane in _lanes_of(task.info, queue_of(lane))]
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
         # A queue that is no task's own gets its jobs by `using(queue=…)`, which may be those of any task.
@@ -366,10 +368,10 @@ class Worker:
         is_mixed = not (own and all(task.settings.is_in_process for task in own))
         concurrency = self._concurrency if is_mixed else self._pool_concurrency
         fair = BY_HEADER + FAIR if any(task.info.fair for task in own) else None
-        async with backend.taker(lane, concurrency, rate, fair) as taker:
-            gate = Gate(queue, pool, taker, is_mixed=is_mixed, has_rate=rate is not None)
-            self._takers[lane], self._gates[lane] = taker, gate
-            yield taker, gate
+        async with backend.open_worker(lane, concurrency, rate, fair) as lane_worker:
+            gate = Gate(queue, pool, lane_worker, is_mixed=is_mixed, has_rate=rate is not None)
+            self._lane_workers[lane], self._gates[lane] = lane_worker, gate
+            yield lane_worker, gate
 
     async def _beat(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
         has_failed = False
@@ -391,7 +393,7 @@ class Worker:
             await asyncio.sleep(BURST_SECONDS)
             with suppress(MillpondError):
                 is_relaying = any(outbox.is_busy for outbox in self._app.outboxes)
-                counts = [await backend.count(lane) for lane in list(self._takers)]
+                counts = [await backend.count(lane) for lane in list(self._lane_workers)]
                 is_away = any(gate.has_jobs_away for gate in self._gates.values())
                 is_busy = is_relaying or is_away or any(it["ready"] or it["leased"] for it in counts)
                 empty_rounds = 0 if is_busy else empty_rounds + 1

@@ -83,7 +83,7 @@ class Partition:
     unwatch = watch
 
 
-class Taker:
+class FakeSubscription:
     worker, credit = "w", 0
 
     def __init__(self, table) -> None:
@@ -137,20 +137,20 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
     """One that waits for its retry lies before them."""
     monkeypatch.setattr(module, "IDLE_SECONDS", 0.01)
     first = broker.dispatchers.of("g", TOPIC, 0)
-    taker = Taker(first)
-    first.join(taker)
+    subscription = FakeSubscription(first)
+    first.join(subscription)
     await until(lambda: first.table is not None and first.table.available(0.0))
     (lease,) = first.table.take("w", 10, 0.0)
     for offset in range(10):
         verdict = Verdict.ACK if offset else Verdict.NACK
         records = type(lease.records)(offset, offset + 1)
-        first.table.settle("w", Settlement((taker, offset), lease.ticket, records, verdict, 3600.0), 0)
+        first.table.settle("w", Settlement((subscription, offset), lease.ticket, records, verdict, 3600.0), 0)
     first.look()
-    await until(lambda: len(taker.answers) == 10)
-    first.leave(taker, is_done=True)
+    await until(lambda: len(subscription.answers) == 10)
+    first.leave(subscription, is_done=True)
     await until(lambda: first.table is None and not broker.dispatchers._running)
     second = broker.dispatchers.of("g", TOPIC, 0)
-    second.join(Taker(second))
+    second.join(FakeSubscription(second))
     await until(lambda: second.table is not None)
     assert second.table.next_offset == 10
 
@@ -200,25 +200,25 @@ async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monke
     monkeypatch.setattr(Leader, "epoch_start", 10)
     table = broker.dispatchers.of("g", TOPIC, 0)
     bounds, table.partition.bounds = table.partition.bounds, lambda: Bounds(0, 7, 10)
-    taker = Taker(table)
-    table.join(taker)
+    subscription = FakeSubscription(table)
+    table.join(subscription)
     await asyncio.sleep(0)
-    assert not taker.is_connected
+    assert not subscription.is_connected
     table.partition.bounds = bounds
     table.look()
-    await until(lambda: taker.is_connected)
+    await until(lambda: subscription.is_connected)
 
 
 async def test_a_broker_that_lost_its_lease_delivers_nothing(broker):
     """Rule Q3: another one may lead by now."""
     table = broker.dispatchers.of("g", TOPIC, 0)
-    taker = Taker(table)
-    table.join(taker)
-    await until(lambda: taker.is_connected)
+    subscription = FakeSubscription(table)
+    table.join(subscription)
+    await until(lambda: subscription.is_connected)
     broker.has_lease = False
     table.look()
-    await until(lambda: taker.error is not None)
-    assert isinstance(taker.error, BrokerNotReady)
+    await until(lambda: subscription.error is not None)
+    assert isinstance(subscription.error, BrokerNotReady)
     with pytest.raises(BrokerNotReady):
         broker.dispatchers.of("g", TOPIC, 0)
 
@@ -226,7 +226,7 @@ async def test_a_broker_that_lost_its_lease_delivers_nothing(broker):
 async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     """Rule Q3: nobody else has led, so that only what was in work waits for its worker."""
     table = broker.dispatchers.of("g", TOPIC, 0)
-    first = Taker(table)
+    first = FakeSubscription(table)
     table.join(first)
     await until(lambda: first.is_connected and table.table.available(0.0))
     (lease,) = table.table.take("w", 3, time.monotonic())
@@ -235,7 +235,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     await until(lambda: first.error is not None)
     broker.has_lease = True
     assert broker.dispatchers.of("g", TOPIC, 0) is table
-    second = Taker(table)
+    second = FakeSubscription(table)
     second.worker = "another"
     table.join(second)
     await until(lambda: second.is_connected and not table.table.holders.unlisted)

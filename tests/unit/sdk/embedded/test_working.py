@@ -13,7 +13,7 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded import work, work_log
-from millpond.embedded.work import Taker
+from millpond.embedded.work import WorkerState
 from millpond.errors import ClientClosed, CorruptBatch, OperationTimeout
 from millpond.wire.companions import WEIGHTS
 from millpond_broker.core.queues.leases import Terms
@@ -196,7 +196,7 @@ def test_the_log_of_outcomes_stays_small(directory: Path, monkeypatch: pytest.Mo
     with embedded.open(directory, partitions=2) as queue, queue.worker("g") as worker:
         queue.produce_many([(b"%d" % number, b"v") for number in range(200)])
         kept = taken(worker, 200)[::50]
-        for message in worker._taker.begun.copy().values():
+        for message in worker._state.begun.copy().values():
             if message[0] not in kept:
                 message[0].ack().result(WAIT_SECONDS)
         stored = queue._store.work._stored
@@ -232,15 +232,15 @@ def test_a_worker_has_few_large_messages_ready_however_many_it_could_run(
         with queue.worker("g", concurrency=100) as worker:
             for _ in range(60):
                 next(worker).ack()
-                assert len(worker._taker.ready) <= 30
+                assert len(worker._state.ready) <= 30
 
 
 @pytest.mark.parametrize(("taken_after", "room"), [(0.01, 64), (0.4, 1)])
 def test_on_a_slow_disk_only_a_quick_worker_gets_more_at_once(taken_after: float, room: int) -> None:
-    taker = Taker(Terms(1), WEIGHTS)
+    state = WorkerState(Terms(1), WEIGHTS)
     for now in range(1, 7):  # each step waits a second for the disk
-        taker.fill([None] * taker.room(now), 1, now)
-        taker.ready.clear()
-        taker.taken_at = now + taken_after
-        taker.discount_step(now + 1)
-    assert taker.room(7) == room
+        state.fill([None] * state.room(now), 1, now)
+        state.ready.clear()
+        state.taken_at = now + taken_after
+        state.discount_step(now + 1)
+    assert state.room(7) == room

@@ -47,7 +47,7 @@ that begins at the end of this wait can still miss that, and the broker then tri
 Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 
 
-class Taker(Protocol):
+class SourceSubscriber(Protocol):
     """A subscriber, as its source sees it."""
 
     @property
@@ -79,12 +79,12 @@ class _Reserved:
     """
 
     def __init__(self) -> None:
-        self._messages: dict[Taker | None, deque[tuple[float, Message[Any, Any]]]] = {}
+        self._messages: dict[SourceSubscriber | None, deque[tuple[float, Message[Any, Any]]]] = {}
         """For each owner that has any: the messages, each with the time since which it waits."""
         self._count = 0
         self._size_bytes = 0
 
-    def __contains__(self, owner: Taker | None) -> bool:
+    def __contains__(self, owner: SourceSubscriber | None) -> bool:
         return owner in self._messages
 
     @property
@@ -92,21 +92,21 @@ class _Reserved:
         return self._count >= RESERVED_MAX or self._size_bytes >= RESERVED_BYTES_MAX
 
     @property
-    def owners(self) -> list[Taker | None]:
+    def owners(self) -> list[SourceSubscriber | None]:
         return list(self._messages)
 
-    def count_of(self, owner: Taker | None) -> int:
+    def count_of(self, owner: SourceSubscriber | None) -> int:
         return len(self._messages[owner])
 
-    def waits_since(self, owner: Taker | None) -> float:
+    def waits_since(self, owner: SourceSubscriber | None) -> float:
         return min(since for since, _ in self._messages[owner])
 
-    def add(self, taker: Taker, message: Message[Any, Any], now: float) -> None:
-        self._messages.setdefault(taker, deque()).append((now, message))
+    def add(self, subscriber: SourceSubscriber, message: Message[Any, Any], now: float) -> None:
+        self._messages.setdefault(subscriber, deque()).append((now, message))
         self._count += 1
         self._size_bytes += len(message.value or b"")
 
-    def pop(self, owner: Taker | None) -> Message[Any, Any]:
+    def pop(self, owner: SourceSubscriber | None) -> Message[Any, Any]:
         """Remove an owner's first message. There must be one."""
         _, message = self._messages[owner].popleft()
         if not self._messages[owner]:
@@ -115,11 +115,11 @@ class _Reserved:
         self._size_bytes -= len(message.value or b"")
         return message
 
-    def open_to_all(self, taker: Taker) -> None:
+    def open_to_all(self, subscriber: SourceSubscriber) -> None:
         """Let any subscriber have the messages of this one."""
-        self._messages.setdefault(None, deque()).extend(self._messages.pop(taker))
+        self._messages.setdefault(None, deque()).extend(self._messages.pop(subscriber))
 
-    def put_back(self, owner: Taker | None) -> None:
+    def put_back(self, owner: SourceSubscriber | None) -> None:
         """Put back all messages of an owner. They return together, and so in their order."""
         while owner in self:
             self.pop(owner).put_back()
@@ -143,11 +143,11 @@ class Source:
         self._opening = asyncio.Lock()
         self._start = start
         self._polling: asyncio.Task[None] | None = None
-        self._waiting: OrderedDict[Taker, asyncio.Future[None]] = OrderedDict()
+        self._waiting: OrderedDict[SourceSubscriber, asyncio.Future[None]] = OrderedDict()
         """The subscribers that wait for messages. The first has the next turn."""
         self._is_wanted = asyncio.Event()
         self._has_order = False
-        self._owners = KeyOwners[Taker]()
+        self._owners = KeyOwners[SourceSubscriber]()
         self._reserved = _Reserved()
         self.users = 0
         """The number of subscriptions. The worker closes when the last one ends."""
@@ -181,24 +181,24 @@ class Source:
                 if found.group == self.place.group:
                     self.lease_s = found.settings.lease
 
-    def join(self, taker: Taker, client_id: str) -> None:
+    def join(self, subscriber: SourceSubscriber, client_id: str) -> None:
         """Give a subscriber its share of the keys."""
-        self._owners.add(taker, client_id)
+        self._owners.add(subscriber, client_id)
         self._put_back_reserved()
 
-    def leave(self, taker: Taker) -> None:
+    def leave(self, subscriber: SourceSubscriber) -> None:
         """Give a subscriber's keys to the others."""
-        self._owners.remove(taker)
+        self._owners.remove(subscriber)
         self._put_back_reserved()
 
-    def set_hanging(self, taker: Taker, *, is_hanging: bool) -> None:
+    def set_hanging(self, subscriber: SourceSubscriber, *, is_hanging: bool) -> None:
         """Give the keys of a subscriber that seems to hang to the others, or give them back."""
-        self._owners.set_resting(taker, is_resting=is_hanging)
+        self._owners.set_resting(subscriber, is_resting=is_hanging)
         self._put_back_reserved()
 
-    def set_failing(self, taker: Taker, *, is_failing: bool) -> None:
+    def set_failing(self, subscriber: SourceSubscriber, *, is_failing: bool) -> None:
         """Keep retries and the messages of busy subscribers from one that seems broken, or end that."""
-        self._owners.set_failing(taker, is_failing=is_failing)
+        self._owners.set_failing(subscriber, is_failing=is_failing)
 
     def _put_back_reserved(self) -> None:
         """Put back the messages that wait for busy subscribers, so that they are dealt anew."""
@@ -207,7 +207,7 @@ class Source:
             self._is_wanted.set()
 
     def end_long_waits(self, now: float) -> None:
-        """Find other takers for the messages that have waited too long for busy subscribers."""
+        """Find other subscribers for the messages that have waited too long for busy ones."""
         for owner in self._reserved.owners:
             if owner is None or owner not in self._reserved:
                 continue
@@ -217,46 +217,48 @@ class Source:
             self._reserved.put_back(None)
             self._is_wanted.set()
 
-    def _rest_until_room(self, busy: Taker) -> None:
+    def _rest_until_room(self, busy: SourceSubscriber) -> None:
         """Give a busy subscriber's keys to the others. Its reserved messages go to whoever has room first:
         if they were put back, they would count against the queue's rate again.
         """
         self._owners.set_busy(busy, is_busy=True)
         self._reserved.open_to_all(busy)
-        for taker, turn in list(self._waiting.items()):
-            if not turn.done() and self._hand_over_reserved(taker):
-                del self._waiting[taker]
+        for subscriber, turn in list(self._waiting.items()):
+            if not turn.done() and self._hand_over_reserved(subscriber):
+                del self._waiting[subscriber]
                 turn.set_result(None)
 
-    async def wait_for_turn(self, taker: Taker) -> None:
+    async def wait_for_turn(self, subscriber: SourceSubscriber) -> None:
         """Give a subscriber that has room its turns to `hold` messages, until it has no room left or holds
         some that it could not send at once. Raises MillpondError.
         """
-        self._owners.set_busy(taker, is_busy=False)
-        if self._hand_over_reserved(taker):
+        self._owners.set_busy(subscriber, is_busy=False)
+        if self._hand_over_reserved(subscriber):
             return
         if self._polling is None or self._polling.done():
             self._polling = self._start(self._poll(), "mqtt-source")
-        turn = self._waiting[taker] = asyncio.get_running_loop().create_future()
+        turn = self._waiting[subscriber] = asyncio.get_running_loop().create_future()
         self._is_wanted.set()
         try:
             await turn
         finally:
-            self._waiting.pop(taker, None)
+            self._waiting.pop(subscriber, None)
 
-    def _hand_over_reserved(self, taker: Taker) -> bool:
+    def _hand_over_reserved(self, subscriber: SourceSubscriber) -> bool:
         """Let a subscriber hold the messages that have waited for room. Returns whether it got any."""
         has_got_any = False
-        may_stand_in = self._owners.may_stand_in(taker)
-        while (taker in self._reserved or (may_stand_in and None in self._reserved)) and taker.room > 0:
-            message = self._reserved.pop(taker if taker in self._reserved else None)
+        may_stand_in = self._owners.may_stand_in(subscriber)
+        while (
+            subscriber in self._reserved or (may_stand_in and None in self._reserved)
+        ) and subscriber.room > 0:
+            message = self._reserved.pop(subscriber if subscriber in self._reserved else None)
             self._is_wanted.set()
             if message.is_cancelled:
                 message.put_back()
             elif message.expires_at is not None and message.expires_at <= asyncio.get_running_loop().time():
                 message.expire()
             else:
-                taker.hold(message)
+                subscriber.hold(message)
                 has_got_any = True
         return has_got_any
 
@@ -272,7 +274,9 @@ class Source:
                     if fullest is not None:
                         self._rest_until_room(fullest)
                 await self._is_wanted.wait()
-            wanted = len(waiting) + sum([max(0, taker.room - 1) for taker in islice(waiting, COUNTED_MAX)])
+            wanted = len(waiting) + sum(
+                [max(0, subscriber.room - 1) for subscriber in islice(waiting, COUNTED_MAX)]
+            )
             try:
                 self._deal(deque(await self._worker.poll(min(wanted, POLL_MAX), WAIT_SECONDS)))
             except MillpondError as error:
@@ -285,31 +289,31 @@ class Source:
         they have room. One that sends them all and wants more queues up again, which spares the messages a
         wait for its task.
         """
-        turns: dict[Taker, asyncio.Future[None]] = {}
+        turns: dict[SourceSubscriber, asyncio.Future[None]] = {}
         if self._has_order:
             messages = self._deal_by_key(messages, turns)
         served = deque(turns)
         while messages and (self._waiting or served):
             if self._waiting:
-                taker, turn = self._waiting.popitem(last=False)
+                subscriber, turn = self._waiting.popitem(last=False)
                 if turn.cancelled():
                     continue
-                turns[taker] = turn
+                turns[subscriber] = turn
             else:
-                taker = served.popleft()
-            if taker.room > 0:
-                taker.hold(messages.popleft())
-                served.append(taker)
-        for taker, turn in turns.items():
-            if taker.send_held() and taker not in self._reserved:
-                self._waiting[taker] = turn
+                subscriber = served.popleft()
+            if subscriber.room > 0:
+                subscriber.hold(messages.popleft())
+                served.append(subscriber)
+        for subscriber, turn in turns.items():
+            if subscriber.send_held() and subscriber not in self._reserved:
+                self._waiting[subscriber] = turn
             elif not turn.done():
                 turn.set_result(None)
         for message in messages:  # their subscribers have left during the poll
             message.put_back()
 
     def _deal_by_key(
-        self, messages: Iterable[Message[Any, Any]], turns: dict[Taker, asyncio.Future[None]]
+        self, messages: Iterable[Message[Any, Any]], turns: dict[SourceSubscriber, asyncio.Future[None]]
     ) -> deque[Message[Any, Any]]:
         """Give each message to the owner of its key, or reserve it. Moves the owners that wait to `turns`,
         and returns the messages that have no owner.

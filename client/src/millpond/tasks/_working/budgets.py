@@ -17,7 +17,7 @@ from millpond._core.tasks.call import TaskCall
 from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
 from millpond._runtime.tasks import Tasks
 from millpond.tasks._working.overflow import Overflow
-from millpond.tasks.backends.base import Taker
+from millpond.tasks.backends.base import LaneWorker
 
 SOON_SECONDS: Final = 0.5
 """The longest that a job waits in a worker for a place."""
@@ -112,12 +112,14 @@ class Budget:
 class Gate:
     """Admits the jobs of one lane. Call `close` at the end."""
 
-    def __init__(self, queue: Budget, pool: Budget, taker: Taker, *, is_mixed: bool, has_rate: bool) -> None:
+    def __init__(
+        self, queue: Budget, pool: Budget, lane_worker: LaneWorker, *, is_mixed: bool, has_rate: bool
+    ) -> None:
         """`is_mixed`: some of the lane's jobs need no process."""
-        self._queue, self._pool, self._pause = queue, pool, taker.pause
-        self._look_ahead = taker.look_ahead
+        self._queue, self._pool, self._pause = queue, pool, lane_worker.pause
+        self._look_ahead = lane_worker.look_ahead
         self._mean_s = QUICK_SECONDS
-        taker.look_ahead(False)
+        lane_worker.look_ahead(False)
         self._is_mixed, self._has_rate = is_mixed, has_rate
         self._now = asyncio.get_running_loop().time
         self._overflow = Overflow()

@@ -27,7 +27,7 @@ CANCEL_SECONDS: Final = 2.0
 Handler = Callable[[Message[Any, Any]], Coroutine[Any, Any, None]]
 
 
-class Taker(Protocol):
+class LaneWorker(Protocol):
     """The SDK's worker on one lane."""
 
     async def run(self, handler: Handler, grace: float, /) -> None:
@@ -55,9 +55,9 @@ class Backend(Port, Protocol):
     def end_work(self) -> None:
         """Note that a worker has ended."""
 
-    def taker(
+    def open_worker(
         self, lane: str, concurrency: int, rate: float | None, fair: str | None
-    ) -> AbstractAsyncContextManager[Taker]:
+    ) -> AbstractAsyncContextManager[LaneWorker]:
         """Open a worker. Leaving the block waits until its outcomes are durable."""
 
     async def close(self) -> None:

@@ -42,8 +42,8 @@ from millpond.tasks.backends._fast_path import IN_TURN, FastPath
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
     LOST_WAITS,
+    LaneWorker,
     RealPort,
-    Taker,
     found_of,
     headers_for,
     stored_after,
@@ -448,9 +448,9 @@ class ClusterPort(RealPort):
         pass
 
     @asynccontextmanager
-    async def taker(
+    async def open_worker(
         self, lane: str, concurrency: int, rate: float | None, fair: str | None
-    ) -> AsyncIterator[Taker]:
+    ) -> AsyncIterator[LaneWorker]:
         await self._create(lane)
         topic = self._topic(lane)
         worker = self._client.worker(
@@ -462,9 +462,9 @@ class ClusterPort(RealPort):
             rate=rate,
             fair=fair,
         )
-        taker = _Taker(worker)
+        lane_worker = _ClusterWorker(worker)
         async with worker:
-            yield taker
+            yield lane_worker
 
 
 async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[Any, Any]]) -> dict[str, bool]:
@@ -492,8 +492,8 @@ def _unknown_topic_in(answer: bytes) -> str | None:
     return error.topic if isinstance(error := refused.error, UnknownTopic) else None
 
 
-class _Taker:
-    """The worker of a cluster, as a `Taker`."""
+class _ClusterWorker:
+    """The worker of a cluster, as a `LaneWorker`."""
 
     def __init__(self, worker: Worker[Any, Any]) -> None:
         source = worker._taking  # noqa: SLF001 - it is not for programs

@@ -38,8 +38,8 @@ from millpond.tasks.backends.base import (
     CONCURRENCY_MAX,
     LOST_WAITS,
     Handler,
+    LaneWorker,
     RealPort,
-    Taker,
     found_of,
     stored_after,
     stored_of,
@@ -348,12 +348,12 @@ class DirectoryPort(RealPort):
     # --- workers ----------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def taker(
+    async def open_worker(
         self, lane: str, concurrency: int, rate: float | None, fair: str | None
-    ) -> AsyncIterator[Taker]:
+    ) -> AsyncIterator[LaneWorker]:
         worker = self._queue(lane).worker(GROUP, concurrency, LOST_WAITS, rate=rate, fair=fair)
         try:
-            yield _Taker(worker, self._in_thread)
+            yield _DirectoryWorker(worker, self._in_thread)
         finally:
             await self._in_thread(worker.close)
 
@@ -416,8 +416,8 @@ class _OwnerHost(RealPort):
         return await self._port.owner.ask(commands)
 
 
-class _Taker:
-    """An embedded worker, as a `Taker`."""
+class _DirectoryWorker:
+    """An embedded worker, as a `LaneWorker`."""
 
     def __init__(self, worker: Any, in_thread: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
         self._worker, self._in_thread = worker, in_thread

@@ -30,7 +30,7 @@ from msgspec import Raw, msgpack
 from millpond import _system
 from millpond._core.tasks.port import Page, Place, Port, page_of
 from millpond._runtime.tasks import Tasks
-from millpond.tasks.backends.base import RealPort, Taker
+from millpond.tasks.backends.base import LaneWorker, RealPort
 from millpond.tasks.backends.directory import DirectoryPort, Offsets
 from millpond.wire.errors import (
     ERRORS,
@@ -176,11 +176,11 @@ class SharedDirectory(RealPort):
     def end_work(self) -> None:
         self._workers -= 1
 
-    def taker(
+    def open_worker(
         self, lane: str, concurrency: int, rate: float | None, fair: str | None
-    ) -> AbstractAsyncContextManager[Taker]:
+    ) -> AbstractAsyncContextManager[LaneWorker]:
         assert self._holder is not None, "a process with a worker keeps the directory"
-        return self._holder.port.taker(lane, concurrency, rate, fair)
+        return self._holder.port.open_worker(lane, concurrency, rate, fair)
 
     async def _hand_over(self) -> None:
         if self._workers:

@@ -48,8 +48,8 @@ async def _has_key(port: Port, call: TaskCall) -> bool:
     if call.claim.key_version is None:
         return True
     (stored,) = await port.put([Put(UNIQUE + call.key, encode(UniqueKey(call)), call.claim.key_version)])
-    taker = decode_key(stored.value or b"{}").call
-    return taker is not None and (taker.token, taker.claim) == (call.token, call.claim)
+    holder = decode_key(stored.value or b"{}").call
+    return holder is not None and (holder.token, holder.claim) == (call.token, call.claim)
 
 
 def _opened(call: TaskCall, before: Status | None) -> Status:
