@@ -51,7 +51,7 @@ class LazyTable(Closing, Generic[K, V]):
 
     def _read(self, key: K, unless_version: int | None, timeout: Duration | None) -> Entry[V] | None:
         deadline = self._connection.deadline(timeout)
-        if (route := self._take_route(key, 0, deadline)) is not None:
+        if (route := self._check_out_route(key, 0, deadline)) is not None:
             fast = FastRead(route, unless_version, WAIT_SECONDS)
             fast.run()
             if (result := fast.finish()) is not None:
@@ -59,7 +59,7 @@ class LazyTable(Closing, Generic[K, V]):
         read = self._inner._read  # noqa: SLF001 - one table with two surfaces
         return self._thread.run(lambda: read([key], unless_version, deadline))[0]
 
-    def _take_route(self, key: object, value_bytes: int, deadline: Deadline) -> KeyRoute | None:
+    def _check_out_route(self, key: object, value_bytes: int, deadline: Deadline) -> KeyRoute | None:
         """Return a route if the call can take the fast path (rule N6)."""
         is_plain = self._coding.is_plain and deadline.timeout >= 2 * WAIT_SECONDS
         if not is_plain or type(key) is not bytes or len(key) + value_bytes > VALUE_BYTES_MAX:
@@ -86,7 +86,7 @@ class LazyTable(Closing, Generic[K, V]):
             )
         deadline, write, lost = self._connection.deadline(timeout), Write(key, value, if_version, ttl), None
         coded = self._coding.write(write, BODY_BYTES_MAX)  # the topic's own limit is checked by its broker
-        if (route := self._take_route(key, size_bytes, deadline)) is not None:
+        if (route := self._check_out_route(key, size_bytes, deadline)) is not None:
             fast = FastWrite(route, coded)
             fast.run()
             if (version := fast.finish()) is not None:

@@ -54,19 +54,19 @@ class FastPath:
 
     def waiting(self, job: str, seconds: float) -> FastRead | None:
         """Prepare to wait for the first status of a job."""
-        route = self._take_route(JOB + job)
+        route = self._check_out_route(JOB + job)
         return None if route is None else FastRead(route, ABSENT, seconds)
 
     def create(self, write: Put) -> bool:
         """Write a key if it is absent, and return whether that is known to have happened. It blocks."""
         key, value, _, ttl_ms = write
-        if value is None or len(value) > VALUE_BYTES_MAX or (route := self._take_route(key)) is None:
+        if value is None or len(value) > VALUE_BYTES_MAX or (route := self._check_out_route(key)) is None:
             return False
         fast = FastWrite(route, KeyWrite(route.key, value, ABSENT, ttl_ms or 0))
         fast.run()
         return fast.finish() is not None
 
-    def _take_route(self, key: str) -> KeyRoute | None:
+    def _check_out_route(self, key: str) -> KeyRoute | None:
         try:
             return check_out_route(self._connection, self._keys.socket_pool, self._state_topic, key.encode())
         except MillpondError:  # as above
