@@ -167,15 +167,15 @@ def test_a_last_replica_that_finds_a_torn_write_behind_repaired_damage_leads_wit
     play(story)
 
 
-def test_a_lender_that_cannot_read_just_now_has_not_said_no(monkeypatch):
+def test_a_source_replica_that_cannot_read_just_now_has_not_said_no(monkeypatch):
     def no_descriptors(*_arguments):
         raise OSError(errno.EMFILE, "Too many open files")
 
     async def story(world, client):
         await fill(client)
         with monkeypatch.context() as patch:
-            patch.setattr(segment_repairer, "lend", no_descriptors)
-            patch.setattr(segment_repairer, "lend_after_damage", no_descriptors)
+            patch.setattr(segment_repairer, "read_intact", no_descriptors)
+            patch.setattr(segment_repairer, "read_after_damage", no_descriptors)
             await damage(world, {1: (1,), 2: (3,), 3: (5,)})
             with pytest.raises(InvalidRequest, match="Too many open files"):
                 await client.admin.give_up_damaged("orders", partition=0)

@@ -12,7 +12,7 @@ from millpond_broker.core.storage import idempotency_keys, producer_state
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication import idempotency
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.producer_loans import ProducerLoans
+from millpond_broker.replication.producer_state_fetcher import ProducerStateFetcher
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.cluster import process
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -102,14 +102,14 @@ def test_brokers_tell_when_the_window_shrinks_and_the_next_leader_keeps_it(bound
         play(story)
 
 
-class Loans:
+class KeyFetches:
     """Counts the requests for keys, and loses those beyond `allowed`."""
 
     asked, allowed = 0, 1000
 
 
 @pytest.fixture
-def loans(monkeypatch):
+def key_fetches(monkeypatch):
     async def ask(self, broker_id, question, usual=OtherBrokers.ask):
         if getattr(question, "wants_keys", False) and not question.wants_producers:
             if made.asked >= made.allowed:
@@ -117,7 +117,7 @@ def loans(monkeypatch):
             made.asked += 1
         return await usual(self, broker_id, question)
 
-    made = Loans()
+    made = KeyFetches()
     monkeypatch.setattr(OtherBrokers, "ask", ask)
     return made
 
@@ -176,22 +176,22 @@ def test_a_broker_that_returns_gets_the_keys_that_it_has_missed(disk):
     play(story, brokers=4)
 
 
-@pytest.mark.parametrize("victim", ["borrower", "leader"])
-def test_a_replica_gets_the_rest_after_a_crash_and_joins_only_then(victim, loans):
+@pytest.mark.parametrize("victim", ["newcomer", "leader"])
+def test_a_replica_gets_the_rest_after_a_crash_and_joins_only_then(victim, key_fetches):
     async def story(world, client):
         await trimmed(world, client, [1, 2], min_insync=1)
-        loans.allowed = 2
+        key_fetches.allowed = 2
         await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=False)
-        await within(5, lambda: loans.asked == 2)
+        await within(5, lambda: key_fetches.asked == 2)
         await send(client, [30])
-        if victim == "borrower":
+        if victim == "newcomer":
             await lose_power(world, 3)
         else:
             world.hosts[state_of(world, "orders").leader].kill(power=True)
         await asyncio.sleep(10)
         assert replica(world, 3, "orders").log.log_end == 31
         assert 3 not in state_of(world, "orders").isr
-        loans.allowed = 1000
+        key_fetches.allowed = 1000
         await within(5, lambda: 3 in state_of(world, "orders").isr)
         await client.admin.reassign("orders", {0: [3]}, wait=True)
         await send(client, range(31))
@@ -200,10 +200,10 @@ def test_a_replica_gets_the_rest_after_a_crash_and_joins_only_then(victim, loans
     play(story)
 
 
-def test_a_replica_that_gets_no_keys_says_so_joins_late_and_asks_on_as_the_leader(loans):
+def test_a_replica_that_gets_no_keys_says_so_joins_late_and_asks_on_as_the_leader(key_fetches):
     async def story(world, client):
         await trimmed(world, client, [1], min_insync=1)
-        loans.allowed = 0
+        key_fetches.allowed = 0
         await client.admin.reassign("orders", {0: [1, 2]}, wait=False)
         await within(35, lambda: 2 in state_of(world, "orders").isr)
         assert [call.kwargs["keys"] for call in warned.call_args_list] == [0]
@@ -214,7 +214,7 @@ def test_a_replica_that_gets_no_keys_says_so_joins_late_and_asks_on_as_the_leade
         world.hosts[1].start()
         await within(30, lambda: len(state_of(world, "orders").isr) == 2)
         assert (state_of(world, "orders").leader, 30 <= windows(world)[1] < 120) == (2, True)
-        loans.allowed = 1000
+        key_fetches.allowed = 1000
         await within(5, lambda: windows(world) == [86_400] * 2)
         await send(client, range(30))
         assert log_end(world) == 30
@@ -223,10 +223,10 @@ def test_a_replica_that_gets_no_keys_says_so_joins_late_and_asks_on_as_the_leade
         play(story, brokers=5, voters=5)
 
 
-def test_writes_do_not_wait_long_for_a_replica_that_lacks_keys(loans):
+def test_writes_do_not_wait_long_for_a_replica_that_lacks_keys(key_fetches):
     async def story(world, client):
         await trimmed(world, client, [1, 2], min_insync=2)
-        loans.allowed = 0
+        key_fetches.allowed = 0
         await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=False)
         await asyncio.sleep(1)
         leader = replica(world, state_of(world, "orders").leader, "orders").leader
@@ -249,7 +249,7 @@ def test_the_keys_move_although_too_few_replicas_are_in_sync():
     play(story)
 
 
-def test_a_log_without_keys_asks_for_none(loans):
+def test_a_log_without_keys_asks_for_none(key_fetches):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1, replicas=1)
         async with client.producer() as producer:
@@ -258,7 +258,7 @@ def test_a_log_without_keys_asks_for_none(loans):
         await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=True)
         await send(client, [1])
         await asyncio.sleep(3)
-        assert (loans.asked, windows(world)) == (0, [86_400] * 3)
+        assert (key_fetches.asked, windows(world)) == (0, [86_400] * 3)
 
     play(story)
 
@@ -285,23 +285,23 @@ def test_the_last_batches_of_producers_move_with_the_only_replica(told_by_leader
         await lose_power(world, 2)
         assert replica(world, 2, "orders").log.producers.snapshot() == remembered
 
-    monkeypatch.setattr(producer_state, "LOAN_BATCHES_MAX", 2)
+    monkeypatch.setattr(producer_state, "EXPORT_BATCHES_MAX", 2)
     if not told_by_leader:
         monkeypatch.setattr(Partition, "position_reported", reported_without_producers)
-        monkeypatch.setattr(ProducerLoans, "served", lambda *_told: None)
+        monkeypatch.setattr(ProducerStateFetcher, "served", lambda *_told: None)
     play(story)
 
 
 def reported_without_producers(partition, report, usual=Partition.position_reported):
-    """What a leader hears if it, or its follower, is too old to know of borrowed producers."""
+    """What a leader hears if it, or its follower, is too old to know of fetched producers."""
     return usual(partition, replace(report, lacks_producers=False))
 
 
 def test_a_replica_joins_only_with_the_producers_and_then_also_while_nothing_is_committed(monkeypatch):
-    is_lending = asyncio.Event()
+    is_serving = asyncio.Event()
 
     async def ask(self, broker_id, question, usual=OtherBrokers.ask):
-        if getattr(question, "wants_producers", False) and not is_lending.is_set():
+        if getattr(question, "wants_producers", False) and not is_serving.is_set():
             raise BrokerNotReady(reason="the request was lost")
         return await usual(self, broker_id, question)
 
@@ -317,7 +317,7 @@ def test_a_replica_joins_only_with_the_producers_and_then_also_while_nothing_is_
             sending = asyncio.ensure_future(producer.send("orders", b"not committed"))
             await asyncio.sleep(60)
             assert (state_of(world, "orders").isr, log_end(world)) == ((leader,), 2)
-            is_lending.set()
+            is_serving.set()
             await within(15, sending.done)
             await sending
         assert not replica(world, 3, "orders").log.producers.lacks_below
@@ -326,7 +326,7 @@ def test_a_replica_joins_only_with_the_producers_and_then_also_while_nothing_is_
     play(story, brokers=5, voters=5)
 
 
-def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_borrows(monkeypatch):
+def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_fetches(monkeypatch):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1, replicas=1)
         async with client.producer() as producer:
@@ -345,11 +345,11 @@ def test_a_leader_asks_for_the_keys_that_an_older_leader_did_not_mention():
         await within(35, lambda: 2 in state_of(world, "orders").isr)
         world.hosts[1].kill()
         await within(20, lambda: state_of(world, "orders").leader == 2)
-        await asyncio.sleep(5)  # some upkeeps find the only lender away
+        await asyncio.sleep(5)  # some upkeeps find the only source replica away
         world.hosts[1].start()
         await within(30, lambda: replica(world, 2, "orders").log.producers.keys.count == 30)
         await send(client, range(30))
         assert log_end(world) == 30
 
-    with patch.object(ProducerLoans, "served"):
+    with patch.object(ProducerStateFetcher, "served"):
         play(story)

@@ -10,7 +10,7 @@ high watermark are compared once on each replica, and again, all of them, on eac
     isr-reaches-hw          so has every registered member of ISR and ELR that is there, and cut nothing;
                             one whose disk forgot is marked as unverified
     producers-known         a new leader knows each producer's last committed batch, also a deleted one, or
-                            knows that it has yet to borrow it (rule 16)
+                            knows that it has yet to fetch it (rule 16)
     maximal-isr             the leader of the latest epoch counts whoever the controller may elect
     acknowledged            what is acknowledged to all is committed
     uncommitted-read        what a reader is given is committed

@@ -15,7 +15,7 @@ from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.apply import EMPTY, Applied, MetadataImage, PartitionImage, apply
 from millpond_broker.core.metadata.commands import (
-    LENDING_LEVEL,
+    REPLICA_FETCH_LEVEL,
     ClaimController,
     Command,
     CreateTopic,
@@ -31,7 +31,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.peers.control_messages import Borrow, Question, Reply
+from millpond_broker.peers.control_messages import Question, ReplicaFetch, Reply
 from millpond_broker.peers.port import Peer, PeerStream, PeerUnreachable, Purpose, StreamClosed
 from millpond_broker.peers.requests import ControlChannel
 from millpond_broker.replication.partition import Partition
@@ -126,9 +126,9 @@ class Node:
 
     async def _served(self, other: Node, end: End, purpose: Purpose) -> None:
         def answer(_peer: Peer, question: Question) -> Awaitable[Reply]:
-            assert isinstance(question, Borrow), "replicas ask nothing else"
-            assert self.cluster.level >= LENDING_LEVEL, "an older broker would end the stream"
-            return other.partitions.lend(question)
+            assert isinstance(question, ReplicaFetch), "replicas ask nothing else"
+            assert self.cluster.level >= REPLICA_FETCH_LEVEL, "an older broker would end the stream"
+            return other.partitions.serve_fetch(question)
 
         if purpose is Purpose.REPLICATION:
             await other.partitions.serve_follower(end)

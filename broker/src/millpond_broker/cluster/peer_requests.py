@@ -15,7 +15,6 @@ from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import (
     BootstrapQuery,
     BootstrapReply,
-    Borrow,
     Failed,
     FeatureQuestion,
     HandOver,
@@ -28,6 +27,7 @@ from millpond_broker.peers.control_messages import (
     Proposed,
     Question,
     ReadyToVote,
+    ReplicaFetch,
     Reply,
     TunnelNotice,
 )
@@ -158,11 +158,11 @@ class PeerRequests:
             return self._tunnel_ends.answer(question)
         if isinstance(question, LagQuery):
             return self._lags(question)
-        if isinstance(question, Borrow):
+        if isinstance(question, ReplicaFetch):
             return (
                 Failed("it has no partitions")
                 if self._partitions is None
-                else self._partitions.lend(question)
+                else self._partitions.serve_fetch(question)
             )
         if isinstance(question, HeartbeatRequest):
             if question.heartbeat.broker_id != peer.broker_id:

@@ -158,7 +158,7 @@ FeatureQuestion = Coordinate | PostBatch | SchemaQuery | Transact | AskAboutJobs
 
 
 @dataclass(frozen=True, slots=True)
-class Borrow:
+class ReplicaFetch:
     """Asks another replica for its undamaged batches from an offset on (`core/storage/segment_repair.py`)."""
 
     topic_id: bytes
@@ -184,9 +184,7 @@ class TunnelNotice:
 
 @dataclass(frozen=True, slots=True)
 class Coordinated:
-    """Answers a `FeatureQuestion` and `Borrow`: the result, or the
-    refusal.
-    """
+    """Answers a `FeatureQuestion` or a `ReplicaFetch`: the result, or the refusal."""
 
     reply: bytes
     refused: Refused | None = None
@@ -228,7 +226,7 @@ Question = (
     | Transact
     | LagQuery
     | SchemaQuery
-    | Borrow
+    | ReplicaFetch
     | TunnelNotice
 )
 Reply = Proposed | HeartbeatReply | Pong | BootstrapReply | Ready | Coordinated | LagReply | Failed

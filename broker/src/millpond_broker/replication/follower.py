@@ -26,7 +26,7 @@ from millpond_broker.storage.replica import parse_push
 if TYPE_CHECKING:
     from millpond_broker.replication.background_writer import BackgroundWriter
     from millpond_broker.replication.partition import Partition
-    from millpond_broker.replication.producer_loans import ProducerLoans
+    from millpond_broker.replication.producer_state_fetcher import ProducerStateFetcher
 
 FromLeader = TypeVar("FromLeader", Serving, Push)
 ToLeader = TypeVar("ToLeader", PositionReport, Acknowledgement)
@@ -41,7 +41,7 @@ class FollowerHost(Protocol):
     """What a follower needs from its broker. None of these methods block."""
 
     background_writer: BackgroundWriter
-    producer_loans: ProducerLoans
+    producer_state_fetcher: ProducerStateFetcher
 
     def request_sync(self, partition: Partition) -> None:
         """Schedule a sync, or the repair of a log that failed."""
@@ -155,7 +155,7 @@ class Following:
                     self.leader_epoch,
                     self.session,
                 ):
-                    self._host.producer_loans.served(self._partition, log, answer)
+                    self._host.producer_state_fetcher.served(self._partition, log, answer)
             self._apply_effects(turn)
 
     def pushed(self, push: Push, data: bytes) -> bool:
@@ -286,7 +286,7 @@ class Following:
         self._was_eligible = is_eligible
 
     def lacks_less(self) -> None:
-        """Tell the leader that this replica has borrowed producers or idempotency keys (rule 16)."""
+        """Tell the leader that this replica has fetched producers or idempotency keys (rule 16)."""
         if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             self._interrupt_and_retry()
 

@@ -31,9 +31,9 @@ class KeyWindows:
         clock: ClusterClock,
         bytes_max: int,
         is_in_sync: Callable[[Partition], bool],
-        borrow: Callable[[Partition], None],
+        fetch_keys: Callable[[Partition], None],
     ) -> None:
-        self._borrow = borrow
+        self._fetch_keys = fetch_keys
         self._is_in_sync = is_in_sync
         self._clock = clock
         self._bytes_max = bytes_max
@@ -59,10 +59,10 @@ class KeyWindows:
                     silent_seconds=silent_seconds,
                 )
             # Nobody tells a leader whether there are keys or producers where it lacks them, so it asks.
-            # A follower may have been told before its feature level allowed loans.
+            # A follower may have been told before its feature level allowed it to fetch keys.
             leads_without_keys = keys.lacks_below > 0 and partition.leader is not None
             if keys.is_incomplete or log.producers.lacks_below or leads_without_keys:
-                self._borrow(partition)
+                self._fetch_keys(partition)
             if not keys.is_blank:
                 logs.append(log)
                 if not is_in_doubt:

@@ -25,9 +25,9 @@ from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import BatchHeader, parse_header
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.doubt import SharedEndSearch, predates_doubt
-from millpond_broker.core.storage.segment_repair import Loan
+from millpond_broker.core.storage.segment_repair import FetchedBatches
 from millpond_broker.observe.logs import event
-from millpond_broker.peers.control_messages import Borrow
+from millpond_broker.peers.control_messages import ReplicaFetch
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.storage.files import Files
@@ -61,7 +61,7 @@ class LastCopies:
         others: OtherBrokers,
         in_sync: Callable[[Key], Sequence[int]],
     ) -> None:
-        """`in_sync` returns the other replicas of a partition that are in sync and can lend batches."""
+        """`in_sync` returns the other replicas of a partition that are in sync and can serve batches."""
         self._files = files
         self._data_dir = data_dir
         self._disk = disk
@@ -154,22 +154,22 @@ class LastCopies:
         """Return the offset below which the replicas in sync have this log, as far as they answer."""
         search = SharedEndSearch(log.log_start, log.log_end)
         while (offset := search.next_offset) is not None:
-            loan = await self._borrow(key, offset)
-            if loan is None:
+            fetched = await self._fetch(key, offset)
+            if fetched is None:
                 break
             # An epoch has one leader, which gives out no offset twice (rule 12).
-            epoch = parse_header(loan.framed, FRAME_BYTES).leader_epoch if loan.framed else -1
+            epoch = parse_header(fetched.framed, FRAME_BYTES).leader_epoch if fetched.framed else -1
             search.answered(offset, is_shared=epoch == log.epochs.at(offset))
         return search.shared_end
 
-    async def _borrow(self, key: Key, offset: int) -> Loan | None:
+    async def _fetch(self, key: Key, offset: int) -> FetchedBatches | None:
         for attempt in range(ATTEMPTS_MAX):
-            lenders = self._in_sync(key)
-            if not lenders:
+            sources = self._in_sync(key)
+            if not sources:
                 break
             try:
-                return Loan.decode(
-                    await self._others.ask(lenders[attempt % len(lenders)], Borrow(*key, offset))
+                return FetchedBatches.decode(
+                    await self._others.ask(sources[attempt % len(sources)], ReplicaFetch(*key, offset))
                 )
             except MillpondError:
                 await asyncio.sleep(FETCH_BACKOFF.fixed_s)

@@ -377,7 +377,7 @@ class LogWork:
             event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
         else:
             event(
-                _log, logging.WARNING, "log_mended", log=str(partition.name), batches=repair.borrowed_batches
+                _log, logging.WARNING, "log_mended", log=str(partition.name), batches=repair.fetched_batches
             )
             for first, end in repair.given_up:
                 event(

@@ -649,13 +649,13 @@ class Partition:
         producers = self.log.producers
         has_keys = producers.keys.matter_below(report.lacks_keys_below)
         has_producers = report.lacks_producers and producers.matter_below(report.lacks_keys_below)
-        must_borrow = (has_keys or has_producers) and self.log.options.postpones_files
+        must_fetch = (has_keys or has_producers) and self.log.options.postpones_files
         if report.lacks_keys_below:  # the leader waits only for what the follower can get
-            can_lend_all = not producers.lacks_below and report.lacks_keys_below <= self.high_watermark
+            can_serve_all = not producers.lacks_below and report.lacks_keys_below <= self.high_watermark
             report = replace(
                 report,
-                lacks_keys_below=report.lacks_keys_below if must_borrow else 0,
-                lacks_producers=must_borrow and has_producers and can_lend_all,
+                lacks_keys_below=report.lacks_keys_below if must_fetch else 0,
+                lacks_producers=must_fetch and has_producers and can_serve_all,
             )
         answer, step = self.leader.position_reported(report, self.log.epochs, self._monotonic_ms())
         self._apply_effects(step)

@@ -37,7 +37,7 @@ from millpond_broker.core.metadata.balancing import rate_of_each_move
 from millpond_broker.core.metadata.commands import (
     COMPARISON_LEVEL,
     ID_BYTES,
-    LENDING_LEVEL,
+    REPLICA_FETCH_LEVEL,
     TRANSACTIONS_LEVEL,
     TruncationReport,
 )
@@ -55,7 +55,7 @@ from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.peers.control_messages import Borrow, Coordinated
+from millpond_broker.peers.control_messages import Coordinated, ReplicaFetch
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStream, PeerStreams
 from millpond_broker.replication.background_writer import BackgroundWriter
@@ -72,7 +72,7 @@ from millpond_broker.replication.last_copies import LastCopies, known_in
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Open, ReplaceSegment, Truncate, Work
 from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
-from millpond_broker.replication.producer_loans import ProducerLoans
+from millpond_broker.replication.producer_state_fetcher import ProducerStateFetcher
 from millpond_broker.replication.recovered import Recovered, log_report, partitions_relying_on
 from millpond_broker.replication.replica_repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
@@ -178,7 +178,7 @@ class ReplicaManager:
         self._held: dict[Key, Partition] = {}
         # The partitions whose logs the controller wants to know, with their partition epochs.
         self._compared: dict[Partition, int] = {}
-        self.segment_repairer, self.producer_loans = self._make_borrowers(others)
+        self.segment_repairer, self.producer_state_fetcher = self._make_fetchers(others)
         self._upkeep, self.scrubber = self._make_upkeep(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock, self._rate_of_move)
         self._followers = StreamsToFollowers(
@@ -220,7 +220,7 @@ class ReplicaManager:
             cleaner=self.cleaner,
             background_writer=self.background_writer,
             last_copies=LastCopies(
-                self._files, self._directory.path, self._disk, others, self._lenders_in_sync
+                self._files, self._directory.path, self._disk, others, self._sources_in_sync
             ),
             at_once=self._options.logs_at_once,
         )
@@ -234,7 +234,7 @@ class ReplicaManager:
                 self._clock,
                 self._options.idempotency_bytes_max,
                 lambda partition: self.broker_id in self._isr_of(partition),
-                self.producer_loans.request,
+                self.producer_state_fetcher.request,
             ),
             corrupt=self.corrupt,
             log_failed=self._log_failed,
@@ -243,7 +243,7 @@ class ReplicaManager:
             recovering_epoch=self._recovering_epoch_of,
         )
 
-    def _make_borrowers(self, others: OtherBrokers) -> tuple[SegmentRepairer, ProducerLoans]:
+    def _make_fetchers(self, others: OtherBrokers) -> tuple[SegmentRepairer, ProducerStateFetcher]:
         segment_repairer = SegmentRepairer(
             self._files,
             others,
@@ -252,12 +252,14 @@ class ReplicaManager:
             disk=self._disk,
             clock=self._clock,
             name=self._options.incarnation.hex(),
-            lenders=self._replicas_to_borrow_from,
+            sources=self._source_replicas,
             place_again=self._place_again,
         )
-        return segment_repairer, ProducerLoans(others, self._disk, self._clock, self._lenders_of_producers)
+        return segment_repairer, ProducerStateFetcher(
+            others, self._disk, self._clock, self._sources_of_producers
+        )
 
-    def _lenders_of_producers(self, key: Key) -> list[int]:
+    def _sources_of_producers(self, key: Key) -> list[int]:
         """Return all other replicas: one that is away may have the only copy."""
         if (found := self._state_of(key)) is None:
             return []
@@ -367,7 +369,7 @@ class ReplicaManager:
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
             tasks.create_task(self.segment_repairer.run(), name="segment repairer")
-            tasks.create_task(self.producer_loans.run(), name="producer loans")
+            tasks.create_task(self.producer_state_fetcher.run(), name="producer state fetcher")
             tasks.create_task(self.cold_reads.run(), name="cold reads")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
@@ -397,10 +399,10 @@ class ReplicaManager:
         """Serve a stream of another broker that follows partitions led here, until it is closed."""
         await self._followers.serve(stream)
 
-    async def lend(self, asked: Borrow) -> Coordinated:
+    async def serve_fetch(self, asked: ReplicaFetch) -> Coordinated:
         """Return batches or producer state to another replica that lacks them."""
-        lender = self.producer_loans if asked.wants_keys else self.segment_repairer
-        return await lender.lend(self._held.get((asked.topic_id, asked.partition)), asked)
+        server = self.producer_state_fetcher if asked.wants_keys else self.segment_repairer
+        return await server.serve_fetch(self._held.get((asked.topic_id, asked.partition)), asked)
 
     async def reached(self, version: int) -> None:
         """Wait until all partitions have applied this metadata version. The caller sets the time-out."""
@@ -522,7 +524,7 @@ class ReplicaManager:
         found = self._state_of(partition.key)
         return () if found is None else found[1].isr
 
-    def _replicas_to_borrow_from(self, key: Key) -> list[int]:
+    def _source_replicas(self, key: Key) -> list[int]:
         """Return the other replicas that can be asked for batches, those in sync first. A broker of an older
         version would end the stream.
         """
@@ -530,15 +532,15 @@ class ReplicaManager:
             return []
         state, brokers = found[1], self._image.brokers
         others = [brokers[at] for at in state.replicas if at != self._options.broker_id and at in brokers]
-        able = [at.broker_id for at in others if at.feature_level >= LENDING_LEVEL and not at.is_lost]
+        able = [at.broker_id for at in others if at.feature_level >= REPLICA_FETCH_LEVEL and not at.is_lost]
         return sorted(able, key=lambda member: member not in state.isr)
 
-    def _lenders_in_sync(self, key: Key) -> list[int]:
-        """Return those of `_replicas_to_borrow_from` that are in sync, the leader first."""
+    def _sources_in_sync(self, key: Key) -> list[int]:
+        """Return those of `_source_replicas` that are in sync, the leader first."""
         if (found := self._state_of(key)) is None:
             return []
         state = found[1]
-        in_sync = [member for member in self._replicas_to_borrow_from(key) if member in state.isr]
+        in_sync = [member for member in self._source_replicas(key) if member in state.isr]
         return sorted(in_sync, key=lambda member: member != state.leader)
 
     def _recovering_epoch_of(self, partition: Partition) -> int | None:

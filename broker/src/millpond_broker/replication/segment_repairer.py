@@ -1,4 +1,4 @@
-"""Repairs damaged logs with batches from other replicas, and lends batches to replicas that ask (rule 48).
+"""Repairs damaged logs with batches from other replicas, and serves batches to replicas that ask (rule 48).
 
 A damaged replica neither leads nor follows while it is repaired. If that fails and the partition has a
 leader, the replica copies the leader's log instead, and keeps its own segments until the copy has passed them
@@ -19,16 +19,16 @@ from millpond.wire.errors import InvalidRequest, MillpondError, StorageFailed, U
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.results import Refused
-from millpond_broker.core.storage.segment_repair import NO_LOAN, Loan
+from millpond_broker.core.storage.segment_repair import NO_BATCHES, FetchedBatches
 from millpond_broker.observe.logs import event
-from millpond_broker.peers.control_messages import Borrow, Coordinated
+from millpond_broker.peers.control_messages import Coordinated, ReplicaFetch
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.replication.log_tasks import LogWork, ReplaceSegment
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.salvage import lend, lend_after_damage
+from millpond_broker.storage.salvage import read_after_damage, read_intact
 from millpond_broker.storage.segment_repair import SegmentRepair, Unrepairable
 from millpond_broker.system import Blocking, Clock
 
@@ -51,7 +51,7 @@ class _RepairAttempts:
 
 @dataclass(frozen=True, slots=True)
 class _Consent:
-    """An administrator's request to give up what none of the `others` can lend. `done` gets those offsets."""
+    """An administrator's request to give up what none of the `others` has. `done` gets those offsets."""
 
     others: Sequence[int]
     done: asyncio.Future[OffsetSet]
@@ -70,10 +70,10 @@ class SegmentRepairer:
         disk: Blocking,
         clock: Clock,
         name: str,
-        lenders: Callable[[Key], Sequence[int]],
+        sources: Callable[[Key], Sequence[int]],
         place_again: Callable[[Key], None],
     ) -> None:
-        """`name` is unique to this start of the broker. `lenders` returns the brokers to ask for batches of a
+        """`name` is unique to this start of the broker. `sources` returns the brokers to ask for batches of a
         partition, and `place_again` gives a replica its role again.
         """
         self._files = files
@@ -83,7 +83,7 @@ class SegmentRepairer:
         self._disk = disk
         self._clock = clock
         self._name = name
-        self._lenders = lenders
+        self._sources = sources
         self._place_again = place_again
         self._cases: dict[Partition, _RepairAttempts] = {}  # at most the partitions of this broker
         self._consents: dict[Partition, _Consent] = {}  # likewise
@@ -107,7 +107,7 @@ class SegmentRepairer:
                 case.due_at += REPAIR_BACKOFF.longest_s
             self._cases[partition] = case
             self._wake.set()
-        return not can_copy or (case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._lenders(partition.key)))
+        return not can_copy or (case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._sources(partition.key)))
 
     def may_give_up(self, partition: Partition) -> bool:
         """Whether a call of `give_up` waits for this partition."""
@@ -171,8 +171,8 @@ class SegmentRepairer:
 
     async def _repair(self, partition: Partition, log: Log, consent: _Consent | None) -> OffsetSet:
         """Make one attempt. Return the offsets that it gives up."""
-        if consent is None and not self._lenders(partition.key):
-            raise Unrepairable("no other replica runs a version that lends batches")
+        if consent is None and not self._sources(partition.key):
+            raise Unrepairable("no other replica runs a version that serves batches")
         await self._cleaner.forget(partition)
         if not self._can_repair_now(partition, log):
             return OffsetSet()
@@ -183,7 +183,7 @@ class SegmentRepairer:
             try:
                 await self._disk.run(repair.begin)
                 while (offset := await self._disk.run(repair.wanted)) is not None:
-                    await self._borrow(partition, repair, offset, consent)
+                    await self._fetch(partition, repair, offset, consent)
             finally:
                 repair.close()
         except (Unrepairable, UnsupportedFormat, OSError):
@@ -196,41 +196,49 @@ class SegmentRepairer:
         self._work.ask(partition, ReplaceSegment(repair))
         return repair.given_up
 
-    async def _borrow(
+    async def _fetch(
         self, partition: Partition, repair: SegmentRepair, offset: int, consent: _Consent | None
     ) -> None:
         reasons, later = [], []
-        for lender in self._lenders(partition.key) if consent is None else consent.others:
+        for source in self._sources(partition.key) if consent is None else consent.others:
             try:
-                loan = Loan.decode(await self._others.ask(lender, Borrow(*partition.key, offset)))
+                fetched = FetchedBatches.decode(
+                    await self._others.ask(source, ReplicaFetch(*partition.key, offset))
+                )
                 if consent is not None:
-                    asked = Borrow(*partition.key, offset, skips_damage=True)
-                    later.append(loan if loan.framed else Loan.decode(await self._others.ask(lender, asked)))
+                    asked = ReplicaFetch(*partition.key, offset, skips_damage=True)
+                    later.append(
+                        fetched
+                        if fetched.framed
+                        else FetchedBatches.decode(await self._others.ask(source, asked))
+                    )
             except MillpondError as error:
                 reasons.append(str(error))
                 continue
-            if await self._disk.run(lambda loan=loan: repair.fill(loan)):  # type: ignore[misc]  # bound now
+            if await self._disk.run(lambda bound=fetched: repair.fill(bound)):  # type: ignore[misc]  # bound now
                 return
-            reasons.append(f"broker {lender} has {'nothing that fits' if loan.framed else 'no intact copy'}")
+            reasons.append(
+                f"broker {source} has {'nothing that fits' if fetched.framed else 'no intact copy'}"
+            )
         if consent is None or consent.done.done() or len(later) < len(consent.others):
             raise Unrepairable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
         await self._disk.run(lambda: repair.give_up(later))
 
-    async def lend(self, partition: Partition | None, asked: Borrow) -> Coordinated:
-        """Answer a `Borrow`, whatever the role of this replica and the state of its log."""
-        loan, offset = NO_LOAN, asked.offset
+    async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
+        """Answer a `ReplicaFetch`, whatever the role of this replica and the state of its log."""
+        fetched, offset = NO_BATCHES, asked.offset
         if partition is not None:
             directory = self._work.directory_of(partition)
             near = None if partition.log is None else partition.log.index_entry_before(offset)
             try:
                 if asked.skips_damage:
-                    loan = await self._disk.run(lambda: lend_after_damage(self._files, directory, offset))
+                    fetched = await self._disk.run(lambda: read_after_damage(self._files, directory, offset))
                 else:
-                    loan = await self._disk.run(lambda: lend(self._files, directory, offset, near))
+                    fetched = await self._disk.run(lambda: read_intact(self._files, directory, offset, near))
             except (OSError, UnsupportedFormat) as error:
                 event(_log, logging.WARNING, "not_lent", log=str(partition.name), error=str(error))
                 return Coordinated(b"", Refused.of(StorageFailed(path=str(directory), reason=str(error))))
-        return Coordinated(loan.encode())
+        return Coordinated(fetched.encode())
 
 
 def _answer(consent: _Consent | None, outcome: OffsetSet | MillpondError) -> None:

@@ -484,5 +484,6 @@ def _compacted_to(partition: Partition) -> int:
     if log is None or log.options.compaction is None:
         return 0
     if partition.repaired_at is not None and partition.leader is not None:
-        return max(log.compacted_to, partition.leader.epoch_start)  # a lender may have been ahead of this log
+        # The source replica of the repair may have been ahead of this log.
+        return max(log.compacted_to, partition.leader.epoch_start)
     return log.compacted_to

@@ -4,8 +4,8 @@ Everything here works on the files, with descriptors of its own, so it may run i
 the batches after the damage at which an open log ends.
 
 A damaged log that has to be copied anew keeps its segments until the copy has grown past them, under the
-names `<first offset>-<next offset>-<cleaned to>-<settled below>-<truncations>.aside`. Their batches are lent
-to other replicas too.
+names `<first offset>-<next offset>-<cleaned to>-<settled below>-<truncations>.aside`. Their batches are
+served to other replicas too.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from millpond.wire.frame import PREFIX_BYTES
-from millpond_broker.core.storage.segment_repair import NO_LOAN, CompactionMarks, Hole, Loan
+from millpond_broker.core.storage.segment_repair import NO_BATCHES, CompactionMarks, FetchedBatches, Hole
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.prepared import filler_start
 from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, find_valid_batches, scan
 from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
-LOAN_BYTES_MAX: Final = 1 << 20
-"""The maximum number of bytes that are lent at a time. A loan has at least one batch."""
+FETCH_BYTES_MAX: Final = 1 << 20
+"""The maximum number of bytes that are served at a time. A reply has at least one batch."""
 TWIN_BYTES_MAX: Final = 32 << 20
 """A hole with more damaged bytes than this is assumed not to be a single batch."""
 _ASIDE: Final = re.compile(r"(\d+)-(\d+)-(\d+)-(\d+)-\d+\.aside")
@@ -84,7 +84,7 @@ def marks_of(checkpoint: Checkpoint) -> CompactionMarks:
     return CompactionMarks(checkpoint.compacted.cleaned_to, checkpoint.compacted.settled_below)
 
 
-# --- lending -------------------------------------------------------------------------------------------
+# --- serving other replicas ----------------------------------------------------------------------------
 
 
 class IndexEntry(NamedTuple):
@@ -96,7 +96,7 @@ class IndexEntry(NamedTuple):
     position: int
 
 
-def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = None) -> Loan:
+def read_intact(files: Files, directory: Path, offset: int, near: IndexEntry | None = None) -> FetchedBatches:
     """Return intact batches from the one that contains `offset`, or from the next one after a gap that
     compaction has left; none if this replica has no intact copy of it. Raises OSError, UnsupportedFormat.
     """
@@ -108,25 +108,25 @@ def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = N
         after = Checkpoint.read(files, directory)
         if framed and after is not None:
             cleaned_to = min(before.compacted.cleaned_to, after.compacted.cleaned_to)  # a repair may lower it
-            return Loan(CompactionMarks(cleaned_to, after.compacted.settled_below), framed)
+            return FetchedBatches(CompactionMarks(cleaned_to, after.compacted.settled_below), framed)
     for aside in _list_asides(files, directory):
         is_within = aside.first_offset <= offset and (offset < aside.next_offset or aside.is_last)
         if is_within and (framed := _read_intact_batches(files, aside.path, offset, None)):
-            return Loan(aside.marks, framed)
-    return NO_LOAN
+            return FetchedBatches(aside.marks, framed)
+    return NO_BATCHES
 
 
-def lend_after_damage(files: Files, directory: Path, offset: int) -> Loan:
-    """Return the first intact batches at or after `offset`, past any damage. They only show where `lend` can
-    go on. Raises as `lend`.
+def read_after_damage(files: Files, directory: Path, offset: int) -> FetchedBatches:
+    """Return the first intact batches at or after `offset`, past any damage. They only show where
+    `read_intact` can go on. Raises as `read_intact`.
     """
     bases = [base for base, size in segment_bases(files, directory).items() if size]
     for base in bases[max(0, bisect_right(bases, offset) - 1) :]:
         if framed := _read_intact_batches(
             files, segment_path(directory, base), offset, None, skips_damage=True
         ):
-            return Loan(CompactionMarks(), framed)
-    return NO_LOAN
+            return FetchedBatches(CompactionMarks(), framed)
+    return NO_BATCHES
 
 
 def position_before(file: File, offset: int, near: IndexEntry | None) -> int:
@@ -150,7 +150,7 @@ def _read_intact_batches(
                 if run or (found.next_offset > offset and not skips_damage):
                     break
             elif found.batch.header.next_offset > offset:
-                if run and len(run) + len(found.framed) > LOAN_BYTES_MAX:
+                if run and len(run) + len(found.framed) > FETCH_BYTES_MAX:
                     break
                 run += found.framed
         return bytes(run)

@@ -19,7 +19,7 @@ from millpond.wire.header import Attributes
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
-from millpond_broker.core.storage.segment_repair import Borrower, Filling, Hole, Loan
+from millpond_broker.core.storage.segment_repair import DamagedLog, FetchedBatches, Filling, Hole
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import SegmentWriter
@@ -78,9 +78,9 @@ class SegmentRepair:
         # The offset up to which the new segment is complete, and the offset at which its last batch ends.
         self._offset = self._written_to = self._base_offset
         self._filled_bytes = self._size_bytes = 0
-        self._has_borrowed_transactions = False
+        self._has_fetched_transactions = False
         self._has_lost_batches = False
-        self.borrowed_batches = 0
+        self.fetched_batches = 0
         self.given_up = OffsetSet()
 
     def begin(self) -> None:
@@ -97,7 +97,7 @@ class SegmentRepair:
         if self._base_offset > self._damaged_at:
             raise Unrepairable("its first segment is missing")
         self._checkpoint = replace(checkpoint, durable_end=max(checkpoint.durable_end, self._durable_end))
-        self._borrower = Borrower(
+        self._damaged_log = DamagedLog(
             log_start=checkpoint.log_start,
             epochs=epochs,
             marks=marks_of(checkpoint),
@@ -133,7 +133,7 @@ class SegmentRepair:
         return epochs
 
     def wanted(self) -> int | None:
-        """Copy intact batches up to the next hole, and return the offset to borrow from. None means that the
+        """Copy intact batches up to the next hole, and return the offset to fetch from. None means that the
         new segment is complete and durable. Raises Unrepairable, UnsupportedFormat.
         """
         while self._hole is None or self._offset >= self._hole.next_offset:
@@ -149,7 +149,7 @@ class SegmentRepair:
                 self._check_filled()
                 self._add(found.batch)
                 self._offset = self._written_to
-        return max(self._offset, self._borrower.log_start)
+        return max(self._offset, self._damaged_log.log_start)
 
     def _begin_hole(self, hole: Hole) -> None:
         self._hole, self._filled_bytes = hole, 0
@@ -158,7 +158,7 @@ class SegmentRepair:
             if next(self._found, None) is not None:
                 raise Unrepairable(f"there are foreign bytes before offset {hole.next_offset}")
         if self._hole.first_offset < self._hole.next_offset and (
-            filling := self._borrower.trimmed(self._hole)
+            filling := self._damaged_log.trimmed(self._hole)
         ):
             self._add_filling(filling)
 
@@ -168,52 +168,57 @@ class SegmentRepair:
         value of one of its records.
         """
         hole, self._hole = self._hole, None
-        if hole is not None and not self._borrower.may_have_gaps and self._filled_bytes > hole.size_bytes:
+        if hole is not None and not self._damaged_log.may_have_gaps and self._filled_bytes > hole.size_bytes:
             raise Unrepairable(f"the damage from offset {hole.first_offset} on has no certain end")
 
-    def fill(self, loan: Loan) -> bool:
-        """Write the usable batches of a loan that starts at the `wanted` offset. Return whether there were
-        any.
+    def fill(self, fetched: FetchedBatches) -> bool:
+        """Write the usable ones of the fetched batches, which start at the `wanted` offset. Return whether
+        there were any.
         """
         assert self._hole is not None, "something is wanted"
         try:
-            pushed = parse_push(loan.framed)
-            lent = [Batch(header, view) for header, view in zip(pushed.headers, pushed.views, strict=True)]
-            filling = self._borrower.filling(self._hole, self._offset, lent, loan.marks)
+            pushed = parse_push(fetched.framed)
+            offered = [Batch(header, view) for header, view in zip(pushed.headers, pushed.views, strict=True)]
+            filling = self._damaged_log.filling(self._hole, self._offset, offered, fetched.marks)
         except (CorruptBatch, UnsupportedFormat):
             return False
         if filling is None:
             return False
         self._add_filling(filling)
-        self.borrowed_batches += len(filling.batches)
-        self._has_borrowed_transactions |= any(
+        self.fetched_batches += len(filling.batches)
+        self._has_fetched_transactions |= any(
             batch.header.attributes & Attributes.TRANSACTIONAL for batch in filling.batches
         )
-        # A lender's marks omit a pass that is under way, so all of this log counts as compacted (rule 24).
+        # A source's marks omit a pass that is under way, so all of this log counts as compacted (rule 24).
         bound = max(
-            self._checkpoint.compacted_to or 0, self._checkpoint.durable_end, filling.next_offset, *loan.marks
+            self._checkpoint.compacted_to or 0,
+            self._checkpoint.durable_end,
+            filling.next_offset,
+            *fetched.marks,
         )
         self._checkpoint = replace(self._checkpoint, compacted_to=bound)
-        if any(loan.marks):  # this log is now compacted as far as these batches are (rule 43)
+        if any(fetched.marks):  # this log is now compacted as far as these batches are (rule 43)
             compacted = self._checkpoint.compacted
-            settled_below = max(compacted.settled_below, min(loan.marks.settled_below, filling.next_offset))
+            settled_below = max(
+                compacted.settled_below, min(fetched.marks.settled_below, filling.next_offset)
+            )
             compacted = compacted._replace(settled_below=settled_below)
             self._checkpoint = replace(self._checkpoint, may_have_gaps=True, compacted=compacted)
         if filling.dirty_from is not None:
             compacted = self._checkpoint.compacted._replace(cleaned_to=filling.dirty_from)
             self._checkpoint = replace(self._checkpoint, compacted=compacted)
-            self._borrower = replace(self._borrower, marks=marks_of(self._checkpoint))
+            self._damaged_log = replace(self._damaged_log, marks=marks_of(self._checkpoint))
         return True
 
-    def give_up(self, later: Iterable[Loan]) -> None:
-        """Give up the records from the `wanted` offset on, until the next batch of these loans (rule 52)."""
+    def give_up(self, later: Iterable[FetchedBatches]) -> None:
+        """Give up the records from the `wanted` offset on, until the next batch in `later` (rule 52)."""
         assert self._hole is not None, "something is wanted"
         resumes_at: list[int] = []
-        for loan in later:
+        for fetched in later:
             with suppress(CorruptBatch, UnsupportedFormat):
-                resumes_at += (header.base_offset for header in parse_push(loan.framed).headers)
-        filling = self._borrower.given_up(self._hole, self._offset, resumes_at)
-        self.given_up.add(max(self._offset, self._borrower.log_start), filling.next_offset)
+                resumes_at += (header.base_offset for header in parse_push(fetched.framed).headers)
+        filling = self._damaged_log.given_up(self._hole, self._offset, resumes_at)
+        self.given_up.add(max(self._offset, self._damaged_log.log_start), filling.next_offset)
         self._add_filling(filling)
 
     def _add_filling(self, filling: Filling) -> None:
@@ -236,7 +241,7 @@ class SegmentRepair:
 
     def _finish(self) -> None:
         if self._written_to < self._offset:  # a segment must end with a batch, where the next one begins
-            epoch = self._borrower.epochs.at(self._offset - 1)
+            epoch = self._damaged_log.epochs.at(self._offset - 1)
             self._add(batch_without_records(self._offset - 1, self._offset, epoch or 0))
         self._writer.finish()
         if self._old is not None:
@@ -269,7 +274,7 @@ class SegmentRepair:
         files, directory = self._files, self._directory
         checkpoint = replace(self._checkpoint, clean=None, corrupt_at=self._damaged_at)
         checkpoint.write(files, directory)
-        if self._has_lost_batches or (self._has_borrowed_transactions and any(self._borrower.marks)):
+        if self._has_lost_batches or (self._has_fetched_transactions and any(self._damaged_log.marks)):
             # Compaction may have removed these batches, and forgotten their abort. The markers still tell.
             # After a loss, all replicas must go by what is left.
             ProducerFiles(files, directory).forget_from(self._base_offset + 1)

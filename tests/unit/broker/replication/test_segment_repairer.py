@@ -11,7 +11,7 @@ import pytest
 from millpond.wire.errors import CorruptBatch
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.troubles import TroubleKind
-from millpond_broker.core.metadata.commands import LENDING_LEVEL
+from millpond_broker.core.metadata.commands import REPLICA_FETCH_LEVEL
 from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication import segment_repairer
 from tests.support.fakes.brokers import Brokers, Node, brokers
@@ -29,7 +29,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def filled(level: int = LENDING_LEVEL) -> AsyncIterator[Brokers]:
+async def filled(level: int = REPLICA_FETCH_LEVEL) -> AsyncIterator[Brokers]:
     async with brokers(level) as cluster:
         await cluster.create(config=(("segment_bytes", "4096"),))
         for value in VALUES:
@@ -98,7 +98,7 @@ async def test_damage_in_every_replica_at_once_loses_nothing(offsets: tuple[int,
         assert [node.log().cuts for node in cluster.nodes.values()] == [0, 0, 0]  # none was emptied
 
 
-async def test_the_last_eligible_replica_leads_again_when_a_lender_is_back() -> None:
+async def test_the_last_eligible_replica_leads_again_when_a_source_is_back() -> None:
     async with filled() as cluster:
         await cluster.nodes[2].crash()
         corrupt(cluster.nodes[1], 4)
@@ -112,7 +112,7 @@ async def test_the_last_eligible_replica_leads_again_when_a_lender_is_back() -> 
 
 
 async def test_damage_on_record_is_repaired_after_a_restart_of_all() -> None:
-    """Each log then ends at its damage, and lends what lies behind that all the same."""
+    """Each log then ends at its damage, and serves what lies behind that all the same."""
     async with filled() as cluster:
         for node, offset in zip(cluster.nodes.values(), (1, 7, 13), strict=True):
             corrupt(node, offset)
@@ -126,7 +126,7 @@ async def test_damage_on_record_is_repaired_after_a_restart_of_all() -> None:
 
 
 async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has_not_passed() -> None:
-    async with filled(LENDING_LEVEL - 1) as cluster:
+    async with filled(REPLICA_FETCH_LEVEL - 1) as cluster:
         leader, follower = cluster.nodes[1], cluster.nodes[3]
         await cluster.nodes[2].crash()
         corrupt(leader, 13)
@@ -138,7 +138,7 @@ async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has
 
 
 async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync() -> None:
-    async with filled(LENDING_LEVEL - 1) as cluster:
+    async with filled(REPLICA_FETCH_LEVEL - 1) as cluster:
         follower = cluster.nodes[3]
         corrupt(follower, 1)
         notice(follower, 1)

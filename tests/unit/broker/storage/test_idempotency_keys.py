@@ -290,17 +290,17 @@ def test_without_blocks_and_records_keys_come_from_the_snapshot_or_count_as_lost
 
 
 @pytest.mark.parametrize("below", range(1, 21))
-def test_borrowed_keys_continue_a_table_at_any_offset(below):
-    lender, table = add(IdempotencyKeys(), range(20)), add(Producers(below).keys, range(below, 20))
-    lender.keep_latest(17)
-    assert not table.borrow(table.lend(below))
-    for wrong in (b"", lender.lend(below)[:-1], add(IdempotencyKeys(), [below]).lend(99)):
+def test_fetched_keys_continue_a_table_at_any_offset(below):
+    source, table = add(IdempotencyKeys(), range(20)), add(Producers(below).keys, range(below, 20))
+    source.keep_latest(17)
+    assert not table.merge_fetched(table.export_below(below))
+    for wrong in (b"", source.export_below(below)[:-1], add(IdempotencyKeys(), [below]).export_below(99)):
         with pytest.raises(ValueError, match="keys"):
-            table.borrow(wrong)
+            table.merge_fetched(wrong)
     while table.lacks_below:
-        assert table.borrow(lender.lend(table.lacks_below))
+        assert table.merge_fetched(source.export_below(table.lacks_below))
     found = [each.base_offset for key in range(20) for each in table.find(id_of(key))]
-    assert (found, table.window_ms(100)) == (list(range(min(below, 3), 20)), lender.window_ms(100))
+    assert (found, table.window_ms(100)) == (list(range(min(below, 3), 20)), source.window_ms(100))
 
 
 def test_a_log_whose_snapshots_were_dropped_by_a_repair_knows_that_it_lacks_keys():

@@ -1,4 +1,4 @@
-"""A damaged segment is written anew from its own intact batches and those that others lend (rule 48)."""
+"""A damaged segment is written anew from its own intact batches and those that others serve (rule 48)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from millpond.wire.frame import FRAME_BYTES
 from millpond_broker.core.transactions.log import Transaction, marker
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import CompactionOptions, LogOptions
-from millpond_broker.storage.salvage import lend
+from millpond_broker.storage.salvage import read_intact
 from millpond_broker.storage.segment_repair import SegmentRepair, Unrepairable
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.support.builders.storage import (
@@ -61,14 +61,14 @@ def is_damaged(log: Log) -> bool:
     return log.corruption is not None
 
 
-def repaired(files: SimFiles, log: Log, *lenders: SimFiles) -> Log:
+def repaired(files: SimFiles, log: Log, *sources: SimFiles) -> Log:
     """What the repairer does, for one segment. Raises Unrepairable."""
     assert is_damaged(log)
     repair = SegmentRepair(files, log, "test")
     try:
         repair.begin()
         while (offset := repair.wanted()) is not None:
-            if not any(repair.fill(lend(lender, DIRECTORY, offset)) for lender in lenders):
+            if not any(repair.fill(read_intact(source, DIRECTORY, offset)) for source in sources):
                 raise Unrepairable(f"offset {offset}")
     finally:
         repair.close()
@@ -86,14 +86,14 @@ def restarted(files: SimFiles, log: Log) -> Log:
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("offset", [0, 3, 5, COUNT - 1])
 def test_any_byte_of_a_batch_is_repaired(offset: int, *, restarts: bool) -> None:
-    lender, _ = replica()
+    source, _ = replica()
     for byte in range(0, BATCH_BYTES, 3):
         files, log = replica()
         log.note_high_watermark(COUNT)
         log.checkpoint()
         corrupt(files, offset, byte)
         assert is_damaged(log)
-        log = repaired(files, restarted(files, log) if restarts else log, lender)
+        log = repaired(files, restarted(files, log) if restarts else log, source)
         assert read(log, 0) == expected(0, COUNT)
         assert not log.recovery.may_have_lost
 
@@ -106,35 +106,35 @@ def test_one_hole_is_filled_from_two_replicas_that_are_damaged_themselves() -> N
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_missing_segment_is_borrowed(*, restarts: bool) -> None:
-    (files, log), (lender, _) = replica(), replica(options=per_segment(3, VALUE_BYTES))
+def test_a_missing_segment_is_fetched(*, restarts: bool) -> None:
+    (files, log), (source, _) = replica(), replica(options=per_segment(3, VALUE_BYTES))
     files.unlink(segment_path(4))
     log = restarted(files, log)
     assert is_damaged(log)
-    assert read(repaired(files, restarted(files, log) if restarts else log, lender), 0) == expected(0, COUNT)
+    assert read(repaired(files, restarted(files, log) if restarts else log, source), 0) == expected(0, COUNT)
 
 
-def test_a_replica_that_has_diverged_lends_in_vain_and_nothing_changes() -> None:
+def test_a_replica_that_has_diverged_serves_in_vain_and_nothing_changes() -> None:
     files, log = replica()
-    lender = disk()
-    other = open_log(lender, OPTIONS)
+    source = disk()
+    other = open_log(source, OPTIONS)
     fill(other, 5)
     other.append([batch(b"stranger")], EPOCH + 1)
     corrupt(files, 5)
     before = files.open(segment_path(4)).read_at(0, EVERYTHING)
     with pytest.raises(Unrepairable):
-        repaired(files, log, lender)
+        repaired(files, log, source)
     assert files.open(segment_path(4)).read_at(0, EVERYTHING) == before
 
 
 @pytest.mark.parametrize("corrupted", [(4,), (5, 6)])
-def test_trimmed_records_need_no_lender(corrupted: tuple[int, ...]) -> None:
-    (files, log), (lender, other) = replica(), replica()
+def test_trimmed_records_need_no_source(corrupted: tuple[int, ...]) -> None:
+    (files, log), (source, other) = replica(), replica()
     log.trim(6)
     other.trim(6)
     for offset in corrupted:
         corrupt(files, offset)
-    log = repaired(files, log, lender)
+    log = repaired(files, log, source)
     assert not is_damaged(log)
     assert read(log, 6) == expected(6, COUNT)
 
@@ -152,13 +152,13 @@ def test_a_transaction_whose_trimmed_marker_was_damaged_is_not_open_again() -> N
     assert log.producers.transactions.stable_end(3) == 3
 
 
-def test_segments_that_were_set_aside_lend() -> None:
-    (files, log), (lender, other) = replica(), replica()
-    corrupt(lender, 1)
+def test_segments_that_were_set_aside_are_served() -> None:
+    (files, log), (source, other) = replica(), replica()
+    corrupt(source, 1)
     assert is_damaged(other)
-    restarted(lender, other).restart_at(0)
+    restarted(source, other).restart_at(0)
     corrupt(files, 9)
-    assert read(repaired(files, log, lender), 0) == expected(0, COUNT)
+    assert read(repaired(files, log, source), 0) == expected(0, COUNT)
 
 
 def test_a_value_that_looks_like_a_batch_is_not_taken_for_one() -> None:
@@ -178,7 +178,7 @@ def test_a_value_that_looks_like_a_batch_is_not_taken_for_one() -> None:
 @pytest.mark.simulated
 @pytest.mark.parametrize("offset", [5, 9])
 def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_repaired_one(offset: int) -> None:
-    lender, _ = replica()
+    source, _ = replica()
     for steps in range(200):
         files, log = replica(steps)
         log.note_high_watermark(COUNT)
@@ -187,12 +187,12 @@ def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_repaired_one(offs
         assert is_damaged(log)
         files.crash_after(steps)
         with suppress(SimulatedCrash):
-            repaired(files, log, lender)
+            repaired(files, log, source)
             assert steps > 10
             return
         files.crash()
         log = open_log(files, OPTIONS)
-        assert read(repaired(files, log, lender) if is_damaged(log) else log, 0) == expected(0, COUNT)
+        assert read(repaired(files, log, source) if is_damaged(log) else log, 0) == expected(0, COUNT)
     pytest.fail("the repair does not end")
 
 
@@ -256,8 +256,8 @@ def test_no_deleted_key_and_no_aborted_record_comes_back_from_a_replica_that_is_
     assert sum(outcomes) > len(outcomes) / 2
 
 
-def test_a_lender_that_is_one_pass_behind_fills_a_hole_and_the_old_value_goes_again() -> None:
-    """Without a leader the lender never catches up, so the last replica in sync cannot wait for that."""
+def test_a_source_that_is_one_pass_behind_fills_a_hole_and_the_old_value_goes_again() -> None:
+    """Without a leader the source never catches up, so the last replica in sync cannot wait for that."""
     options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))
     disks = disk(), disk()
     logs = [open_log(files, options) for files in disks]
@@ -277,7 +277,7 @@ def test_a_lender_that_is_one_pass_behind_fills_a_hole_and_the_old_value_goes_ag
 
 
 @pytest.mark.parametrize("forgets_aborts", [False, True])
-def test_a_lender_that_has_not_compacted_the_hole_fills_it(monkeypatch, *, forgets_aborts: bool) -> None:
+def test_a_source_that_has_not_compacted_the_hole_fills_it(monkeypatch, *, forgets_aborts: bool) -> None:
     if forgets_aborts:
         monkeypatch.setattr("millpond_broker.core.transactions.log.GONE_RANGES_MAX", 0)
     options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))
@@ -300,7 +300,7 @@ def test_a_lender_that_has_not_compacted_the_hole_fills_it(monkeypatch, *, forge
 
 
 @pytest.mark.parametrize("is_tombstone_in_hole", [True, False])
-def test_a_lender_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(is_tombstone_in_hole) -> None:
+def test_a_source_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(is_tombstone_in_hole) -> None:
     options = replace(tiny(segment_bytes=100), compaction=CompactionOptions(delete_retention_ms=1))
     disks = disk(), disk()
     logs = [open_log(files, options) for files in disks]
@@ -315,7 +315,7 @@ def test_a_lender_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(
         assert table(repaired(disks[0], logs[0], disks[1])) == {b"b": b"kept", b"c": b"too"}
 
 
-def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:
+def test_an_aborted_batch_that_is_fetched_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:
     """The first repair sets compaction back, so the second one takes a range that was never compacted."""
     monkeypatch.setattr("millpond_broker.core.transactions.log.GONE_RANGES_MAX", 0)
     options = replace(tiny(segment_bytes=100), compaction=CompactionOptions(delete_retention_ms=1))

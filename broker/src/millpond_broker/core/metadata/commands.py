@@ -27,7 +27,7 @@ next one. What each level adds:
 - 5: users, tokens and rights; webhooks for queues; compaction, and the topic settings that were reserved.
 - 6: schemas and transactions; topics can be restored from a backup.
 - 7: guards for compaction; transactions can schedule messages.
-- 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and lend each other
+- 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and serve each other
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
 - 9: topics choose the hash of their keys, and have notes;
   notes beside offsets have up to 4,096 characters; any text can name a consumer group.
@@ -41,7 +41,7 @@ next one. What each level adds:
   replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
   a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
-  queues defer the messages that only wait, take turns, and have rates by key; replicas lend each other
+  queues defer the messages that only wait, take turns, and have rates by key; replicas serve each other
   idempotency keys.
 - 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
   log has lost records.
@@ -111,8 +111,8 @@ LEAVING_LEVEL: Final = 8
 OWN_RIGHTS_LEVEL: Final = 8
 """The level from which a principal that leaves a tenant loses its rules and roles, and scheduled messages
 store who has scheduled them."""
-LENDING_LEVEL: Final = 8
-"""A broker that supports this level lends batches to damaged replicas, whatever the level of its cluster."""
+REPLICA_FETCH_LEVEL: Final = 8
+"""A broker that supports this level serves batches to damaged replicas, whatever the level of its cluster."""
 DELEGATION_LEVEL: Final = 9
 """The feature level from which coordinators store what delegated transactions contain (rule 26)."""
 WITHDRAWALS_LEVEL: Final = 8

@@ -35,7 +35,7 @@ lagging follower more precisely, but each costs an entry in every busy partition
 KEYS_WAIT_MS: Final = 30_000
 """How long a replica is kept out of the ISR because it lacks idempotency keys."""
 KEYS_WAIT_NEEDED_MS: Final = 2000
-"""The same while writes wait for it. It is not 0, since a reassignment may then delete the last lender."""
+"""The same while writes wait for it. It is not 0, since a reassignment may then delete the last source."""
 
 
 @dataclass(slots=True)
@@ -86,10 +86,10 @@ class Follower:
     answered_roll_call: int = 0
     # Since when it owes an answer and has given none; None if it owes none.
     silent_since_ms: int | None = None
-    # Whether it has yet to borrow producer state, and since when only that keeps it out of the ISR.
+    # Whether it has yet to fetch producer state, and since when only that keeps it out of the ISR.
     lacks_keys: bool = False
     held_since_ms: int | None = None
-    # It lacks producers' last batches, all of which this leader can lend. That wait has no time limit, just
+    # It lacks producers' last batches, all of which this leader can serve. That wait has no time limit, just
     # as the wait for records has none.
     is_owed_producers: bool = False
 

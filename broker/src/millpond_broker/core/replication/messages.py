@@ -51,7 +51,7 @@ class PositionReport:
     lacks_keys_below: int = 0
     """It does not know the producers or the idempotency keys below this offset (rules 16 and 71)."""
     lacks_producers: bool = False
-    """Producers are among what it lacks. Older followers borrow only keys, and do not say this."""
+    """Producers are among what it lacks. Older followers fetch only keys, and do not say this."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the report --------------------------

@@ -30,7 +30,7 @@ KEY_BYTES: Final = 36
 """What a key takes in the columns of a block."""
 MARK_MS: Final = 600_000
 """How often the time is noted for new keys. They outlast the day by up to this much."""
-_LOAN: Final = struct.Struct("<qq")
+_EXPORT_HEAD: Final = struct.Struct("<qq")
 
 
 class KeyedBatch(NamedTuple):
@@ -183,25 +183,29 @@ class IdempotencyKeys:
         """Note that there are no earlier keys to get."""
         self.lacks_below, self.is_owed, self.begins_ms = 0, False, None
 
-    def lend(self, below: int) -> bytes:
-        """Return the latest block of keys below an offset, for `borrow`. It takes some milliseconds."""
+    def export_below(self, below: int) -> bytes:
+        """Return the latest block of keys below an offset, for `merge_fetched`. It takes some
+        milliseconds.
+        """
         part, rest, first = KeyBlock(), min(self.lacks_below, below), self.first_offset
         if first is not None and first < below:
             block = next(each for each in reversed(self.blocks) if each.offsets[0] < below)
             part = block.part(bisect_left(block.offsets, first), bisect_left(block.offsets, below))
             if block is not self.blocks[0]:
                 rest = part.offsets[0]
-        return _LOAN.pack(rest, -1 if self._displaced_ms is None else self._displaced_ms) + part.to_bytes()
+        head = _EXPORT_HEAD.pack(rest, -1 if self._displaced_ms is None else self._displaced_ms)
+        return head + part.to_bytes()
 
-    def borrow(self, loan: bytes) -> bool:
-        """Take what another replica lends below `lacks_below`. Return whether less is lacking now. Raises
-        ValueError if it does not fit.
+    def merge_fetched(self, exported: bytes) -> bool:
+        """Take what another replica has exported below `lacks_below`. Return whether less is lacking now.
+        Raises ValueError if it does not fit.
         """
-        if len(loan) % KEY_BYTES != _LOAN.size:
-            raise ValueError(f"a loan of keys cannot have {len(loan)} bytes")
-        (rest, lost_ms), block = _LOAN.unpack_from(loan), KeyBlock.from_bytes(loan[_LOAN.size :])
+        if len(exported) % KEY_BYTES != _EXPORT_HEAD.size:
+            raise ValueError(f"fetched keys cannot have {len(exported)} bytes")
+        rest, lost_ms = _EXPORT_HEAD.unpack_from(exported)
+        block = KeyBlock.from_bytes(exported[_EXPORT_HEAD.size :])
         if rest < 0 or (block and not rest <= block.offsets[0] <= block.offsets[-1] < self.lacks_below):
-            raise ValueError(f"the lent keys are not between {rest} and {self.lacks_below}")
+            raise ValueError(f"the fetched keys are not between {rest} and {self.lacks_below}")
         if rest >= self.lacks_below:
             return False
         if block:

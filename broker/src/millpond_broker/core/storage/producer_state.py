@@ -1,7 +1,7 @@
 """The producer state of a partition: the epoch and the last five batches of each producer (rule 16).
 
 All replicas rebuild it from a snapshot and the log, so every leader recognizes retries. A replica whose log
-begins after offset 0 borrows the earlier part from another replica.
+begins after offset 0 fetches the earlier part from another replica.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ PRODUCERS_MAX: Final = 50_000
 """The limit for producers whose state is kept: 20 MB of memory. A batch of 77 bytes is enough to add a
 producer. The state that is dropped for another one belongs to a producer that was silent while 50,000 others
 wrote."""
-LOAN_BATCHES_MAX: Final = 10_000
-"""How many batches one loan describes. The borrower takes them in on its event loop."""
-_LOAN_TAG: Final = b"prod"
-"""Begins a loan. An older broker does not know the request, and answers with idempotency keys."""
-_LOAN_HEAD: Final = struct.Struct("<4sq")
-"""The tag, and the offset below which the borrower still lacks producers."""
-_LOAN_ROW: Final = struct.Struct("<qiiiqq")
+EXPORT_BATCHES_MAX: Final = 10_000
+"""How many batches one export describes. The fetching replica takes them in on its event loop."""
+_EXPORT_TAG: Final = b"prod"
+"""Begins an export. An older broker does not know the request, and answers with idempotency keys."""
+_EXPORT_HEAD: Final = struct.Struct("<4sq")
+"""The tag, and the offset below which the fetching replica still lacks producers."""
+_EXPORT_ROW: Final = struct.Struct("<qiiiqq")
 """A producer id, its epoch, and the fields of a `SeenBatch`."""
 _SEQUENCE_MODULUS: Final = 1 << 31
 _OF_MARKER: Final = -1
@@ -103,7 +103,7 @@ class Producers:
         self.keys.lacks_below = first_offset
         self.lacks_below = first_offset
         """The batches below this offset were not seen, so their retries would be taken for new batches.
-        Idempotency keys have their own offset, since they are borrowed and forgotten by other rules.
+        Idempotency keys have their own offset, since they are fetched and forgotten by other rules.
         """
         # The latest timestamp of all batches so far.
         self._latest = 0
@@ -344,8 +344,8 @@ class Producers:
         has_some = any(state.batches[0].base_offset < offset for state in self._states.values())
         return has_some or self.lacks_below > 0
 
-    def lend(self, below: int) -> bytes:
-        """Return the latest of the remembered batches below an offset, for `borrow`."""
+    def export_below(self, below: int) -> bytes:
+        """Return the latest of the remembered batches below an offset, for `merge_fetched`."""
         rows = [
             (batch.base_offset, producer_id, state.epoch, batch)
             for producer_id, state in self._states.items()
@@ -354,30 +354,30 @@ class Producers:
         ]
         rows.sort()
         still_lacking = min(self.lacks_below, below)
-        if len(rows) > LOAN_BATCHES_MAX:
-            rows = rows[-LOAN_BATCHES_MAX:]
+        if len(rows) > EXPORT_BATCHES_MAX:
+            rows = rows[-EXPORT_BATCHES_MAX:]
             still_lacking = rows[0][0]
-        packed = (_LOAN_ROW.pack(producer_id, epoch, *batch) for _, producer_id, epoch, batch in rows)
-        return _LOAN_HEAD.pack(_LOAN_TAG, still_lacking) + b"".join(packed)
+        packed = (_EXPORT_ROW.pack(producer_id, epoch, *batch) for _, producer_id, epoch, batch in rows)
+        return _EXPORT_HEAD.pack(_EXPORT_TAG, still_lacking) + b"".join(packed)
 
-    def borrow(self, loan: bytes) -> bool:
-        """Take what another replica lends below `lacks_below`. Return whether less is lacking now. Raises
-        ValueError if the bytes are no loan.
+    def merge_fetched(self, exported: bytes) -> bool:
+        """Take what another replica has exported below `lacks_below`. Return whether less is lacking now.
+        Raises ValueError if the bytes are no export of producers.
         """
-        has_whole_rows = len(loan) % _LOAN_ROW.size == _LOAN_HEAD.size
-        if not (has_whole_rows and loan.startswith(_LOAN_TAG)):
-            raise ValueError("the lender's version does not lend producers")
-        _, still_lacking = _LOAN_HEAD.unpack_from(loan)
+        has_whole_rows = len(exported) % _EXPORT_ROW.size == _EXPORT_HEAD.size
+        if not (has_whole_rows and exported.startswith(_EXPORT_TAG)):
+            raise ValueError("the source replica's version does not serve producers")
+        _, still_lacking = _EXPORT_HEAD.unpack_from(exported)
         if still_lacking >= self.lacks_below:
             return False
-        lent: dict[int, ProducerState] = {}  # in the order of their latest batches, as the rows come
-        for producer_id, epoch, *fields in _LOAN_ROW.iter_unpack(loan[_LOAN_HEAD.size :]):
-            earlier = lent.pop(producer_id, None)
+        fetched: dict[int, ProducerState] = {}  # in the order of their latest batches, as the rows come
+        for producer_id, epoch, *fields in _EXPORT_ROW.iter_unpack(exported[_EXPORT_HEAD.size :]):
+            earlier = fetched.pop(producer_id, None)
             batches = () if earlier is None else earlier.batches
-            lent[producer_id] = ProducerState(epoch, (*batches, SeenBatch(*fields)))
-        for producer_id in lent.keys() & self._states.keys():
-            self._states[producer_id] = _merged(self._states[producer_id], lent.pop(producer_id))
-        self._states = lent | self._states  # those that were only lent have been silent the longest
+            fetched[producer_id] = ProducerState(epoch, (*batches, SeenBatch(*fields)))
+        for producer_id in fetched.keys() & self._states.keys():
+            self._states[producer_id] = _merged(self._states[producer_id], fetched.pop(producer_id))
+        self._states = fetched | self._states  # those that were only fetched have been silent the longest
         self._evict_longest_silent()
         self.lacks_below = still_lacking
         return True
@@ -457,11 +457,11 @@ def _state_of_key(latest_first: list[KeyedBatch]) -> ProducerState:
     )
 
 
-def _merged(own: ProducerState, lent: ProducerState) -> ProducerState:
+def _merged(own: ProducerState, fetched: ProducerState) -> ProducerState:
     """Return the state of a producer that has the batches of both. A newer epoch replaces an older one."""
-    if own.epoch != lent.epoch:
-        return own if own.epoch > lent.epoch else lent
-    by_offset = {batch.base_offset: batch for batch in (*lent.batches, *own.batches)}
+    if own.epoch != fetched.epoch:
+        return own if own.epoch > fetched.epoch else fetched
+    by_offset = {batch.base_offset: batch for batch in (*fetched.batches, *own.batches)}
     merged = ProducerState(own.epoch, (by_offset[offset] for offset in sorted(by_offset)))
     merged.before_marker = own.before_marker
     return merged

@@ -1,10 +1,10 @@
 """Decides which batches of another replica may fill a hole in a damaged log (rule 48).
 
-Any replica may lend batches, in sync or not. A leader epoch has one leader, which never assigns an offset
-twice. So a batch belongs in this log if the log's own epoch history has the batch's epoch at the batch's
-offsets.
+Any replica may be the source of batches, in sync or not. A leader epoch has one leader, which never assigns
+an offset twice. So a batch belongs in this log if the log's own epoch history has the batch's epoch at the
+batch's offsets.
 
-Compacted logs need a further check, because every replica compacts independently. The lender's range fits
+Compacted logs need a further check, because every replica compacts independently. The source's range fits
 between this log's remaining batches only if neither side has dropped a tombstone or an abort marker that the
 other side has yet to apply.
 """
@@ -34,25 +34,25 @@ class CompactionMarks(NamedTuple):
     """Below this offset, tombstones and markers may be gone."""
 
 
-class Loan(NamedTuple):
+class FetchedBatches(NamedTuple):
     """Consecutive batches, with their frames, that a replica sends to repair another replica's log."""
 
     marks: CompactionMarks
     framed: bytes
 
     def encode(self) -> bytes:
-        """Return the reply to a `Borrow`."""
+        """Return the reply to a `ReplicaFetch`."""
         return _MARKS.pack(*self.marks) + self.framed
 
     @classmethod
-    def decode(cls, reply: bytes) -> Loan:
-        """Parse the reply to a `Borrow`. A reply that is too short lends nothing."""
+    def decode(cls, reply: bytes) -> FetchedBatches:
+        """Parse the reply to a `ReplicaFetch`. A reply that is too short has no batches."""
         if len(reply) < _MARKS.size:
-            return NO_LOAN
+            return NO_BATCHES
         return cls(CompactionMarks(*_MARKS.unpack_from(reply)), reply[_MARKS.size :])
 
 
-NO_LOAN: Final = Loan(CompactionMarks(), b"")
+NO_BATCHES: Final = FetchedBatches(CompactionMarks(), b"")
 
 
 class Hole(NamedTuple):
@@ -80,8 +80,8 @@ class Filling(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Borrower:
-    """The state of a damaged log that decides which borrowed batches fit into it."""
+class DamagedLog:
+    """The state of a damaged log that decides which fetched batches fit into it."""
 
     log_start: int
     epochs: LeaderEpochs
@@ -95,7 +95,7 @@ class Borrower:
         return Filling([batch_without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
 
     def given_up(self, hole: Hole, offset: int, resumes_at: Iterable[int]) -> Filling:
-        """Return a batch in place of lost records from `offset` on (rule 52). It ends where a lender's intact
+        """Return a batch in place of lost records from `offset` on (rule 52). It ends where a source's intact
         batches resume, or with the hole or the leader epoch.
         """
         first = max(offset, self.log_start)
@@ -105,21 +105,21 @@ class Borrower:
         return Filling([marked_as_lost(batch_without_records(offset, end, epoch))], end)
 
     def filling(
-        self, hole: Hole, offset: int, lent: Sequence[Batch], marks: CompactionMarks
+        self, hole: Hole, offset: int, offered: Sequence[Batch], marks: CompactionMarks
     ) -> Filling | None:
-        """Return what `lent` adds to a hole that is filled up to `offset`; None if it does not fit. `lent`
-        begins with the lender's first batch that ends after `offset` and after the log start.
+        """Return what `offered` adds to a hole that is filled up to `offset`; None if it does not fit.
+        `offered` begins with the source's first batch that ends after `offset` and after the log start.
 
         Raises CorruptBatch and UnsupportedFormat if a batch has to be divided, and cannot be decoded.
         """
-        if not lent:
+        if not offered:
             return None
-        is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, lent[0])
+        is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, offered[0])
         if not (is_alike or self._can_compact_again(hole, marks)):
             return None
         batches: list[Batch] = []
         end, needed_from = offset, max(offset, self.log_start)
-        for batch in lent:
+        for batch in offered:
             header = batch.header
             last = max(header.base_offset, min(header.next_offset, hole.next_offset) - 1)
             has_gap = header.base_offset > max(end, needed_from)
@@ -140,34 +140,34 @@ class Borrower:
                 break
         return Filling(batches, end, None if is_alike else marks.cleaned_to) if end > offset else None
 
-    def _is_compacted_alike(self, hole: Hole, lender: CompactionMarks) -> bool:
-        """Whether no deleted key and no aborted record can reappear through the lender's batches."""
+    def _is_compacted_alike(self, hole: Hole, source: CompactionMarks) -> bool:
+        """Whether no deleted key and no aborted record can reappear through the source's batches."""
         forgotten_to = max(self.marks)
-        brings_back = hole.first_offset < forgotten_to and lender.cleaned_to < forgotten_to
-        return not brings_back and not self._lacks_deletions(hole, lender)
+        brings_back = hole.first_offset < forgotten_to and source.cleaned_to < forgotten_to
+        return not brings_back and not self._lacks_deletions(hole, source)
 
-    def _lacks_deletions(self, hole: Hole, lender: CompactionMarks) -> bool:
-        """Whether the lender may have removed tombstones or markers that this log has yet to apply."""
-        return max(hole.first_offset, self.marks.cleaned_to) < min(hole.next_offset, lender.settled_below)
+    def _lacks_deletions(self, hole: Hole, source: CompactionMarks) -> bool:
+        """Whether the source may have removed tombstones or markers that this log has yet to apply."""
+        return max(hole.first_offset, self.marks.cleaned_to) < min(hole.next_offset, source.settled_below)
 
-    def _can_compact_again(self, hole: Hole, lender: CompactionMarks) -> bool:
-        """Whether the lender is behind, and this log will have every tombstone and marker that the lender has
+    def _can_compact_again(self, hole: Hole, source: CompactionMarks) -> bool:
+        """Whether the source is behind, and this log will have every tombstone and marker that the source has
         yet to apply to the hole. The next pass then removes the older values and the aborted records that
-        come back. Those within the hole come with the loan, and those before it do not concern it.
+        come back. Those within the hole come with the fetched batches, and those before it do not concern it.
         """
         own = self.marks
-        if own.settled_below <= lender.cleaned_to:
-            return lender.cleaned_to < own.cleaned_to
+        if own.settled_below <= source.cleaned_to:
+            return source.cleaned_to < own.cleaned_to
         has_all_later_ones = own.settled_below <= hole.next_offset
         return (
             has_all_later_ones
-            and lender.cleaned_to <= own.cleaned_to
-            and not self._lacks_deletions(hole, lender)
+            and source.cleaned_to <= own.cleaned_to
+            and not self._lacks_deletions(hole, source)
         )
 
 
 def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
-    """Whether the hole held exactly this batch, which then fits however far the lender has compacted."""
+    """Whether the hole held exactly this batch, which then fits however far the source has compacted."""
     header = batch.header
     return (
         FRAME_BYTES + header.size_bytes == hole.size_bytes

@@ -323,10 +323,10 @@ def test_a_displaced_producer_is_reported_once(monkeypatch: pytest.MonkeyPatch) 
 
 @given(
     writes=st.lists(st.tuples(st.integers(1, 4), st.booleans()), min_size=2, max_size=40),
-    loan_batches=st.integers(1, 8),
+    export_batches=st.integers(1, 8),
     data=st.data(),
 )
-def test_a_replica_that_begins_late_and_borrows_knows_what_the_others_know(writes, loan_batches, data):
+def test_a_replica_that_begins_late_and_fetches_knows_what_the_others_know(writes, export_batches, data):
     headers, epochs, sequences = [], dict.fromkeys(range(5), 0), dict.fromkeys(range(5), 0)
     for offset, (producer_id, begins_epoch) in enumerate(writes):
         if begins_epoch and offset % 3 == 0:
@@ -335,38 +335,38 @@ def test_a_replica_that_begins_late_and_borrows_knows_what_the_others_know(write
         headers.append(header(offset, Producer(producer_id, epochs[producer_id], sequences[producer_id])))
         sequences[producer_id] += 1
     start = data.draw(st.integers(1, len(headers)))
-    lender_end = data.draw(st.integers(start, len(headers)))
-    borrower_end = data.draw(st.integers(start, len(headers)))
-    lender, borrower = Producers(), Producers(start)
-    for each in headers[:lender_end]:
-        lender.observe(each)
-    for each in headers[start:borrower_end]:
-        borrower.observe(each)
-    with patch.object(core_producers, "LOAN_BATCHES_MAX", loan_batches):
-        while borrower.lacks_below:
-            assert borrower.borrow(lender.lend(borrower.lacks_below))
-    for each in headers[lender_end:]:
-        lender.observe(each)
-    for each in headers[borrower_end:]:
-        borrower.observe(each)
-    assert borrower.snapshot() == lender.snapshot()
+    source_end = data.draw(st.integers(start, len(headers)))
+    newcomer_end = data.draw(st.integers(start, len(headers)))
+    source, newcomer = Producers(), Producers(start)
+    for each in headers[:source_end]:
+        source.observe(each)
+    for each in headers[start:newcomer_end]:
+        newcomer.observe(each)
+    with patch.object(core_producers, "EXPORT_BATCHES_MAX", export_batches):
+        while newcomer.lacks_below:
+            assert newcomer.merge_fetched(source.export_below(newcomer.lacks_below))
+    for each in headers[source_end:]:
+        source.observe(each)
+    for each in headers[newcomer_end:]:
+        newcomer.observe(each)
+    assert newcomer.snapshot() == source.snapshot()
 
 
-def test_a_lender_passes_on_what_it_lacks_itself():
-    lender, borrower = Producers(10), Producers(20)
-    lender.observe(header(10, Producer(7, 0, 3)))
-    assert borrower.borrow(lender.lend(20))
-    assert borrower.check(header(0, Producer(7, 0, 3))).base_offset == 10
-    assert borrower.lacks_below == 10
-    assert not borrower.borrow(lender.lend(10))
+def test_a_source_passes_on_what_it_lacks_itself():
+    source, newcomer = Producers(10), Producers(20)
+    source.observe(header(10, Producer(7, 0, 3)))
+    assert newcomer.merge_fetched(source.export_below(20))
+    assert newcomer.check(header(0, Producer(7, 0, 3))).base_offset == 10
+    assert newcomer.lacks_below == 10
+    assert not newcomer.merge_fetched(source.export_below(10))
 
 
-def test_the_keys_that_an_older_broker_lends_are_not_taken_for_producers():
+def test_the_keys_that_an_older_broker_serves_are_not_taken_for_producers():
     older = Producers()
     for offset in range(7):
         older.observe(header(offset, Producer(KEYED_ID_MIN + offset, 0, 0)))
-    with pytest.raises(ValueError, match="does not lend producers"):
-        Producers(7).borrow(older.keys.lend(7))
+    with pytest.raises(ValueError, match="does not serve producers"):
+        Producers(7).merge_fetched(older.keys.export_below(7))
 
 
 def test_of_many_gaps_the_longest_are_remembered_and_the_others_cost_no_copy():

@@ -1,7 +1,7 @@
-"""Gets the producer state of records that a replica has never seen, and lends it to others (rule 16).
+"""Gets the producer state of records that a replica has never seen, and serves it to others (rule 16).
 
 A replica whose log begins after a trim or after retention would otherwise take a retry for a new batch. The
-state has two parts, which are borrowed one after the other: the producers' last batches, and the idempotency
+state has two parts, which are fetched one after the other: the producers' last batches, and the idempotency
 keys (rule 71).
 """
 
@@ -22,7 +22,7 @@ from millpond_broker.core.replication.messages import Serving
 from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.observe.logs import event
-from millpond_broker.peers.control_messages import Borrow, Coordinated
+from millpond_broker.peers.control_messages import Coordinated, ReplicaFetch
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.log import Log
@@ -31,13 +31,13 @@ from millpond_broker.system import Blocking, ClusterClock
 _log: Final = logging.getLogger(__name__)
 
 AT_ONCE: Final = 2
-"""How many loans a broker asks of each other one at a time. Each has up to 1.2 MB."""
+"""How many fetches a broker sends to each other one at a time. Each brings up to 1.2 MB."""
 FETCH_BACKOFF: Final = Backoff.doubling(0.05, 2.0)
-"""The pause while a replica waits for a lender or for its disk."""
+"""The pause while a replica waits for a source replica or for its disk."""
 
 
 class _Outcome(Enum):
-    """What came of asking the other replicas for one loan."""
+    """What came of asking the other replicas for one part of the state."""
 
     LACKS_LESS = auto()
     NOBODY_HAS_MORE = auto()
@@ -45,20 +45,20 @@ class _Outcome(Enum):
     """A replica that may have more has not answered."""
 
 
-class ProducerLoans:
-    """`run` is its task. `lenders` returns the other replicas of a partition, in the order to ask them."""
+class ProducerStateFetcher:
+    """`run` is its task. `sources` returns the other replicas of a partition, in the order to ask them."""
 
     def __init__(
         self,
         others: OtherBrokers,
         disk: Blocking,
         clock: ClusterClock,
-        lenders: Callable[[Key], Sequence[int]],
+        sources: Callable[[Key], Sequence[int]],
     ) -> None:
         self._others = others
         self._disk = disk
         self._clock = clock
-        self._lenders = lenders
+        self._sources = sources
         # A truncation gives a log another table. Each table is due or under way at most once.
         self._tables: set[Producers] = set()
         self._due: list[tuple[Partition, Log, Producers]] = []
@@ -81,7 +81,7 @@ class ProducerLoans:
             self.request(partition)
 
     def request(self, partition: Partition) -> None:
-        """Begin to borrow what a replica lacks, unless that is under way or the feature level is below 11."""
+        """Begin to fetch what a replica lacks, unless that is under way or the feature level is below 11."""
         log = partition.log
         if log is not None and log.options.postpones_files and log.producers not in self._tables:
             self._tables.add(log.producers)
@@ -89,25 +89,25 @@ class ProducerLoans:
             self._wake.set()
 
     async def run(self) -> None:
-        """Borrow until cancelled."""
+        """Fetch until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._wake.wait()
                 self._wake.clear()
                 while self._due:
-                    tasks.create_task(self._complete(*self._due.pop()), name="producer loan")
+                    tasks.create_task(self._complete(*self._due.pop()), name="producer state fetch")
 
     async def _complete(self, partition: Partition, log: Log, producers: Producers) -> None:
-        """Borrow and store, until that is done or the replica stops using this table."""
+        """Fetch and store, until that is done or the replica stops using this table."""
         retries = 0
         lacking_when_saved = None
         is_awaited = producers.lacks_below > 0  # the leader waits for the batches without a time limit
         while _is_in_use(partition, producers):
-            got_batches = producers.lacks_below > 0 and await self._borrow_batches(partition, producers)
+            got_batches = producers.lacks_below > 0 and await self._fetch_batches(partition, producers)
             if is_awaited and not producers.lacks_below and producers.keys.lacks_below:
                 is_awaited = False
                 _tell_leader(partition)
-            got_keys = producers.keys.lacks_below > 0 and await self._borrow_keys(partition, log, producers)
+            got_keys = producers.keys.lacks_below > 0 and await self._fetch_keys(partition, log, producers)
             if got_batches or got_keys:
                 retries = 0
                 continue
@@ -131,18 +131,18 @@ class ProducerLoans:
             retries += 1
         self._tables.remove(producers)
 
-    async def _borrow_batches(self, partition: Partition, producers: Producers) -> bool:
-        """Get one loan of the producers' last batches. Return False if a lender has yet to answer."""
-        asked = Borrow(*partition.key, producers.lacks_below, wants_keys=True, wants_producers=True)
+    async def _fetch_batches(self, partition: Partition, producers: Producers) -> bool:
+        """Get one block of the producers' last batches. Return False if a source has yet to answer."""
+        asked = ReplicaFetch(*partition.key, producers.lacks_below, wants_keys=True, wants_producers=True)
         outcome = await self._ask_in_turn(partition, producers, producers, asked)
         if outcome is _Outcome.NOBODY_HAS_MORE:
             producers.lacks_below = 0
         return outcome is not _Outcome.UNANSWERED
 
-    async def _borrow_keys(self, partition: Partition, log: Log, producers: Producers) -> bool:
-        """Get one block of idempotency keys. Return False if a lender has yet to answer."""
+    async def _fetch_keys(self, partition: Partition, log: Log, producers: Producers) -> bool:
+        """Get one block of idempotency keys. Return False if a source has yet to answer."""
         keys = producers.keys
-        asked = Borrow(*partition.key, keys.lacks_below, wants_keys=True)
+        asked = ReplicaFetch(*partition.key, keys.lacks_below, wants_keys=True)
         outcome = await self._ask_in_turn(partition, producers, keys, asked)
         if outcome is _Outcome.LACKS_LESS:
             keys.keep_latest(log.options.idempotency_keys_max)
@@ -153,32 +153,36 @@ class ProducerLoans:
         return outcome is not _Outcome.UNANSWERED
 
     async def _ask_in_turn(
-        self, partition: Partition, producers: Producers, part: Producers | IdempotencyKeys, asked: Borrow
+        self,
+        partition: Partition,
+        producers: Producers,
+        part: Producers | IdempotencyKeys,
+        asked: ReplicaFetch,
     ) -> _Outcome:
-        """Ask one replica after the other, until one lends something for this part of `producers`."""
+        """Ask one replica after the other, until one has something for this part of `producers`."""
         outcome = _Outcome.NOBODY_HAS_MORE
-        for lender in self._lenders(partition.key):
+        for source in self._sources(partition.key):
             try:
-                async with self._turns[lender]:
-                    loan = await self._others.ask(lender, asked)
+                async with self._turns[source]:
+                    exported = await self._others.ask(source, asked)
                 if not _is_in_use(partition, producers):
                     return _Outcome.UNANSWERED
                 has_changed_meanwhile = part.lacks_below != asked.offset
-                if has_changed_meanwhile or part.borrow(loan):
+                if has_changed_meanwhile or part.merge_fetched(exported):
                     return _Outcome.LACKS_LESS
             except (MillpondError, ValueError) as error:
                 event(_log, logging.DEBUG, "keys_not_lent", log=str(partition.name), error=str(error))
                 outcome = _Outcome.UNANSWERED
         return outcome
 
-    async def lend(self, partition: Partition | None, asked: Borrow) -> Coordinated:
-        """Answer a `Borrow` that wants keys or producers."""
+    async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
+        """Answer a `ReplicaFetch` that wants keys or producers."""
         if partition is not None and partition.log is not None and asked.offset <= partition.high_watermark:
             following = partition.following
             if partition.leader is not None or (following and following.state is FollowerState.FOLLOWING):
                 producers = partition.log.producers.frozen()
                 part = producers if asked.wants_producers else producers.keys
-                return Coordinated(await self._disk.run(lambda: part.lend(asked.offset)))
+                return Coordinated(await self._disk.run(lambda: part.export_below(asked.offset)))
         return Coordinated(b"", Refused.of(BrokerNotReady(reason="its replica has not caught up")))
 
 
