@@ -32,7 +32,7 @@ from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._failure import FailedAttempt
-from millpond.tasks._working.abandoned import REMARK, stand_in
+from millpond.tasks._working.abandoned import REMARK, detached_lease
 from millpond.tasks._working.budgets import Gate
 from millpond.tasks._working.executors import is_at_work
 from millpond.tasks._working.failures import claim_telling, failure_of_batch, failures_of, final_failures
@@ -234,7 +234,7 @@ class Dispatch:
             message.ack()
             return
         if message.is_deferred:  # its body still runs
-            ended = ended._replace(lease=stand_in(message))
+            ended = ended._replace(lease=detached_lease(message))
         message.defer()
         self._ended.append(ended)
         self._unstored += 1

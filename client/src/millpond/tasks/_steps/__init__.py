@@ -8,7 +8,7 @@ The promise is that a body sees what it would see in one uninterrupted run, or i
 - `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
 - `expiries`: for an event loop, the timeouts that have expired around a step without cancelling it.
 - `stepper`: what all calls of a pass share, with `failures`, `order` and `activity`.
-- `values`, `errors`, `stand_ins`, `digests`: results, exceptions and the calls of children as stored data.
+- `values`, `errors`, `placeholders`, `digests`: results, exceptions and the calls of children as stored data.
 - `branches`, `timers`: what private parts of asyncio tell about a job's tasks.
 """
 

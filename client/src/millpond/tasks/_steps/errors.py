@@ -2,7 +2,7 @@
 
 An exception keeps its class, its text, its cause, and its arguments and attributes with their types. Of any
 other object in it, only the text and the small public fields are kept, such as the status code of a response.
-The rest is a stand-in.
+The rest is a placeholder.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from millpond._core.tasks.call import NULL, encode
 from millpond._core.tasks.history import Raised
 from millpond._core.worker.messages import safe_text
 from millpond.tasks._raised import described, leaves_of
-from millpond.tasks._steps.stand_ins import Refuse, stand_in
+from millpond.tasks._steps.placeholders import Refuse, placeholder
 from millpond.tasks._steps.values import (
     ClassMissing,
     Unstorable,
@@ -47,7 +47,7 @@ _TEXT_FIELDS: Final = ("code", "message", "method", "reason", "status")
 _CAUSE: Final = "__cause__"
 _NOT_ATTRIBUTES: Final = ("args", "message", "exceptions", "obj", "characters_written")
 """Slots of built-in exceptions that are stored otherwise, or that only Python's own messages use."""
-_STAND_IN: Final = "_millpond_has_stored_text"
+_HAS_STORED_TEXT: Final = "_millpond_has_stored_text"
 """Marks a subclass that was made only to give an exception its stored text."""
 _VALIDATION_ERROR: Final = ("pydantic_core._pydantic_core", "ValidationError")
 
@@ -71,7 +71,7 @@ class _Parts(Struct, frozen=True, omit_defaults=True):
 
 
 class _Used(Exception):
-    """A stand-in was used while an exception was being made."""
+    """A placeholder was used while an exception was being made."""
 
 
 _decode_parts: Final = json.Decoder(_Parts | None).decode
@@ -251,7 +251,7 @@ def _revived(raised: Raised, what: str, refuse: Refuse) -> Exception:
         return error
     # Its `__str__` needs something that is not stored.
     members = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__str__": lambda _: text}
-    return _instance_of(type(kind.__name__, (kind,), members | {_STAND_IN: True}), args, attributes)
+    return _instance_of(type(kind.__name__, (kind,), members | {_HAS_STORED_TEXT: True}), args, attributes)
 
 
 def _instance_of(kind: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
@@ -260,7 +260,7 @@ def _instance_of(kind: type[Exception], args: list[Any], attributes: dict[str, A
     for name, value in attributes.items():
         slot = getattr(kind, name, None)
         if isinstance(slot, MemberDescriptorType | GetSetDescriptorType):
-            with suppress(AttributeError, TypeError):  # it is read-only, or takes no stand-in
+            with suppress(AttributeError, TypeError):  # it is read-only, or takes no placeholder
                 slot.__set__(error, value)
         else:
             vars(error)[name] = value
@@ -271,17 +271,17 @@ def _value_of(part: _Part, what: str, refuse: Refuse) -> Any:
     shape = decode_shape(part.shape)
     if shape is not None and shape.lost:
         fields = json.decode(part.value)
-        return stand_in(what, shape.lost, refuse, class_name=shape.type, fields=fields, text=part.text)
+        return placeholder(what, shape.lost, refuse, class_name=shape.type, fields=fields, text=part.text)
     try:
         return restored_value(part.value, shape) if part.error is None else _revived(part.error, what, refuse)
     except Exception as error:  # the program's classes may raise anything, and the body may never need it
-        return stand_in(what, str(error), refuse, text=None if part.error is None else part.error.message)
+        return placeholder(what, str(error), refuse, text=None if part.error is None else part.error.message)
 
 
 def _subclasses(base: type[Exception] = Exception) -> Iterator[type[Exception]]:
     yield base
     for each in reversed(type.__subclasses__(base)):  # of two with one name, the one that was defined last
-        if _STAND_IN not in vars(each):
+        if _HAS_STORED_TEXT not in vars(each):
             yield from _subclasses(each)
 
 

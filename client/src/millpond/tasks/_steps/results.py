@@ -16,7 +16,7 @@ from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
 from millpond.tasks._steps.errors import revived, stored_error
-from millpond.tasks._steps.stand_ins import stand_in
+from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._steps.values import ClassMissing, converter_of, decode_shape, restored_value
 
@@ -54,18 +54,18 @@ def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
 
 
 def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:
-    """Return the result of a function, or a stand-in for one that cannot be had."""
+    """Return the result of a function, or a placeholder for one that cannot be had."""
     raise_if_failed(call, outcome)
     stepper, entry, what = call.stepper, outcome.entry, f"the result of step {call.name!r}"
 
     def restored() -> Any:
         shape = decode_shape(entry.shape)
         if shape is not None and shape.lost:
-            return stand_in(what, shape.lost, stepper.refuse, class_name=shape.type)
+            return placeholder(what, shape.lost, stepper.refuse, class_name=shape.type)
         try:
             return restored_value(entry.value, shape, converter)
         except ClassMissing as error:
-            return stand_in(what, str(error), stepper.refuse)
+            return placeholder(what, str(error), stepper.refuse)
 
     return _decoded(call, restored)
 

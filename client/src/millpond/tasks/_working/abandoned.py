@@ -21,7 +21,7 @@ EARLY_SECONDS: Final = 1.0
 """How early a retry may begin, since the clocks of workers differ."""
 
 
-def stand_in(lease: Lease) -> Lease:
+def detached_lease(lease: Lease) -> Lease:
     """Return a lease of the same attempt whose outcome reaches no queue."""
     message: Message[None, None] = Message("", 0, 0, 0, None, None, NO_HEADERS)
     message.lease = LocalHolder(lease.attempt - 1)

@@ -25,7 +25,7 @@ _USES: Final = (
 """Python looks for these methods in an object's class, and not with `__getattribute__`."""
 
 
-def stand_in(
+def placeholder(
     what: str,
     reason: str,
     refuse: Refuse,
@@ -34,7 +34,7 @@ def stand_in(
     fields: Mapping[str, Any] | None = None,
     text: str | None = None,
 ) -> Any:
-    """Return the stand-in for `what`. It has these `fields` and this `text`, and passes for an instance of
+    """Return the placeholder for `what`. It has these `fields` and this `text`, and passes for an instance of
     its value's class.
     """
     known = dict(fields or {})
