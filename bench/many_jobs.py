@@ -19,11 +19,11 @@ from msgspec import Raw
 
 from bench.mqtt import memory_kb
 from bench.steps import seconds_of
-from millpond._core.tasks.asking import ask_all
 from millpond._core.tasks.call import Pause, TaskCall
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.owner.commands import Delivery, Suspend
+from millpond._core.tasks.owner_client import ask_all
 from millpond._core.tasks.port import Port
 from millpond._core.tasks.status import State, Status, put_of
 from millpond.tasks import App

@@ -12,10 +12,10 @@ from contextlib import closing, suppress
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import read_history
 from millpond._core.tasks.attempts import AttemptOutcome, NextRun
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.history import Entry, Raised
+from millpond._core.tasks.owner_client import read_history
 from millpond.errors import InvalidRequest, OperationTimeout
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require

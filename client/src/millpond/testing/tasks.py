@@ -16,11 +16,11 @@ from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
 from millpond._core.durations import Duration, delay_ms, in_seconds
-from millpond._core.tasks.asking import call_in
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.owner_client import call_in
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone

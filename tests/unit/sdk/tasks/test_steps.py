@@ -9,8 +9,8 @@ from datetime import timedelta
 
 import pytest
 
-from millpond._core.tasks.asking import read_history
 from millpond._core.tasks.owner import running
+from millpond._core.tasks.owner_client import read_history
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, current

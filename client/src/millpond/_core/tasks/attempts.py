@@ -18,7 +18,6 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask, ask_each
 from millpond._core.tasks.batches import keep_batch
 from millpond._core.tasks.call import NULL, Pause, TaskCall, TaskInfo
 from millpond._core.tasks.control_messages import purpose_of
@@ -39,6 +38,7 @@ from millpond._core.tasks.owner.commands import (
     Refused,
     Suspend,
 )
+from millpond._core.tasks.owner_client import ask, ask_each
 from millpond._core.tasks.ownership import trace_fields
 from millpond._core.tasks.passes import Admission, Heard
 from millpond._core.tasks.port import Lease, Put

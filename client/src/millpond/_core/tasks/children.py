@@ -9,13 +9,13 @@ from typing import Final
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import TOGETHER
 from millpond._core.tasks.batches import members_of
 from millpond._core.tasks.call import Member, TaskCall, encode
 from millpond._core.tasks.history import Entry, JobHistory, Raised
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Enqueue
+from millpond._core.tasks.owner_client import TOGETHER
 from millpond._core.tasks.ownership import Watcher
 from millpond._core.tasks.status import JOB, Status, status_in
 from millpond.wire.errors import InvalidRequest

@@ -8,11 +8,11 @@ from typing import Final
 
 from msgspec import json
 
-from millpond._core.tasks.asking import ask, ask_all, read_history
 from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Members, ReadMembers
 from millpond._core.tasks.owner.steps import MEMBERS_PER_CHUNK
+from millpond._core.tasks.owner_client import ask, ask_all, read_history
 from millpond._core.tasks.port import Port
 from millpond._core.tasks.reasons import Reason, own_reason, queue_reason
 from millpond._core.tasks.released import members as released_members

@@ -15,7 +15,6 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._core.tasks import describing
-from millpond._core.tasks.asking import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, check_name, encode, is_id
 from millpond._core.tasks.history import Entry, late_signal
 from millpond._core.tasks.owner.commands import (
@@ -36,6 +35,7 @@ from millpond._core.tasks.owner.commands import (
     Withdrawn,
 )
 from millpond._core.tasks.owner.performing import sighting_of
+from millpond._core.tasks.owner_client import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond._core.tasks.ownership import Request, Watcher, trace_fields
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
 from millpond._core.tasks.released.histories import close_signal, copy_signal, import_history

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from millpond._core.tasks import children
-from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import RENEWED_MS
 from millpond._core.tasks.call import NULL, Pause, TaskCall, check_name, encode
 from millpond._core.tasks.history import (
@@ -28,6 +27,7 @@ from millpond._core.tasks.history import (
 )
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
+from millpond._core.tasks.owner_client import ask
 from millpond._core.tasks.released.histories import close_signal, fence_released_pass, import_history
 from millpond._core.tasks.status import Status
 from millpond.wire.clocks import is_ahead, shortest_by_start

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask, read_history
 from millpond._core.tasks.batches import change_record, enqueue_batch, plan, read_record
 from millpond._core.tasks.call import Member, Options, TaskInfo, call_of, encode
 from millpond._core.tasks.history import Entry
@@ -16,6 +15,7 @@ from millpond._core.tasks.owner.commands import Begin, Delivery, Hold, Sighting,
 from millpond._core.tasks.owner.effects import Find, Send, message_name
 from millpond._core.tasks.owner.machine import Performed, Searched
 from millpond._core.tasks.owner.unique import UniqueKey
+from millpond._core.tasks.owner_client import ask, read_history
 from millpond._core.tasks.ownership import Watcher
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.released import histories

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import read_record
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.ids import UNIQUE
@@ -16,6 +15,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Cancel
 from millpond._core.tasks.owner.records import is_closed
 from millpond._core.tasks.owner.unique import UniqueKey, decode_key
+from millpond._core.tasks.owner_client import ask
 from millpond._core.tasks.port import Lease, Port, Put
 from millpond._core.tasks.status import JOB, Status, put_of, status_in
 

@@ -13,12 +13,12 @@ from typing import Final
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.asking import ask
 from millpond._core.tasks.batches import GIVEN_UP, Record, change_record, jobs_in, read_record
 from millpond._core.tasks.call import NULL, Member, TaskCall, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.owner.batches import SILENT_MS, UNSENT
 from millpond._core.tasks.owner.commands import Hold, Wake
+from millpond._core.tasks.owner_client import ask
 from millpond._core.tasks.released.members import count_members, first_uncounted
 from millpond._core.tasks.status import BATCH_INCOMPLETE, FAILED_MS, JOB, Failure, Status, put_of, status_in
 from millpond.wire.errors import Forbidden, UnknownJob

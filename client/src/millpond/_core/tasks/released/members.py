@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec import json
 
-from millpond._core.tasks.asking import ask_all
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.owner.commands import Wake
+from millpond._core.tasks.owner_client import ask_all
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import Status
 

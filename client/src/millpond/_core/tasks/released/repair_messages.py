@@ -11,13 +11,13 @@ from typing import Final
 
 from msgspec import Struct, json
 
-from millpond._core.tasks.asking import ask
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.control_messages import purpose_of
 from millpond._core.tasks.describing import whole_history
 from millpond._core.tasks.history import Entry, run_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Enqueue, Wake
+from millpond._core.tasks.owner_client import ask
 from millpond._core.tasks.port import update
 from millpond._core.tasks.released.histories import import_history
 from millpond._core.tasks.released.notes import LatestEdit, decode_latest_edit, latest_edit_key
