@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from millpond._core.tasks.port import Outlook
+from millpond._core.tasks.port import QueueConditions
 from millpond.tasks import App, JobFilter, TaskAdmin
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.cluster import ClusterPort
@@ -153,14 +153,14 @@ def test_cancelling_by_filter_finds_a_job_that_is_fetched_between_two_lists(app,
 async def test_waiting_for_a_job_does_not_count_its_queue(app, millpond_cluster, monkeypatch):
     """A silent broker can hold that up for seconds, and gateways wait in steps of one."""
     job = await app.task(name="idle")(lambda: None).aenqueue()
-    monkeypatch.setattr(ClusterPort, "outlook", None)
+    monkeypatch.setattr(ClusterPort, "queue_conditions", None)
     async with millpond_cluster.client() as client, TaskAdmin(client, app.name) as tasks:
         assert (await tasks.wait(job.id, 0)).state == "queued"
 
 
 def test_with_earlier_brokers_a_free_worker_is_not_called_busy(app, monkeypatch):
-    async def outlook(*_):
-        return Outlook(workers=1, ready=1, ahead=1, hides_limits=True)
+    async def queue_conditions(*_):
+        return QueueConditions(workers=1, ready=1, ahead=1, hides_limits=True)
 
-    monkeypatch.setattr(ClusterPort, "outlook", outlook)
+    monkeypatch.setattr(ClusterPort, "queue_conditions", queue_conditions)
     assert "unless its task is at its limit" in app.task(name="idle")(lambda: None).enqueue().info().why

@@ -25,7 +25,7 @@ READ_TURNS = 150
 CALLS = [
     name
     for name, it in vars(Port).items()
-    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "outlook", "ask")
+    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "queue_conditions", "ask")
 ]
 
 

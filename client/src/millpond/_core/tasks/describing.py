@@ -46,10 +46,10 @@ async def with_reason(port: Port, view: View, *, all_results: bool = False) -> J
     reason = await _released_workers_reason(port, view) or own_reason(view, info, port.now_ms())
     if reason is None:
         try:
-            outlook = await port.outlook(call.lane, call.message_key)
+            conditions = await port.queue_conditions(call.lane, call.message_key)
         except MillpondError as error:  # the rest of the answer still holds
             return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
-        reason = queue_reason(view, outlook, port.now_ms())
+        reason = queue_reason(view, conditions, port.now_ms())
     is_undoing = view.status.owned is not None and bool(view.status.owned.undoing)
     why = f"It is cancelled, and undoes its steps. {reason.why}" if is_undoing else reason.why
     return dataclasses.replace(info, waits_for=reason.waits_for, why=why)

@@ -51,8 +51,8 @@ class Found(NamedTuple):
     """False for a leased message that its worker has only prefetched."""
 
 
-class Outlook(NamedTuple):
-    """What stands between a message and a worker."""
+class QueueConditions(NamedTuple):
+    """The state of a queue, as far as it explains why one of its messages still waits for a worker."""
 
     is_paused: bool = False
     workers: int | None = 0
@@ -151,7 +151,7 @@ class Port(Protocol):
     async def count(self, lane: str) -> dict[Place, int]:
         """Return how many messages are ready, leased and waiting."""
 
-    async def outlook(self, lane: str, key: str, /) -> Outlook:
+    async def queue_conditions(self, lane: str, key: str, /) -> QueueConditions:
         """Return what the message with this key has to wait for. It changes nothing."""
 
     # --- keys -------------------------------------------------------------------------------------------
@@ -206,14 +206,14 @@ def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Pa
     return Page(found, withdraw, cursor)
 
 
-async def peeked_outlook(port: Port, lane: str, key: str) -> Outlook:
-    """Return the outlook in a backend that does not list its workers: only their leases show them."""
+async def peeked_queue_conditions(port: Port, lane: str, key: str) -> QueueConditions:
+    """Return the conditions in a backend that does not list its workers: only their leases show them."""
     counts = {each: await port.count(each) for each in {lane, *await port.lanes()}}
     is_busy = any(its["leased"] for each, its in counts.items() if queue_of(each) == queue_of(lane))
     own, first = await port.find(lane, key), await port.peek(lane, "ready", AHEAD_MAX)
     ahead = next((at for at, each in enumerate(first) if own and each.value == own.value), None)
     may_be_held = is_busy or lane != queue_of(lane)  # by its task's rate
-    return Outlook(False, None if may_be_held else 0, is_busy, None, counts[lane]["ready"], ahead)
+    return QueueConditions(False, None if may_be_held else 0, is_busy, None, counts[lane]["ready"], ahead)
 
 
 async def update(

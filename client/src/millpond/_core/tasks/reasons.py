@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond._core.tasks.call import Pause, queue_of
-from millpond._core.tasks.port import Outlook
+from millpond._core.tasks.port import QueueConditions
 from millpond._core.tasks.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond._core.wording import counted, duration
 
@@ -65,12 +65,12 @@ def _step_reason(pause: Pause, now_ms: int) -> Reason:
     return Reason("signal", f"It waits for the signal '{pause.name}'{f', for up to {left}' if left else ''}.")
 
 
-def queue_reason(view: View, outlook: Outlook, now_ms: int) -> Reason:
+def queue_reason(view: View, conditions: QueueConditions, now_ms: int) -> Reason:
     """Return why a job waits that has no reason of its own."""
     (status, found), call = view, view.status.call
     assert found is not None, "a job without a message has a reason of its own"
     queue = f"queue '{queue_of(call.lane)}'"
-    if outlook.is_paused:
+    if conditions.is_paused:
         return Reason("resume", f"Its {queue} is paused.")
     if status.unfit_since_ms is not None and status.errors:
         last, left = status.errors[-1], _span(max(0, status.unfit_since_ms + UNRUNNABLE_MS - now_ms))
@@ -80,30 +80,34 @@ def queue_reason(view: View, outlook: Outlook, now_ms: int) -> Reason:
         return Reason(
             "release", f"The workers' release {what}, so it waits up to {left} for another release."
         )
-    if outlook.workers == 0 and found.place != "leased":
+    if conditions.workers == 0 and found.place != "leased":
         if call.lane != call.queue:  # only a worker that has the task serves its lane
             return Reason("worker", f"No worker that knows the task {call.task} is running for its {queue}.")
         return Reason("worker", f"No worker is running for its {queue}.")
     if found.place == "waiting" and not found.due_ms:
         return Reason("limit", "Its task is at its limit, or at its rate for this job's key.")
-    ahead = f"with {counted(outlook.ready, 'job')} waiting in all"
-    if outlook.ahead is not None:
+    ahead = f"with {counted(conditions.ready, 'job')} waiting in all"
+    if conditions.ahead is not None:
         ahead = (
-            f"with about {counted(outlook.ahead, 'job')} ahead of it" if outlook.ahead else "and it is next"
+            f"with about {counted(conditions.ahead, 'job')} ahead of it"
+            if conditions.ahead
+            else "and it is next"
         )
-    if not outlook.is_busy and found.place != "leased":
-        if outlook.rate is not None:
-            return Reason("limit", f"It is held to a rate of {outlook.rate:g} a second, {ahead}.")
+    if not conditions.is_busy and found.place != "leased":
+        if conditions.rate is not None:
+            return Reason("limit", f"It is held to a rate of {conditions.rate:g} a second, {ahead}.")
         if call.lane != call.queue:
             return Reason("limit", f"It is held to its task's rate, or waits for a worker, {ahead}.")
-        if outlook.hides_limits:
+        if conditions.hides_limits:
             return Reason(
                 "turn", "A worker is free, so it is about to begin unless its task is at its limit."
             )
-        if not outlook.ahead and now_ms - max(call.enqueued_ms, call.due_ms or 0) < HANDOVER_MS:
+        if not conditions.ahead and now_ms - max(call.enqueued_ms, call.due_ms or 0) < HANDOVER_MS:
             return Reason("turn", "It is about to begin.")
-    who = {None: "The workers", 1: "The only worker"}.get(outlook.workers, f"All {outlook.workers} workers")
-    return Reason("turn", f"{who} of its {queue} {'is' if outlook.workers == 1 else 'are'} busy, {ahead}.")
+    who = {None: "The workers", 1: "The only worker"}.get(
+        conditions.workers, f"All {conditions.workers} workers"
+    )
+    return Reason("turn", f"{who} of its {queue} {'is' if conditions.workers == 1 else 'are'} busy, {ahead}.")
 
 
 def _span(ms: int) -> str:

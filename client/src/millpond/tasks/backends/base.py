@@ -10,7 +10,15 @@ from typing import Any, Final, Protocol, TypeVar
 from millpond._core.durations import RETRIES_MAX
 from millpond._core.keys.entries import Write
 from millpond._core.tasks.call import headers_of
-from millpond._core.tasks.port import ABSENT, Found, Outlook, Port, Put, Stored, peeked_outlook
+from millpond._core.tasks.port import (
+    ABSENT,
+    Found,
+    Port,
+    Put,
+    QueueConditions,
+    Stored,
+    peeked_queue_conditions,
+)
 from millpond._core.worker.messages import Message
 from millpond.tasks import session
 from millpond.wire.errors import VersionConflict
@@ -85,8 +93,8 @@ class RealPort:
                 raise each
         return results
 
-    async def outlook(self: Any, lane: str, key: str, /) -> Outlook:
-        return await peeked_outlook(self, lane, key)
+    async def queue_conditions(self: Any, lane: str, key: str, /) -> QueueConditions:
+        return await peeked_queue_conditions(self, lane, key)
 
 
 def stored_of(entry: Any) -> Stored:

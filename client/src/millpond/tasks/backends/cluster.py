@@ -18,10 +18,10 @@ from millpond._core.tasks.port import (
     ABSENT,
     Found,
     Outgoing,
-    Outlook,
     Page,
     Place,
     Put,
+    QueueConditions,
     Repeated,
     Stored,
     Withdrawal,
@@ -79,7 +79,7 @@ BEHIND_SECONDS: Final = 0.01
 """The pause before a command is repeated whose owner has not heard of a new topic."""
 LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
 """The seconds between the looks at a rejected message whose dead letter is still being written."""
-OUTLOOK_SECONDS: Final = 5.0
+QUEUE_CONDITIONS_SECONDS: Final = 5.0
 """How long the reason for a wait may hold up the rest of a job's description."""
 
 
@@ -324,22 +324,22 @@ class ClusterPort(RealPort):
             }
         return {"ready": 0, "leased": 0, "waiting": 0, "dead": 0}
 
-    async def outlook(self, lane: str, key: str, /) -> Outlook:
-        seconds = min(OUTLOOK_SECONDS, self._timeout / 2)
+    async def queue_conditions(self, lane: str, key: str, /) -> QueueConditions:
+        seconds = min(QUEUE_CONDITIONS_SECONDS, self._timeout / 2)
         try:
             async with asyncio.timeout(seconds):
-                return await self._outlook(lane, key)
+                return await self._queue_conditions(lane, key)
         except TimeoutError:
             raise OperationTimeout(what="counting its jobs", timeout=seconds) from None
 
-    async def _outlook(self, lane: str, key: str) -> Outlook:
+    async def _queue_conditions(self, lane: str, key: str) -> QueueConditions:
         admin, topic, connection = self._client.admin, self._topic(lane), self._client.connection
         try:
             queue = await admin.describe_queue(topic, topic)
         except (UnknownTopic, UnknownGroup):  # no worker has ever come
-            return Outlook()
+            return QueueConditions()
         if queue.paused or not queue.members:
-            return Outlook(queue.paused, queue.workers, ready=queue.ready)
+            return QueueConditions(queue.paused, queue.workers, ready=queue.ready)
         settings = [each.settings for each in await admin.list_queues(topic) if each.group == topic]
         terms: list[QueueWorker | QueueSettings] = [*queue.members, *settings]
         places, ahead = sum(each.concurrency for each in queue.members), None
@@ -350,7 +350,9 @@ class ClusterPort(RealPort):
             ahead = ready + max(0, leased - places)  # the rest are prefetched
         rate = next((each.rate for each in terms if each.rate), None)
         hides_limits = connection.view.feature_level < PARKED_LEVEL
-        return Outlook(False, queue.workers, queue.leased >= places, rate, queue.ready, ahead, hides_limits)
+        return QueueConditions(
+            False, queue.workers, queue.leased >= places, rate, queue.ready, ahead, hides_limits
+        )
 
     # --- keys -------------------------------------------------------------------------------------------
 

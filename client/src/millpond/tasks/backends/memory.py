@@ -16,15 +16,15 @@ from millpond._core.tasks.owner.commands import decode_client_command
 from millpond._core.tasks.port import (
     Found,
     Outgoing,
-    Outlook,
     Page,
     Place,
     Put,
+    QueueConditions,
     Repeated,
     Stored,
     Withdrawal,
     page_of,
-    peeked_outlook,
+    peeked_queue_conditions,
 )
 from millpond._core.tasks.status import JOB, Status, status_in
 from millpond._core.tasks.ticks import next_run
@@ -250,8 +250,8 @@ class MemoryPort:
         places: tuple[Place, ...] = ("ready", "leased", "waiting", "dead")
         return {place: len(await self.peek(lane, place, len(self.messages))) for place in places}
 
-    async def outlook(self, lane: str, key: str, /) -> Outlook:
-        return await peeked_outlook(self, lane, key)
+    async def queue_conditions(self, lane: str, key: str, /) -> QueueConditions:
+        return await peeked_queue_conditions(self, lane, key)
 
     # --- keys -------------------------------------------------------------------------------------------
 
