@@ -146,7 +146,7 @@ def test_no_reader_sees_a_job_that_its_full_queue_then_refuses():
 
 def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
     """Rule J10."""
-    monkeypatch.setattr("millpond_broker.storage.job_records.STRETCH_BYTES", 2000)
+    monkeypatch.setattr("millpond_broker.storage.job_records.SLICE_BYTES", 2000)
     monkeypatch.setattr("millpond._core.tasks.owner.catalog.LISTED_MAX", 3)
     names = [f"a-long-common-prefix-{number:03}" for number in range(300)]
 

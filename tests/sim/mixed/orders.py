@@ -190,7 +190,7 @@ class Clerk(_User):
             if self.book.children.setdefault(json.decode(call.arguments)["key"], call.id) != call.id:
                 raise Anomaly("child-doubled", f"job {call.id} of {self.book.app} is a second child")
             return AttemptOutcome("done", b"1")
-        steps = Pass(admission, job.attempt, has_rival=job.delivery > 0)
+        steps = Pass(admission, job.attempt, is_redelivery=job.delivery > 0)
         try:
             has_ended = await self._pass(jobs, steps, call.id)
         except Overtaken:

@@ -181,23 +181,23 @@ class Run:
 
     async def body(self, jobs, lease, job, admission):
         """One pass of the story, with the real `Pass` of the worker's millpond."""
-        port, has_rival = jobs.port, job.delivery > 0
+        port, is_redelivery = jobs.port, job.delivery > 0
         if port.is_released:
-            rules = port.rules.passes.Pass(job.message, job.attempt, port.new_id(), has_rival=has_rival)
+            rules = port.rules.passes.Pass(job.message, job.attempt, port.new_id(), has_rival=is_redelivery)
         else:
-            rules = Pass(admission, job.attempt, has_rival=has_rival)
+            rules = Pass(admission, job.attempt, is_redelivery=is_redelivery)
         self.world.counts["released passes" if port.is_released else "passes"] += 1
 
-        async def patiently(work, *given):
+        async def with_retries(work, *given):
             while True:
                 with suppress(OperationTimeout):
                     return await work(jobs, *given)
 
         try:
-            await patiently(rules.load)
-            outcome = await self.story(rules, patiently, lease, job)
+            await with_retries(rules.load)
+            outcome = await self.story(rules, with_retries, lease, job)
             if port.is_released:
-                await patiently(partial(rules.finish, suspends=outcome.pause is not None))
+                await with_retries(partial(rules.finish, suspends=outcome.pause is not None))
                 return outcome._replace(has_steps=True)
         except (Overtaken, port.rules.passes.Overtaken, Forbidden):
             self.world.counts["overtaken"] += 1
@@ -211,14 +211,14 @@ class Run:
     def history_of(self, rules, port):
         return rules.journal if port.is_released else rules.history
 
-    async def story(self, rules, patiently, lease, job):
+    async def story(self, rules, with_retries, lease, job):
         port, leases = lease.process, self.passing.setdefault(job.id, [])
         if any(it.is_valid for it in leases) and job.id not in self.lost:
             raise Broken(OVERLAP, job.id)
         leases.append(lease)
         try:
             for name in port.release:
-                await self.step(rules, patiently, name, lease)
+                await self.step(rules, with_retries, name, lease)
         except Stopped:
             return AttemptOutcome("snooze", pause=self.pause_of(rules, port))
         finally:
@@ -235,7 +235,7 @@ class Run:
             if lease.is_valid or not has_heard:
                 raise Broken(ONCE, name)
 
-    async def step(self, rules, patiently, name, lease):
+    async def step(self, rules, with_retries, name, lease):
         port = lease.process
         kind = {"nap": "sleep", "approved": "signal", "last": "signal", "children": "jobs"}.get(name, "step")
         if (known := rules.begin(name, kind)) is not None and known.is_outcome:
@@ -245,25 +245,25 @@ class Run:
             if port.world.random.random() < 4 * port.world.fault_rate:  # as when a proxy cuts its stream
                 lease.end("nack", 0.0, "lost")
                 await Sleep(self.random.randrange(self.random.choice([900, 5000])))
-            await patiently(rules.fence)
+            await with_retries(rules.fence)
             history = self.history_of(rules, port)
             if name not in history.steps:
                 self.check_unstored(rules, lease, name, is_stored=(history.run, name) in self.stored)
                 await port.pause(may_raise=False)
                 await Sleep(self.random.choice([10, 10, 3000]))
                 rules.pending.append(Entry(name, "done", port.now_ms(), value=Raw(b"1")))
-                await patiently(rules.flush)
+                await with_retries(rules.flush)
             return
         if kind == "jobs":
-            outcome = await patiently(rules.call, name, [self.call(port, "child") for _ in range(2)])
+            outcome = await with_retries(rules.call, name, [self.call(port, "child") for _ in range(2)])
         else:
             until_ms = None if name == "last" else port.now_ms() + self.random.choice([100, 5000, 20_000])
-            outcome = await patiently(rules.sleep if kind == "sleep" else rules.wait, name, until_ms)
+            outcome = await with_retries(rules.sleep if kind == "sleep" else rules.wait, name, until_ms)
         if outcome is None:
             raise Stopped
         if not port.is_released:
             if outcome.state == "timed_out":
-                outcome = await patiently(rules.time_out, outcome)
+                outcome = await with_retries(rules.time_out, outcome)
             if outcome.state != "timed_out":
                 rules.add(outcome)
 

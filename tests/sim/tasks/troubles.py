@@ -41,16 +41,16 @@ class Run(steps.Run):
             else AttemptOutcome("done", b"1")
         )
 
-    async def story(self, rules, patiently, lease, _job):
+    async def story(self, rules, with_retries, lease, _job):
         port = lease.process
-        if not await self.compute(rules, patiently, lease, "charge"):
-            await self.compute(rules, patiently, lease, "apologize", may_fail=False)
+        if not await self.compute(rules, with_retries, lease, "charge"):
+            await self.compute(rules, with_retries, lease, "apologize", may_fail=False)
         for name in self.random.sample(["nap", "children", *SIGNAL_NAMES], 4):
             rules.bind(list(rules.failures))
             with suppress(steps.Stopped):
                 if not lease.is_cancelled:
-                    await self.step(rules, patiently, name, lease)
-            if name == "nap" and not await self.compute(rules, patiently, lease, "ship"):
+                    await self.step(rules, with_retries, name, lease)
+            if name == "nap" and not await self.compute(rules, with_retries, lease, "ship"):
                 kind = "fail" if "ship" not in rules.failures else self.random.choice(["error", "fail"])
                 return AttemptOutcome(kind, error=("Error", "", ""), started_ms=port.now_ms())
         if rules.waits or lease.is_cancelled:
@@ -58,11 +58,11 @@ class Run(steps.Run):
         signal = rules.history.signals.get("approved")
         return AttemptOutcome("done", b"null" if signal is None else bytes(signal.value))
 
-    async def compute(self, rules, patiently, lease, name, *, may_fail=True):
+    async def compute(self, rules, with_retries, lease, name, *, may_fail=True):
         """Returns whether the step has a result."""
         port = lease.process
         if (known := rules.begin(name, "step")) is None:
-            await patiently(rules.fence)
+            await with_retries(rules.fence)
             known = rules.history.steps.get(name)
         if known is not None and (known.is_outcome or known.state == "held"):
             return known.error is None
@@ -75,7 +75,7 @@ class Run(steps.Run):
             return False
         rules.bind(list(rules.failures))
         rules.pending.append(Entry(name, "done", port.now_ms(), value=Raw(b"1")))
-        await patiently(rules.flush)
+        await with_retries(rules.flush)
         return True
 
     # --- people -----------------------------------------------------------------------------------------

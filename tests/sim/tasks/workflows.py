@@ -55,14 +55,16 @@ class Run(steps.Run):
         fails = self.world.fault_rate and self.random.random() < 0.2
         return AttemptOutcome("fail", error=("Error", "", "")) if fails else AttemptOutcome("done", b"1")
 
-    async def story(self, rules, patiently, lease, job):
+    async def story(self, rules, with_retries, lease, job):
         port, heard = lease.process, json.decode(job.message.arguments).get("heard", [])
 
         async def call(name, kind, rule, *given):
             """Make one call of the body, as `StepCall` does."""
             entry = rules.begin(name, kind)
             if entry is None or not (entry.is_outcome or entry.state == "held"):
-                entry = None if rules.is_undoing and name != "refund" else await patiently(rule, name, *given)
+                entry = (
+                    None if rules.is_undoing and name != "refund" else await with_retries(rule, name, *given)
+                )
                 if rules.is_undoing and name != "refund" and kind != "step":
                     entry = Entry(name, "failed", port.now_ms(), kind, error=Raised("JobCancelled", ""))
                 if entry is None:
@@ -78,7 +80,7 @@ class Run(steps.Run):
 
         try:
             await call("charge", "step", compute)
-            await patiently(rules.flush)
+            await with_retries(rules.flush)
             for name in ("first", "second")[: COUNT - len(heard)]:
                 until_ms = port.now_ms() + self.random.choice([100, 5000])
                 if (entry := await call(name, "message", rules.receive, "chat", until_ms)).state == "done":

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
-from millpond._core.tasks.owner.change import Cold, Kept, Stretch, Write
+from millpond._core.tasks.owner.change import Cold, KeyValue, LogSlice, Write
 from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat
@@ -23,7 +23,7 @@ RECENT_BYTES_MAX: Final = 2 << 20
 """The latest records stay in memory up to this size, since the next command often needs them."""
 BROUGHT_MAX: Final = 4096
 """How many of the records that a thread has read last are taken to be in memory."""
-STRETCH_BYTES: Final = 128 << 10
+SLICE_BYTES: Final = 128 << 10
 """How much of the log the catalog of jobs reads in one step."""
 _JOB: Final = JOB.encode()
 _RECORD_BYTES: Final = 200
@@ -74,12 +74,12 @@ class JobRecords:
     def has(self, key: str) -> bool:
         return self._version(key) > 0
 
-    def read(self, key: str) -> Kept | None:
+    def read(self, key: str) -> KeyValue | None:
         if not (version := self._version(key)):
             return None
         recent = self._recent.get(version)
         value = self._reader_of(version).value(version) if recent is None else recent[1]
-        return None if value is None else Kept(value, self.index.is_protected(version), version)
+        return None if value is None else KeyValue(value, self.index.is_protected(version), version)
 
     def key_at(self, version: int) -> str | None:
         if (recent := self._recent.get(version)) is not None:
@@ -88,16 +88,16 @@ class JobRecords:
             key = (self._reader_of(version).key(version) or b"").decode(errors="replace")
         return key if self._version(key) == version else None
 
-    def jobs_after(self, version: int) -> Stretch:
+    def jobs_after(self, version: int) -> LogSlice:
         offset = max(version, self._log_start())
         if offset >= self.keys.end:
-            return Stretch([], offset, is_last=True)
-        if not (offset + 1 in self._brought or self._is_cached(offset, STRETCH_BYTES)):
-            raise Cold(offset + 1, STRETCH_BYTES)
-        batches = [stored.batch for stored in self._read(offset, STRETCH_BYTES)]
+            return LogSlice([], offset, is_last=True)
+        if not (offset + 1 in self._brought or self._is_cached(offset, SLICE_BYTES)):
+            raise Cold(offset + 1, SLICE_BYTES)
+        batches = [stored.batch for stored in self._read(offset, SLICE_BYTES)]
         records = [found for batch in batches for found in self._current_jobs(batch) if found[0] > version]
         end = batches[-1].header.next_offset if batches else self.keys.end
-        return Stretch(records, end, is_last=end >= self.keys.end)
+        return LogSlice(records, end, is_last=end >= self.keys.end)
 
     def _current_jobs(self, batch: Batch) -> Iterator[tuple[int, bytes]]:
         if batch.header.attributes & Attributes.CONTROL:

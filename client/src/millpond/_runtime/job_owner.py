@@ -30,7 +30,7 @@ from millpond._core.tasks.owner.machine import (
     effects_for,
     wait_begun_ahead_ms,
 )
-from millpond._core.tasks.owner.performing import Surroundings, perform
+from millpond._core.tasks.owner.performing import EffectBackend, perform
 from millpond._runtime.tasks import Tasks
 from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
@@ -75,7 +75,7 @@ Done = Callable[[Any], None]
 """Takes a result, or the MillpondError that has prevented it."""
 
 
-class Host(Surroundings, Protocol):
+class Host(EffectBackend, Protocol):
     """The partition of an owner, and its way to queues and other owners."""
 
     def now_ms(self) -> int: ...

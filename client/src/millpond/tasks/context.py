@@ -20,7 +20,7 @@ from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
 from millpond.tasks._raised import Snooze, running_job, running_step
 from millpond.tasks._steps.api import Steps
-from millpond.tasks._steps.stepper import Stepper, Surroundings
+from millpond.tasks._steps.stepper import BodyEnvironment, Stepper
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.session import new_id
 from millpond.wire.errors import InvalidRequest
@@ -158,7 +158,7 @@ class Current(Steps):
         if self.stepper is not None:
             return self.stepper
         task = self._app.find_task(self.task)
-        surroundings = Surroundings(
+        environment = BodyEnvironment(
             self._must_stop,
             self._is_worker_stopping,
             (task and task.settings.time_limit) or math.inf,
@@ -170,7 +170,7 @@ class Current(Steps):
             self._outer_error,
         )
         admission = self._admission or Admission(Delivery(new_id(), self._call, self.attempt))
-        stepper = Stepper(self._app.session, admission, self.attempt, self.delivery, surroundings)
+        stepper = Stepper(self._app.session, admission, self.attempt, self.delivery, environment)
         with _beginning:
             self.stepper = self.stepper or stepper
         return self.stepper

@@ -40,7 +40,7 @@ from millpond._core.tasks.owner.commands import (
 )
 from millpond._core.tasks.owner_client import ask, ask_each
 from millpond._core.tasks.ownership import trace_fields
-from millpond._core.tasks.passes import Admission, Heard
+from millpond._core.tasks.passes import Admission, TimedPage
 from millpond._core.tasks.port import Lease, Put
 from millpond._core.tasks.released import claims, repair_messages
 from millpond._core.tasks.released.guards import Guards
@@ -195,7 +195,7 @@ class Attempts:
         begin = Begin(call.id, named, lease.may_have_run, lacks_retries, since_ms, is_graceful)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
-            return Admission(delivery, answer.status, Heard(answer.page, asked_ms, port.now_ms()))
+            return Admission(delivery, answer.status, TimedPage(answer.page, asked_ms, port.now_ms()))
         if isinstance(answer, Overtaken):  # if the lease is valid, the queue has lost count
             lease.nack(0.0, "a later attempt has begun")
         elif isinstance(answer, Refused) and isinstance(answer.error, InvalidRequest):

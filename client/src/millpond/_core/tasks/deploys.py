@@ -26,7 +26,7 @@ BEAT_MS: Final = 20_000
 SETTLE_MS: Final = 600_000
 """How long after a change the runs of a schedule are checked."""
 SPEAKERS: Final = 3
-"""How many workers speak for a release. Its others only read, until a place is free."""
+"""How many workers of a release, its *speakers*, store heartbeats. The others read until a place is free."""
 RELEASES_MAX: Final = 200
 """Beyond this number, the oldest releases without a worker are forgotten."""
 
@@ -36,7 +36,7 @@ class Release(Struct, omit_defaults=True):
 
     queues: list[str] | None
     speakers: dict[str, int] = {}
-    """When each of them last spoke."""
+    """The time of the latest heartbeat of each worker that stores them."""
     applied: int = -1
     """The revision that it has last declared."""
     applied_ms: int = 0

@@ -47,7 +47,7 @@ class Overtaken(Exception):
     """Another delivery has the job now, or the job is over."""
 
 
-class Heard(NamedTuple):
+class TimedPage(NamedTuple):
     """A page of the history, and the times between which the owner has made it."""
 
     page: Page
@@ -60,7 +60,7 @@ class Admission(NamedTuple):
 
     delivery: Delivery
     status: Status | None = None
-    heard: Heard | None = None
+    timed_page: TimedPage | None = None
     is_repeat: bool = False
     """Whether a handler may have begun the message before, as far as the worker knew when it took it."""
 
@@ -71,10 +71,10 @@ class Pass:
     """
 
     def __init__(
-        self, admission: Admission, attempt: int, *, has_rival: bool, is_graceful: bool = False
+        self, admission: Admission, attempt: int, *, is_redelivery: bool, is_graceful: bool = False
     ) -> None:
-        """`has_rival`: an earlier delivery of the same message may have begun. `is_graceful`: the task has
-        `graceful_cancel`.
+        """`is_redelivery`: an earlier delivery of the same message may have begun. `is_graceful`: the task
+        has `graceful_cancel`.
         """
         self._is_graceful = is_graceful
         self._delivery = admission.delivery
@@ -92,10 +92,10 @@ class Pass:
         self.skew_ms = 0
         """How far the owner's clock is ahead of this one at least, or behind it. Waits go by the owner's."""
         self._attempt = attempt
-        self._has_rival = has_rival
+        self._is_redelivery = is_redelivery
         ended_attempts = 0 if admission.status is None else admission.status.attempts
         # The last worker has lost its lease without a word. If that was a released one, no owner stops it.
-        self._may_have_released_rival = has_rival and not call.is_owned and attempt - 1 > ended_attempts
+        self._may_follow_released_pass = is_redelivery and not call.is_owned and attempt - 1 > ended_attempts
         self._begun: dict[str, int] = {}
         """The steps that the body has called, each with the latest turn that it had got by then."""
         self._new = 0
@@ -114,8 +114,8 @@ class Pass:
         self._heard_ms = 0
         if admission.status is not None:
             self._leave_out_arguments()
-        if admission.heard is not None:
-            self._apply(admission.heard)
+        if admission.timed_page is not None:
+            self._apply(admission.timed_page)
             if self._has_all_chunks and not self._may_have_released_steps:
                 self._note_loaded()
 
@@ -125,8 +125,8 @@ class Pass:
         """Call this when the job is known to have a record."""
         self._delivery = replace(self._delivery, call=replace(self._call, arguments=NULL))
 
-    def _apply(self, heard: Heard) -> None:
-        page, self._heard_ms, answered_ms = heard
+    def _apply(self, timed_page: TimedPage) -> None:
+        page, self._heard_ms, answered_ms = timed_page
         self._page = page
         self.skew_ms = page.now_ms - min(max(page.now_ms, self._heard_ms), answered_ms)
         if page.length and not self.history.chunks:
@@ -141,7 +141,7 @@ class Pass:
     def _may_have_released_steps(self) -> bool:
         is_flagged = self._page is not None and self._page.has_released_steps
         # A released caller retries a failed job from a step by a redrive, of which no owner hears.
-        return is_flagged or self._delivery.is_redriven or (self._has_rival and not self._call.is_owned)
+        return is_flagged or self._delivery.is_redriven or (self._is_redelivery and not self._call.is_owned)
 
     @property
     def is_undoing(self) -> bool:
@@ -172,7 +172,7 @@ class Pass:
             )
             if not isinstance(page := await ask(port, command), Page):
                 raise Overtaken
-            self._apply(Heard(page, asked_ms, port.now_ms()))
+            self._apply(TimedPage(page, asked_ms, port.now_ms()))
             if self._has_all_chunks:
                 return
             entries, takes_over, cancels = (), False, ""
@@ -185,8 +185,8 @@ class Pass:
         if self.is_loaded:
             return
         if not self._has_all_chunks:
-            await self._store(jobs, takes_over=self._has_rival and self._page is None)
-        if self._may_have_released_rival:
+            await self._store(jobs, takes_over=self._is_redelivery and self._page is None)
+        if self._may_follow_released_pass:
             await fence_released_pass(jobs.port, self._call)
         await self._import(jobs)
         self._note_loaded()
@@ -211,7 +211,7 @@ class Pass:
         self._latest_expiry = max((it.index for entries in expiries for it in entries), default=0)
         self.is_loaded = True
 
-    def may_have_rival(self, now_ms: int) -> bool:
+    def may_have_concurrent_pass(self, now_ms: int) -> bool:
         """Whether `fence` has anything to do."""
         return now_ms - self._heard_ms > FRESH_MS
 
@@ -425,7 +425,7 @@ class Pass:
     async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
         """The rule of a signal. A timeout counts only after `time_out`."""
         signals = self.history.signals
-        if name not in signals and self.may_have_rival(jobs.port.now_ms()):
+        if name not in signals and self.may_have_concurrent_pass(jobs.port.now_ms()):
             await self._store(jobs)  # a signal that came during the pass then needs no further one
         now_ms = self._now_ms(jobs)
         entry = Entry(name, "waiting", now_ms, "signal", now_ms, until_ms)

@@ -147,20 +147,20 @@ class StepCall:
         self._kind: Kind = kind
         self._rules = stepper.rules
         handled = sys.exception()
-        self._handled = None if handled is stepper.surroundings.outer_error else handled
+        self._handled = None if handled is stepper.environment.outer_error else handled
         self._after = 0
         self._started_ms = stepper.now_ms()
         self._turn = 0
         """The turn that this call has claimed, and not delivered."""
         self._unseen_result: StoredValue | None = None
         """What a function has returned after its call was cancelled."""
-        self._had_company = stepper.activity.open > 0
+        self._began_beside_another = stepper.activity.open > 0
         self._number = stepper.activity.begun + 1
         self._offset_ms = branch.offset_ms()
 
     @property
     def _overlaps(self) -> bool:
-        return self._had_company or self.stepper.activity.begun != self._number
+        return self._began_beside_another or self.stepper.activity.begun != self._number
 
     async def outcome(
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], check: Callable[[], None] | None = None
@@ -265,7 +265,7 @@ class StepCall:
         """Give a new outcome its place in the order."""
         self.stepper.has_news = True
         self._turn = turn or self.stepper.order.claim_next()
-        overlaps, offset_ms = self._overlaps, self._offset_ms if self._had_company else 0
+        overlaps, offset_ms = self._overlaps, self._offset_ms if self._began_beside_another else 0
         return replace(entry, turn=self._turn, after=self._after, overlaps=overlaps, offset_ms=offset_ms)
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
@@ -274,7 +274,7 @@ class StepCall:
     @property
     def _is_cancelled_by_body(self) -> bool:
         """A cancellation that follows from the end of the pass is no outcome."""
-        return not (self.stepper.has_ended or self.stepper.surroundings.is_cancelled())
+        return not (self.stepper.has_ended or self.stepper.environment.is_cancelled())
 
     async def _note_cancellation(self) -> None:
         stepper, unseen_turn = self.stepper, self._turn
@@ -425,7 +425,7 @@ class StepCall:
             await branch.give_way()
         if rules.has_unstored_choice:
             await branch.ask(rules.flush)
-        if rules.may_have_rival(stepper.session.now_ms()):
+        if rules.may_have_concurrent_pass(stepper.session.now_ms()):
             await branch.ask(rules.fence)
         branch.raise_cancellation()
         stepper.check()

@@ -111,11 +111,11 @@ class TaskBranch:
     def siblings(self) -> Iterable[object]:
         awaited = (it for parent in self.parents() for it in branches.awaited_by(parent.task))
         tasks = (*awaited, *self._on_loop.expiries.sleeps.branches)
-        body_task = self._stepper.surroundings.body_task
+        body_task = self._stepper.environment.body_task
         return [it for it in tasks if isinstance(it, asyncio.Task) and it is not body_task]
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
-        waiters = branches.waiters_of(task or self.task, self._stepper.surroundings.body_task)
+        waiters = branches.waiters_of(task or self.task, self._stepper.environment.body_task)
         return [Parent(it.task, is_waiting=it.group is None) for it in waiters]
 
     def offset_ms(self) -> int:
@@ -159,7 +159,7 @@ class TaskBranch:
             self._stepper.check()
             if self._stepper.must_give_way:  # it has waited for a thread
                 await self.give_way()
-            threads = self._stepper.surroundings.threads
+            threads = self._stepper.environment.threads
             ran = await self._to_its_end(
                 self._loop.run_in_executor(threads, copy_context().run, self._run_in_thread, function, step)
             )
@@ -206,7 +206,7 @@ class TaskBranch:
         """Whether an outcome may skip the queue of turns. That of a branch never does: the branch would end
         at once in a later pass, and the body can see that with `timeout=0`.
         """
-        is_body = self.task is self._stepper.surroundings.body_task
+        is_body = self.task is self._stepper.environment.body_task
         return is_body and not overlaps and self._on_loop.turns.is_free
 
     @asynccontextmanager
@@ -264,7 +264,7 @@ class TaskBranch:
     def _timers(self) -> Awaitable[timers.Named]:
         """Find the timeouts around this call. That can be done only while its task waits."""
         found: asyncio.Future[timers.Named] = self._loop.create_future()
-        body_task = self._stepper.surroundings.body_task
+        body_task = self._stepper.environment.body_task
         self._loop.call_soon(lambda: found.set_result(timers.around(self.task, body_task)))
         return self._to_its_end(found)
 

@@ -31,7 +31,7 @@ def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
     """Return the digest of a call, and those that it had under the earlier names of its task."""
     arguments = json.decode(call.arguments)
     if task is None:
-        return [digest_of(call.task, _essence(arguments))[:DIGITS]]
+        return [digest_of(call.task, _normalized(arguments))[:DIGITS]]
 
     defaults = {it.name: it.default for it in task.info.parameters if not it.is_required}
     given = {name: it for name, it in arguments.items() if it != defaults.get(name, _NO_DEFAULT)}
@@ -39,21 +39,21 @@ def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
         with suppress(InvalidArguments):
             typed = task.signature.bound(*task.signature.decode(call.arguments)).arguments
             given = {name: typed.get(name, it) for name, it in given.items()}
-    essence = _essence(given)
-    return [digest_of(name, essence)[:DIGITS] for name in (task.name, *task.info.aliases)]
+    normalized = _normalized(given)
+    return [digest_of(name, normalized)[:DIGITS] for name in (task.name, *task.info.aliases)]
 
 
-def _essence(value: Any) -> Any:
+def _normalized(value: Any) -> Any:
     """Return what counts of a value, in a form that has one JSON."""
     if (defaults := _fields_of(value)) is not None:
         fields = {name: getattr(value, name, None) for name in defaults}
         value = {name: it for name, it in fields.items() if it != defaults[name]}
     if isinstance(value, Mapping):
-        return sorted(([_essence(key), _essence(it)] for key, it in value.items()), key=encode)
+        return sorted(([_normalized(key), _normalized(it)] for key, it in value.items()), key=encode)
     if isinstance(value, set | frozenset):
-        return sorted(map(_essence, value), key=encode)
+        return sorted(map(_normalized, value), key=encode)
     if isinstance(value, list | tuple):
-        return [_essence(it) for it in value]
+        return [_normalized(it) for it in value]
     return msgspec.to_builtins(value, enc_hook=_text_of)
 
 

@@ -76,8 +76,8 @@ class Expiries:
 
     def __init__(self, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
         self._stepper = stepper
-        self._body_task = stepper.surroundings.body_task
-        self.sleeps = Sleeps(self._body_task, stepper.surroundings.package)
+        self._body_task = stepper.environment.body_task
+        self.sleeps = Sleeps(self._body_task, stepper.environment.package)
         self._turns = turns
         self._start = start
         self._loop = asyncio.get_running_loop()

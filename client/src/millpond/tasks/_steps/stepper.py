@@ -65,7 +65,7 @@ class Stop(NamedTuple):
     next_run: NextRun | None = None
 
 
-class Surroundings(NamedTuple):
+class BodyEnvironment(NamedTuple):
     """What a pass needs to know of the process that runs it."""
 
     is_cancelled: Callable[[], bool]
@@ -94,16 +94,16 @@ class Stepper:
         admission: Admission,
         attempt: int,
         delivery: int,
-        surroundings: Surroundings,
+        environment: BodyEnvironment,
     ) -> None:
         logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
         self.call = admission.delivery.call
-        self.rules = Pass(admission, attempt, has_rival=delivery > 0, is_graceful=surroundings.is_graceful)
+        self.rules = Pass(admission, attempt, is_redelivery=delivery > 0, is_graceful=environment.is_graceful)
         self.session = session
-        self.surroundings = surroundings
+        self.environment = environment
         self.activity = Activity()
         self.failures = Failures(self.rules, self.call.task)
-        self.undoing = Undoing(surroundings.body_task, surroundings.body_thread, surroundings.outer_error)
+        self.undoing = Undoing(environment.body_task, environment.body_thread, environment.outer_error)
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
         self.stop: Stop | None = None
@@ -138,7 +138,7 @@ class Stepper:
     @property
     def may_undo(self) -> bool:
         """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
-        return self.surroundings.is_graceful or self.is_job_cancelled
+        return self.environment.is_graceful or self.is_job_cancelled
 
     @property
     def is_job_cancelled(self) -> bool:
@@ -156,7 +156,7 @@ class Stepper:
         if self.has_ended:
             self._note_refusal()
             raise Suspended
-        if self.surroundings.is_cancelled():
+        if self.environment.is_cancelled():
             self.end(Stop("snooze"))
         if self.divergence is not None:
             self.end(Stop("error", InvalidRequest(reason=self.divergence)))
@@ -181,7 +181,7 @@ class Stepper:
     @property
     def must_give_way(self) -> bool:
         """Whether the pass is to end before the next function, so that another pass runs that."""
-        return self.surroundings.is_worker_stopping() or self._needs_new_message
+        return self.environment.is_worker_stopping() or self._needs_new_message
 
     @property
     def _needs_new_message(self) -> bool:
@@ -215,7 +215,7 @@ class Stepper:
         now_ms = self.now_ms()
         if self._needs_new_message:
             self.end(Stop("snooze", pause=Pause("sleep", "", now_ms, now_ms, 0, ""), is_orderly=True))
-        if self.surroundings.is_worker_stopping() and (look_again_ms == 0 or not self.rules.waits):
+        if self.environment.is_worker_stopping() and (look_again_ms == 0 or not self.rules.waits):
             self.end(Stop("snooze", is_orderly=True))
         pause = self.rules.pause(now_ms)
         if look_again_ms is not None:
@@ -227,7 +227,7 @@ class Stepper:
 
     def patience_s(self, wanted_s: float) -> float:
         """Return for how long a pass that has to wait may bear with branches outside steps."""
-        return min(wanted_s, PATIENCE_SECONDS_MAX, self.surroundings.limit_s / 4)
+        return min(wanted_s, PATIENCE_SECONDS_MAX, self.environment.limit_s / 4)
 
     def refuse(self, reason: str) -> NoReturn:
         """Stop the job, because its body uses a value that is not stored."""
@@ -349,18 +349,18 @@ class Stepper:
     def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         """Run a rule. No error of the backend reaches the body, which would take it for its step's."""
         try:
-            return self.session.call(self._patiently(work))
+            return self.session.call(self._with_retries(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
     async def aask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         try:
-            return await self.session.acall(self._patiently(work))
+            return await self.session.acall(self._with_retries(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
-    def _patiently(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
-        async def patiently(jobs: Jobs) -> Any:
+    def _with_retries(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
+        async def with_retries(jobs: Jobs) -> Any:
             import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
 
             until_ms = jobs.port.now_ms() + OUTAGE_MS
@@ -371,12 +371,12 @@ class Stepper:
                             raise Overtaken
                         return await work(jobs)
                 except MillpondError as error:
-                    is_in_vain = self.surroundings.is_cancelled() or jobs.port.now_ms() >= until_ms
+                    is_in_vain = self.environment.is_cancelled() or jobs.port.now_ms() >= until_ms
                     if is_in_vain or not error.retriable:
                         raise
                 await asyncio.sleep(AGAIN_SECONDS)
 
-        return patiently
+        return with_retries
 
 
 def _not_after(pause: Pause, wake_ms: int) -> Pause:

@@ -128,7 +128,7 @@ class Suspension:
 
             if changes != activity.changes:
                 changes, quiet_since = activity.changes, loop_time()
-            busy = await busy_branches(self._job, stepper.surroundings.package)
+            busy = await busy_branches(self._job, stepper.environment.package)
             if activity.active or changes != activity.changes or not self._waiting:
                 continue
             self._suspend_unless_patient(busy, loop_time() - quiet_since)
@@ -165,7 +165,7 @@ class Suspension:
         if branch is None:
             self._warn_of_timers()
             stepper.suspend()
-        if stepper.surroundings.is_worker_stopping():
+        if stepper.environment.is_worker_stopping():
             stepper.suspend(look_again_ms=0)
 
         waited_ms = stepper.rules.waited_ms(stepper.now_ms())

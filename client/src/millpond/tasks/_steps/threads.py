@@ -61,7 +61,7 @@ class ThreadBranch:
 
     def __init__(self, stepper: Stepper) -> None:
         self._stepper = stepper
-        if threading.get_ident() != stepper.surroundings.body_thread:
+        if threading.get_ident() != stepper.environment.body_thread:
             stepper.has_threads = True
 
     def others(self) -> Iterable[object]:

@@ -138,7 +138,7 @@ class Turns:
                 return False
             if has_busy_branch and loop_time() < until + order.offsets_ms.get(earlier, 0) / 1000:
                 has_busy_branch = (
-                    await busy_branches(self._job, stepper.surroundings.package)
+                    await busy_branches(self._job, stepper.environment.package)
                 ).any is not None
                 if has_busy_branch:
                     await self._until_changed()

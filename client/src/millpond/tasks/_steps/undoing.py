@@ -52,7 +52,7 @@ class Undoing:
     """Which branches of one pass undo steps. A `task` of None stands for the calling thread."""
 
     def __init__(self, body_task: Any, body_thread: int, outer_error: BaseException | None) -> None:
-        """`outer_error` is as in `Surroundings`."""
+        """`outer_error` is as in `BodyEnvironment`."""
         self._outer_error = outer_error
         self._body_task = body_task
         self._body_thread = body_thread

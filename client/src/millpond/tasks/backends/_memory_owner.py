@@ -6,7 +6,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from millpond._core.tasks.owner.change import Change, Kept, Stretch, Write
+from millpond._core.tasks.owner.change import Change, KeyValue, LogSlice, Write
 from millpond._core.tasks.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
 from millpond._core.tasks.owner.effects import Effect, Post
 from millpond._core.tasks.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
@@ -73,9 +73,9 @@ class MemoryKeys:
         if write.mark is not None:
             self.index.add(version, write.mark)
 
-    def read(self, key: str) -> Kept | None:
+    def read(self, key: str) -> KeyValue | None:
         value, version = self.get(key)
-        return None if value is None else Kept(value, self.index.is_protected(version), version)
+        return None if value is None else KeyValue(value, self.index.is_protected(version), version)
 
     def has(self, key: str) -> bool:
         return self.get(key).value is not None
@@ -88,10 +88,10 @@ class MemoryKeys:
         for key in [key for key in self._values if not self.has(key)]:
             self.write(Write(key, None))
 
-    def jobs_after(self, version: int) -> Stretch:
+    def jobs_after(self, version: int) -> LogSlice:
         newer = [*takewhile(lambda each: each > version, reversed(self._keys))]
         found = (self.get(key) for each in reversed(newer) if (key := self._keys[each]).startswith(JOB))
-        return Stretch(
+        return LogSlice(
             [(it.version, it.value) for it in found if it.value is not None], self.version, is_last=True
         )
 
@@ -109,7 +109,7 @@ class MemoryKeys:
 
 
 class MemoryOwner:
-    """The owner of all jobs of one app. Implements `Surroundings`."""
+    """The owner of all jobs of one app. Implements `EffectBackend`."""
 
     def __init__(self, port: MemoryPort) -> None:
         self.keys = MemoryKeys(port)
@@ -175,7 +175,7 @@ class MemoryOwner:
             if not isinstance(outcome := driven(perform(self, effect)), Later):
                 self.decide(Performed(key, effect, outcome))
 
-    # --- surroundings -----------------------------------------------------------------------------------
+    # --- effects ----------------------------------------------------------------------------------------
 
     async def post(self, post: Post) -> str:
         await self._port.append([post.message])

@@ -78,11 +78,11 @@ def current_catalog(change: Change) -> JobCatalog | None:
         index.catalog = JobCatalog()
     catalog = index.catalog
 
-    stretch = change.partition.jobs_after(catalog.end)
-    for version, value in stretch.records:
+    log_slice = change.partition.jobs_after(catalog.end)
+    for version, value in log_slice.records:
         _add(catalog, version, value, change.now_ms)
-    catalog.end = stretch.end
-    if stretch.is_last and catalog.forget(change.now_ms):
+    catalog.end = log_slice.end
+    if log_slice.is_last and catalog.forget(change.now_ms):
         return catalog
     change.size_bytes += STEP_BYTES
     return None

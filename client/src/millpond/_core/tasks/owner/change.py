@@ -27,7 +27,7 @@ class Cold(Exception):
         self.size_bytes = size_bytes
 
 
-class Kept(NamedTuple):
+class KeyValue(NamedTuple):
     """The value of a key. Unless it `is_protected`, any client may have written it."""
 
     value: bytes
@@ -36,12 +36,12 @@ class Kept(NamedTuple):
     """0 if the current change has written it."""
 
 
-class Stretch(NamedTuple):
-    """The current records of jobs in a stretch of the log, each as its version and its value."""
+class LogSlice(NamedTuple):
+    """The current records of jobs in a slice of the log, each as its version and its value."""
 
     records: list[tuple[int, bytes]]
     end: int
-    """The last version of the stretch."""
+    """The last version of the slice."""
     is_last: bool
 
 
@@ -67,7 +67,7 @@ class Partition(Protocol):
     def packs_histories(self) -> bool:
         """Whether every broker that may lead the partition can read the forms of a small history."""
 
-    def read(self, key: str) -> Kept | None:
+    def read(self, key: str) -> KeyValue | None:
         """Raises Cold."""
 
     def has(self, key: str) -> bool: ...
@@ -75,8 +75,8 @@ class Partition(Protocol):
     def key_at(self, version: int) -> str | None:
         """Return the key of a current record. Raises Cold."""
 
-    def jobs_after(self, version: int) -> Stretch:
-        """Read the next stretch of the log, which takes a millisecond or two. Raises Cold."""
+    def jobs_after(self, version: int) -> LogSlice:
+        """Read the next slice of the log, which takes a millisecond or two. Raises Cold."""
 
     def is_local(self, key: str) -> bool:
         """Whether commands for this key belong to this partition."""
@@ -108,10 +108,10 @@ class Change:
         """The tokens that were made, by the key of their job. No earlier leader can have posted them."""
         self._undo: list[tuple[str, Write | None]] = []
 
-    def read(self, key: str) -> Kept | None:
+    def read(self, key: str) -> KeyValue | None:
         if (write := self.written.get(key)) is not None:
             is_protected = write.mark is not None and write.mark.is_protected
-            return None if write.value is None else Kept(write.value, is_protected)
+            return None if write.value is None else KeyValue(write.value, is_protected)
         kept = self.partition.read(key)
         self.size_bytes += 0 if kept is None else len(kept.value)
         return kept

@@ -31,7 +31,7 @@ OFFERS_MAX: Final = 4
 """How often the holder of a key is asked in a row while a worker keeps changing it."""
 
 
-class Surroundings(Protocol):
+class EffectBackend(Protocol):
     """What an owner reaches outside its partition. A method that raises has decided nothing, except that
     `post` may have posted unless its error says otherwise.
     """
@@ -57,45 +57,45 @@ def sighting_of(found: Found | None) -> Sighting | None:
     return None if found is None else Sighting(found.place, found.failures, found.reason)
 
 
-async def perform(surroundings: Surroundings, effect: Effect) -> Outcome:
-    """Do one effect. Later means that it has to be done again. Raises the errors of the surroundings."""
+async def perform(backend: EffectBackend, effect: Effect) -> Outcome:
+    """Do one effect. Later means that it has to be done again. Raises the errors of the backend."""
     match effect:
         case Post():
-            return Posted(await surroundings.post(effect))
+            return Posted(await backend.post(effect))
         case Find():
-            return Searched(await surroundings.find(effect.message))
+            return Searched(await backend.find(effect.message))
         case Withdraw():
-            withdrawal = await surroundings.withdraw(effect.message)
+            withdrawal = await backend.withdraw(effect.message)
             return Searched(
-                None if withdrawal.is_cancelled else await surroundings.find(effect.message), withdrawal
+                None if withdrawal.is_cancelled else await backend.find(effect.message), withdrawal
             )
         case Discard():
-            await surroundings.discard(effect.message)
+            await backend.discard(effect.message)
             return Done()
         case Send():
-            return await _send(surroundings, effect.commands)
+            return await _send(backend, effect.commands)
 
 
-async def _send(surroundings: Surroundings, commands: Sequence[Command]) -> Answer:
-    answers = await surroundings.send(commands)
+async def _send(backend: EffectBackend, commands: Sequence[Command]) -> Answer:
+    answers = await backend.send(commands)
     last, answer = commands[-1], answers[-1]
     if isinstance(answer, Occupied) and answer.claim is not None:
-        await surroundings.send([OpenClaim(answer.job, answer.claim)])
+        await backend.send([OpenClaim(answer.job, answer.claim)])
     if isinstance(last, Offer) and isinstance(answer, Unchecked):
-        return await _offer_again(surroundings, last, answer)
+        return await _offer_again(backend, last, answer)
     if isinstance(last, Watch) and isinstance(answer, Accepted):  # a unique job stands for this member
-        (answer,) = await surroundings.send([replace(last, job=answer.job)])
+        (answer,) = await backend.send([replace(last, job=answer.job)])
         return answer
     return next((each for each in answers if isinstance(each, Later | Refused)), answer)
 
 
-async def _offer_again(surroundings: Surroundings, offer: Offer, holder: Unchecked) -> Answer:
+async def _offer_again(backend: EffectBackend, offer: Offer, holder: Unchecked) -> Answer:
     """Compare the holder of a key with its queue, and then ask it again (rules J5 and J7)."""
     for _ in range(OFFERS_MAX):
-        sighting = await surroundings.find(holder.message)
+        sighting = await backend.find(holder.message)
         is_news = sighting is not None or not holder.may_be_scheduled
         reports = [Report(offer.job, holder.stamp, sighting)] if is_news else []
-        *_, answer = await surroundings.send([*reports, replace(offer, seen=holder.stamp)])
+        *_, answer = await backend.send([*reports, replace(offer, seen=holder.stamp)])
         if not isinstance(answer, Unchecked):
             return answer
         holder = answer
