@@ -48,7 +48,7 @@ from millpond_broker.core.queues.pending_changes import Step
 from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
-from millpond_broker.core.queues.slots import Line
+from millpond_broker.core.queues.slots import SlotWaitList
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
@@ -634,7 +634,7 @@ SLOTS: Final = (
         ("over-limit",),
         (
             around(
-                Line,
+                SlotWaitList,
                 "grant",
                 lambda original, self, at, claims, _taken, **more: original(
                     self, at, claims, Counter(), **more
@@ -838,7 +838,7 @@ BACKLOGS: Final = (
     Mutant(
         "a new message passes the deferred ones of its key (rule Q18)",
         ("out-of-order",),
-        ((InOrder, "_is_away", _nothing),),
+        ((InOrder, "_has_deferred", _nothing),),
         backlog_of("order", cancels_a_waiting_job=0, then=the_members_are_replaced),
     ),
     Mutant(

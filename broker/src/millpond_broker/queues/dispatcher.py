@@ -59,7 +59,7 @@ from millpond_broker.queues.flush_timer import (
 )
 from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.message_keys import MessageKeys
-from millpond_broker.queues.ordering import OFFER_SECONDS, Turns, WorkerSubscription
+from millpond_broker.queues.ordering import OFFER_SECONDS, PartitionOwnership, WorkerSubscription
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.gaps import gaps_of
@@ -173,7 +173,7 @@ class Dispatcher:
         self._has_room_at = 0.0
         """When the bucket has tokens again; 0 if nobody waits for that."""
         self._count = count
-        self._turns: Final = Turns(partition.name.partition, self._subscriptions, count)
+        self._ownership: Final = PartitionOwnership(partition.name.partition, self._subscriptions, count)
         self.counters: Final = counters
         self._died, self._has_letters = died, has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
@@ -516,7 +516,7 @@ class Dispatcher:
         all.
         """
         in_order = table.is_in_order
-        if messages > 0 and in_order and self._turns.offer(table, now):
+        if messages > 0 and in_order and self._ownership.offer(table, now):
             return
         served = []
         for worker, subscription in self._subscriptions.items():
@@ -535,7 +535,7 @@ class Dispatcher:
         table = self.table
         if table is None or subscription.worker in table.holders.unlisted:
             return 0
-        if table.is_in_order and not self._turns.may_take(table, subscription, now):
+        if table.is_in_order and not self._ownership.may_take(table, subscription, now):
             return 0
         rate = rate or table.settings.rate or 0.0
         if rate <= 0:

@@ -43,7 +43,7 @@ class WorkerSubscription(Protocol):
         """End the subscription with this error."""
 
 
-class Turns:
+class PartitionOwnership:
     """Moves one partition of an ordered queue to its preferred worker."""
 
     def __init__(

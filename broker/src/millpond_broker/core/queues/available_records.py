@@ -9,7 +9,7 @@ from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.filter_verdicts import FilterVerdicts
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.placement.basic import Placement, Places
-from millpond_broker.core.queues.placement.choice import Choice
+from millpond_broker.core.queues.placement.chooser import PlacementChooser
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, RecordKeys
 from millpond_broker.core.queues.progress import NEVER_LEASED, Progress, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
@@ -52,7 +52,7 @@ class AvailableRecords:
         self.parked: Final = Parked(self.changes, self.waiting)
         self.places: Final = Places(self.changes, self.waiting, self.parked)
         self.placement = Placement(self.places)
-        self._choice: Final = Choice(may_defer=progress.deferred.count > 0)
+        self._chooser: Final = PlacementChooser(may_defer=progress.deferred.count > 0)
         self._tick_at: float | None = None
         self._stable_end = OFFSET_MAX
         self._retries = self._new_turns = 0
@@ -114,7 +114,7 @@ class AvailableRecords:
         progress = self._progress
         settled = progress.passed.count and progress.passed.count_before(self._next)
         if self.parked.count:
-            settled += self.parked.count if self._choice.may_defer else min(self.parked.count, PARKED_MAX)
+            settled += self.parked.count if self._chooser.may_defer else min(self.parked.count, PARKED_MAX)
         return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
 
     @property
@@ -162,12 +162,12 @@ class AvailableRecords:
 
     def give_up_keys(self) -> None:
         """Keep an order without keys from now on, since those of some records cannot be read."""
-        self._choice.has_keys = False
-        self._choice.choose(self.settings)
+        self._chooser.has_keys = False
+        self._chooser.choose(self.settings)
 
     def _tick_placement(self, now: float, now_ms: int) -> bool:
         """Return whether ordered workers have to give back what they have not begun."""
-        if (placement := self._choice.next_placement(self.places)) is not None:
+        if (placement := self._chooser.next_placement(self.places)) is not None:
             offsets = [*self.waiting.offsets(), *self.parked.take_all(), *self.placement.admitted]
             self.waiting.discard(OffsetSet([(0, OFFSET_MAX)]))
             self.placement = placement
@@ -184,7 +184,7 @@ class AvailableRecords:
             placement.note_unsorted(self._stable_end - self._next, now)
             self.look_ahead(now)
         self._hold_back()
-        return lacks_keys or placement.is_clogged(now_ms)
+        return lacks_keys or placement.must_take_back(now_ms)
 
     def _hold_back(self) -> None:
         """A new leader redelivers all that the last one may have leased, which can include records of open
@@ -195,7 +195,7 @@ class AvailableRecords:
     @property
     def wanted_key(self) -> int | None:
         """The record whose key is to be passed to `take_keys`, as `placement.source` defines it."""
-        if not self.placement.source or self._choice.is_pending:
+        if not self.placement.source or self._chooser.is_pending:
             return None
         if (unread := self.placement.unread) is not None:
             return unread
@@ -242,7 +242,7 @@ class AvailableRecords:
 
     def first_due(self, now: float) -> int | None:
         """Return the record before `next_offset` that is leased next: one that comes again, or was sorted."""
-        if self._choice.is_pending:
+        if self._chooser.is_pending:
             return None
         admitted = self.placement.first_admitted()
         if self.waiting.next_at > now or (first := self.waiting.first()) is None:
@@ -256,7 +256,7 @@ class AvailableRecords:
 
     def available(self, now: float) -> int:
         """Roughly how many records can be leased now."""
-        if self.settings.is_paused or self._choice.is_pending:
+        if self.settings.is_paused or self._chooser.is_pending:
             return 0
         due = len(self.waiting) if self.waiting.next_at <= now else 0
         if self.placement.source:
@@ -267,7 +267,7 @@ class AvailableRecords:
         """Whether records may become `available` through the leader's own work: a step that it stores, or
         keys and verdicts that it reads. New records count only before offset `end` (rule Q22).
         """
-        if self._choice.is_pending or self.doubtful or self.places.waking:
+        if self._chooser.is_pending or self.doubtful or self.places.waking:
             return True
         for step in self.changes.unstored_steps():
             if step.moves or any(_is_due(entry, now_ms) for entry in step.redeliveries.values()):
@@ -282,7 +282,7 @@ class AvailableRecords:
         """How many records below `end` that were never leased can be leased now."""
         if self.filter_verdicts is not None:
             end = min(end, self.filter_verdicts.start)
-        if end <= self._next or self.is_closed or self.placement.source or self._choice.is_pending:
+        if end <= self._next or self.is_closed or self.placement.source or self._chooser.is_pending:
             return 0
         end = min(end, self.high_watermark, self._progress.leased_to, self._next + OPEN_MAX - self.unsettled)
         return end - self._next if end > self._next else 0

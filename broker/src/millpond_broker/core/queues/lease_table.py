@@ -271,7 +271,7 @@ class LeaseTable(AvailableRecords):
         self.holders.join(worker)
         known.away_since, known.silent_since = None, now
         known.terms, known.redriven_only = terms, redriven_only
-        self._choice.join(worker, terms)
+        self._chooser.join(worker, terms)
         self._update_delivery_order()
         self._look_at = min(self._look_at, now + self.silence_s)
         named: dict[int, OffsetSet] = {}
@@ -320,13 +320,13 @@ class LeaseTable(AvailableRecords):
     def admit(self, *, redriven_only: bool) -> bool:
         """Register a receive call that has no stream, and return whether it may get messages now."""
         self.is_new = self.is_new and redriven_only
-        self._choice.choose(self.settings)
+        self._chooser.choose(self.settings)
         return not self.settings.is_paused and (self.is_closed or not redriven_only)
 
     def leave(self, worker: str, now_ms: int) -> None:
         """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
         known = self.workers.pop(worker, None)
-        self._choice.leave(worker)
+        self._chooser.leave(worker)
         self.members += 1
         for held in [] if known is None else known.held.values():
             tried = AttemptHistory(held.lease.failures, held.lease.deaths)
@@ -366,10 +366,10 @@ class LeaseTable(AvailableRecords):
 
     def _update_delivery_order(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
-        self.is_in_order = self._choice.order(self.settings) != "none"
+        self.is_in_order = self._chooser.order(self.settings) != "none"
         self.waiting.sort(in_order=self.is_in_order)
         if self.workers:  # otherwise the placement stays, since the next worker is likely to want the same
-            self._choice.choose(self.settings)
+            self._chooser.choose(self.settings)
 
     @property
     def is_free(self) -> bool:
@@ -412,8 +412,8 @@ class LeaseTable(AvailableRecords):
 
     def allow_deferring(self) -> None:
         """Note that deferred records can be stored, and that the caller reads the keys for `wanted_key`."""
-        if not self._choice.may_defer:
-            self._choice.may_defer = True
+        if not self._chooser.may_defer:
+            self._chooser.may_defer = True
             self._update_delivery_order()
 
     # --- leases ---------------------------------------------------------------------------------------
@@ -438,7 +438,7 @@ class LeaseTable(AvailableRecords):
         known = self.workers.get(worker)
         if known is None or known.away_since is not None or self.settings.is_paused:
             return 0
-        if worker in self.holders.unlisted or self._choice.is_pending:
+        if worker in self.holders.unlisted or self._chooser.is_pending:
             return 0
         if known.redriven_only and not self.is_closed:
             return 0  # the group consumes all dead letters, not only redriven ones
@@ -584,7 +584,7 @@ class LeaseTable(AvailableRecords):
                 self._look_at = min(self._look_at, now + COLD_KEYS_SECONDS)
                 continue
             del self.workers[name]
-            self._choice.leave(name)
+            self._chooser.leave(name)
             self.members += 1
             is_silent = now >= worker.silent_since + self.silence_s
             self._free_dead_workers_records(
@@ -632,7 +632,7 @@ class LeaseTable(AvailableRecords):
         are due already wait for a worker instead.
         """
         times = [self._look_at] if self.workers else []
-        if self._choice.is_pending:
+        if self._chooser.is_pending:
             return now
         if self._tick_at is not None:
             times.append(self._tick_at)

@@ -33,7 +33,7 @@ from millpond_broker.core.queues.progress import (
     Progress,
     Redelivery,
 )
-from millpond_broker.core.queues.slots import Line
+from millpond_broker.core.queues.slots import SlotWaitList
 from millpond_broker.core.queues.truncations import ProgressTruncation, with_truncation
 from millpond_broker.core.storage.leader_epochs import History, LeaderEpochs
 
@@ -158,7 +158,7 @@ class QueueMachine:
         self._deleted_load = 0  # at least the last load of any deleted queue
         self._least_load: int | None = None  # set at this coordinator's first load; not stored
         self._of_groups: dict[str, dict[Key, Progress]] = {}
-        self._line = Line()
+        self._wait_list = SlotWaitList()
         self._rates = KeyRates()
         self._now_ms = 0
 
@@ -261,7 +261,9 @@ class QueueMachine:
             if other.taken and (other is progress or self._exists(place[1])):
                 taken.update({key: other.taken[key] for key in keys.keys() & other.taken.keys()})
         taken.subtract(progress.freed_by(request.change))
-        granted = self._line.grant(request.key, claims, taken, weight=request.weight, now_ms=self._now_ms)
+        granted = self._wait_list.grant(
+            request.key, claims, taken, weight=request.weight, now_ms=self._now_ms
+        )
         for limit in (claims[at].limit for at in granted):
             if limit is not None and limit.rate:
                 self._rates.take(group, limit, self._now_ms)

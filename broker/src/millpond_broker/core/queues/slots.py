@@ -32,7 +32,7 @@ TURN_MS: Final = 250
 slot idle for up to ASK_SECONDS.
 """
 FORGOTTEN_MS: Final = 10_000
-"""A partition that has not claimed for this long loses its place in the line."""
+"""A partition that has not claimed for this long loses its place on the wait list."""
 LONG_MS: Final = 3000
 """A line that waits longer for a token is deferred. It is well above the time by which lines wake early."""
 UNUSED_SECONDS: Final = 0.3
@@ -58,7 +58,7 @@ class Parked:
         self._paused: dict[int, float] = {}
         """The keys that wait for a token, and until when."""
         self._pause_ends: list[tuple[float, int]] = []
-        self._resting: dict[int, int] = {}
+        self._to_defer: dict[int, int] = {}
         """The paused keys that are to be deferred, with the time of day of their next token."""
         self._unused: dict[int, tuple[int, float]] = {}
         """By key, the last record that has got a token, and when, until it is leased."""
@@ -101,14 +101,14 @@ class Parked:
         times = [self._repeat_at] if self._refused or self._unused or self._asking else []
         return min([*times, *(at for at, _ in self._pause_ends[:1])], default=None)
 
-    def take_resting(self) -> list[tuple[int, list[int], int]]:
+    def take_to_defer(self) -> list[tuple[int, list[int], int]]:
         """Remove the lines that wait long for a token. Return each one's key, records and due time."""
-        if not self._resting:
+        if not self._to_defer:
             return []
-        lines = [(key, self._offsets.pop(key, []), due_ms) for key, due_ms in self._resting.items()]
+        lines = [(key, self._offsets.pop(key, []), due_ms) for key, due_ms in self._to_defer.items()]
         for offset in (offset for _, offsets, _ in lines for offset in offsets):
             del self._limits[offset]
-        self._resting, self.count = {}, len(self._limits)
+        self._to_defer, self.count = {}, len(self._limits)
         return lines
 
     def take_shortened(self) -> Iterable[int]:
@@ -207,7 +207,7 @@ class Parked:
 
     def _resume(self, key: int) -> None:
         self._paused.pop(key, None)
-        self._resting.pop(key, None)
+        self._to_defer.pop(key, None)
         self._ask(key)
 
     def _repeat(self, now: float) -> None:
@@ -263,7 +263,7 @@ class Parked:
         for key, wait_ms in waits.items():
             self.pause(key, wait_ms, now)
             if wait_ms > LONG_MS:
-                self._resting[key] = now_ms + wait_ms
+                self._to_defer[key] = now_ms + wait_ms
         granted = [offset for offset in granted if offset in limits]  # the others were settled meanwhile
         progress.apply(
             Change(redeliveries=[(at, progress.redeliveries[at]._replace(has_slot=True)) for at in granted])
@@ -292,9 +292,9 @@ class _Waiter(NamedTuple):
     weight: int
 
 
-class Line:
+class SlotWaitList:
     """At a coordinator, the partitions whose claims were refused. They get the next free slots, so that one
-    partition cannot keep a key to itself. The line is not stored: losing it breaks no limit.
+    partition cannot keep a key to itself. The list is not stored: losing it breaks no limit.
     """
 
     def __init__(self) -> None:

@@ -79,7 +79,7 @@ class Placement:
         """The offset from which on no record may be leased."""
         return OFFSET_MAX
 
-    def is_clogged(self, now_ms: int) -> bool:
+    def must_take_back(self, now_ms: int) -> bool:
         """Whether the owner of an ordered partition is to give back what it has not begun."""
         return False
 

@@ -100,7 +100,7 @@ class Deferring(Placement):
     def _park(self, offset: int, limit: Limit, firsts: dict[int, int]) -> None:
         key = key_of_kind(SLOT, limit.key)
         if key not in firsts:
-            firsts[key] = self._first_away(key)
+            firsts[key] = self._first_deferred(key)
         is_long = self._parked.count >= WAITING_MAX // 2 and self._room_in_line(limit) <= 0
         if firsts[key] < offset or is_long:
             self._defer(Range(offset, offset + 1), key)
@@ -133,12 +133,12 @@ class Deferring(Placement):
         self._visit_ms[first] = min(due_ms, self._visit_ms.get(first, due_ms))
         self._first_visit_ms = min(self._first_visit_ms, due_ms)
 
-    def _first_away(self, key: int) -> int:
+    def _first_deferred(self, key: int) -> int:
         """Return a key's first record that is deferred or waking, or OFFSET_MAX."""
         first = next(self._deferred.rows_of(key)).offset if key in self._index else OFFSET_MAX
         return min(first, self._waking_from.get(key, OFFSET_MAX))
 
-    def _is_away(self, key: int) -> bool:
+    def _has_deferred(self, key: int) -> bool:
         return key in self._waking_from or key in self._index
 
     def _note_waking(self) -> None:
@@ -161,7 +161,7 @@ class Deferring(Placement):
             self._wanted[key & KIND][key] = None
 
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
-        for key, offsets, due_ms in self._parked.take_resting():
+        for key, offsets, due_ms in self._parked.take_to_defer():
             for at in offsets:
                 self._defer(Range(at, at + 1), key_of_kind(SLOT, key), 0, due_ms if at == offsets[0] else 0)
         for key in self._parked.take_shortened():

@@ -15,7 +15,7 @@ from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.placement.deferring import SOON_MS, Deferring
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNKNOWN
-from millpond_broker.core.queues.placement.successors import Paces, Successors
+from millpond_broker.core.queues.placement.successors import KeyThroughput, Successors
 from millpond_broker.core.queues.progress import NEVER_LEASED, Redelivery
 from millpond_broker.core.queues.waiting import among
 
@@ -23,7 +23,7 @@ ROUND_KEYS: Final = 200
 """The most keys that are woken together. Their records go first, so as many others are leased between two
 rounds.
 """
-CLOGGED_MS: Final = 5000
+TAKE_BACK_CHECK_MS: Final = 5000
 """The time between two checks for successors that cannot start."""
 
 
@@ -42,7 +42,7 @@ class InOrder(Deferring):
         super().__init__(places)
         self.source = source
         self._open: Final = Successors()
-        self._paces: Final = Paces()
+        self._throughput: Final = KeyThroughput()
         self._unread: Final = OffsetSet()
         """The records in `waiting` whose keys are not known."""
         self._foreign: Final = (TIME, TURN, ORDER) if self._is_keyless else (TIME, TURN)
@@ -80,11 +80,11 @@ class InOrder(Deferring):
 
     def _check(self, offset: int, firsts: dict[int, int], *, is_surplus: bool) -> None:
         """Defer a waiting record with its successors if the order demands it, or if it is surplus and no
-        worker waits for it. `firsts` caches `_first_away`.
+        worker waits for it. `firsts` caches `_first_deferred`.
         """
         key = self._open.known[offset][0]
         if key not in firsts:
-            firsts[key] = self._first_away(key)
+            firsts[key] = self._first_deferred(key)
         is_behind = firsts[key] < offset
         if not (is_behind or is_surplus):
             return
@@ -125,7 +125,7 @@ class InOrder(Deferring):
     def _close(self, records: OffsetSet) -> None:
         for key, count in Counter(map(self._open.remove, among(self._open.known, records))).items():
             if key in self._open.offsets or key in self._index:
-                self._paces.note(key, count)
+                self._throughput.note(key, count)
                 self._want(key)
 
     def drop(self, records: OffsetSet) -> None:
@@ -149,7 +149,7 @@ class InOrder(Deferring):
         if self._is_keyless:
             count = self._room_without_keys(start, size_bytes)
         else:
-            count = 0 if self._is_away(key) else self._room_of(key, start, size_bytes, now_ms)
+            count = 0 if self._has_deferred(key) else self._room_of(key, start, size_bytes, now_ms)
             if not count:
                 self._defer(records, key, size_bytes)
                 return end - start
@@ -166,7 +166,7 @@ class InOrder(Deferring):
         offsets = self._open.offsets.get(key, [])
         if (earlier := bisect_left(offsets, offset)) and self._is_far(offsets[0], now_ms):
             return 0
-        return max(0, min(self._open.room(key, offset, size_bytes), self._paces.open_max(key) - earlier))
+        return max(0, min(self._open.room(key, offset, size_bytes), self._throughput.open_max(key) - earlier))
 
     # --- waking ---------------------------------------------------------------------------------------
 
@@ -174,7 +174,7 @@ class InOrder(Deferring):
         # A worker holds what is due soon. With many short waits, that would take all the room.
         self._soon_ms = SOON_MS if held < open_max // 2 else 0
         self._go_on_ms = 0
-        self._paces.tick(now_ms)
+        self._throughput.tick(now_ms)
         super().tick(now_ms, held=held, open_max=open_max)
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
@@ -235,8 +235,8 @@ class InOrder(Deferring):
         waking = [offset for offset in self._waking if self._is_keyless or offset not in self._open.known]
         return min([*waking, *(row.offset for row in self._foreign_rows(1))], default=OFFSET_MAX)
 
-    def is_clogged(self, now_ms: int) -> bool:
-        if not self._open.is_much(self._open.bytes) or abs(now_ms - self._checked_ms) < CLOGGED_MS:
+    def must_take_back(self, now_ms: int) -> bool:
+        if not self._open.is_much(self._open.bytes) or abs(now_ms - self._checked_ms) < TAKE_BACK_CHECK_MS:
             return False
         self._checked_ms = now_ms
         blocked = (key for key, offsets in self._open.offsets.items() if self._is_far(offsets[0], now_ms))

@@ -43,7 +43,7 @@ class InTurns(Deferring):
 
     def sort(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
         (start, end), key = records, key_of_kind(TURN, key)
-        if not self._is_away(key):
+        if not self._has_deferred(key):
             share = -(-(ADMITTED_MAX - len(self._keys)) // 2) - len(self._turns.get(key, ()))
             start += max(0, min(share, room, end - start))
             for offset in range(records.start, start):

@@ -76,7 +76,7 @@ class Successors:
         return 2 * size_bytes > self._bytes_max
 
 
-class Paces:
+class KeyThroughput:
     """How many records each key has finished in the last second or two. A slow key needs few successors, and
     each one would prolong a fail-over, or a hand-over to another worker.
     """

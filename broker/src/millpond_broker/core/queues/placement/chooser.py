@@ -14,7 +14,7 @@ from millpond_broker.core.queues.placement.record_keys import KEY, KEY_IF_ANY, O
 from millpond_broker.core.queues.settings import ORDERS, QueueSettings
 
 
-class _Wish(NamedTuple):
+class _Preference(NamedTuple):
     order: str
     is_keyless_free: bool | None
     """None: the worker is too old to say."""
@@ -26,7 +26,7 @@ class _Chosen(NamedTuple):
     source: str = ""
 
 
-class Choice:
+class PlacementChooser:
     """Knows which placement a lease table has, and which one it needs."""
 
     def __init__(self, *, may_defer: bool) -> None:
@@ -35,8 +35,8 @@ class Choice:
         """Whether the keys of all records can be read."""
         self.is_pending = False
         """Whether nothing may be leased until `next_placement` is called."""
-        self._of_workers: dict[str, _Wish] = {}
-        self._wishes: Counter[_Wish] = Counter()
+        self._of_workers: dict[str, _Preference] = {}
+        self._preferences: Counter[_Preference] = Counter()
         self._current: _Chosen | None = None
         self._wanted: _Chosen | None = None
 
@@ -44,17 +44,19 @@ class Choice:
         """Add a worker, or change its terms."""
         self.leave(worker)
         is_keyless_free = terms.is_keyless_free if terms.follows_order or not terms.is_in_order else None
-        wish = self._of_workers[worker] = _Wish(terms.order, is_keyless_free, terms.fair)
-        self._wishes[wish] += 1
+        preference = self._of_workers[worker] = _Preference(terms.order, is_keyless_free, terms.fair)
+        self._preferences[preference] += 1
 
     def leave(self, worker: str) -> None:
         """Remove a worker, if it is there."""
         if worker in self._of_workers:
-            self._wishes -= Counter([self._of_workers.pop(worker)])
+            self._preferences -= Counter([self._of_workers.pop(worker)])
 
     def order(self, settings: QueueSettings) -> str:
         """Return the strictest order that the settings or any one worker ask for."""
-        return max([settings.order, *(wish.order for wish in self._wishes)], key=ORDERS.index)
+        return max(
+            [settings.order, *(preference.order for preference in self._preferences)], key=ORDERS.index
+        )
 
     def choose(self, settings: QueueSettings) -> None:
         """Decide on the placement. An order goes before turns."""
@@ -62,13 +64,17 @@ class Choice:
             return
         order = self.order(settings)
         if order == "none":
-            source = settings.fair or max((wish.fair for wish in self._wishes), default="")
+            source = settings.fair or max((preference.fair for preference in self._preferences), default="")
         elif order == "strict":
             source = ONE_KEY
-        elif not self.has_keys or any(wish.is_keyless_free is None for wish in self._wishes):
+        elif not self.has_keys or any(preference.is_keyless_free is None for preference in self._preferences):
             source = UNKNOWN
         else:
-            source = KEY_IF_ANY if self._wishes and all(it.is_keyless_free for it in self._wishes) else KEY
+            source = (
+                KEY_IF_ANY
+                if self._preferences and all(it.is_keyless_free for it in self._preferences)
+                else KEY
+            )
         self._wanted = _Chosen(order != "none", source)
         self.is_pending = self._wanted != (self._current or _Chosen())
 
