@@ -86,8 +86,8 @@ func (p *Producer) takesRecords(v *view, partition *outPartition) bool {
 	return leader != 0 && !isAvoided && partition.failures == 0
 }
 
-// troubleOf returns why a partition's records are not acknowledged, or nil if no reason is known.
-func (p *Producer) troubleOf(partition *outPartition) error {
+// delayCauseOf returns why a partition's records are not acknowledged, or nil if no reason is known.
+func (p *Producer) delayCauseOf(partition *outPartition) error {
 	avoided, isAvoided := p.avoided[p.client.view.Load().leader(partition.id)]
 	if partition.lastError == nil && isAvoided {
 		return avoided.cause
@@ -95,8 +95,8 @@ func (p *Producer) troubleOf(partition *outPartition) error {
 	return partition.lastError
 }
 
-// troubleOfOldest is troubleOf for the partition that has waited longest.
-func (p *Producer) troubleOfOldest() error {
+// delayCauseOfOldest is delayCauseOf for the partition that has waited longest.
+func (p *Producer) delayCauseOfOldest() error {
 	var oldest *outBatch
 	for partition := range p.busy {
 		for _, b := range partition.batches {
@@ -108,7 +108,7 @@ func (p *Producer) troubleOfOldest() error {
 	if oldest == nil {
 		return nil
 	}
-	return p.troubleOf(oldest.partition)
+	return p.delayCauseOf(oldest.partition)
 }
 
 // divert moves batches that were never sent from avoided brokers to other partitions, oldest first. Jobs also

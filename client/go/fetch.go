@@ -45,7 +45,7 @@ func (k *Consumer) step(v *view, now time.Time) time.Duration {
 			continue
 		}
 		if leader == 0 {
-			k.trouble.note(errNoLeader)
+			k.warner.note(errNoLeader)
 			continue
 		}
 		k.handles++
@@ -127,7 +127,7 @@ func (k *Consumer) receive(l *fetchLink, fetched *pb.Fetched) {
 	}
 	if len(fetched.Batches) > 0 {
 		c.failures = 0
-		k.trouble.clear()
+		k.warner.clear()
 		k.fetched = append(k.fetched, chunk{cursor: c, link: l, data: fetched.Batches})
 	}
 	if fetched.DivergedAt != nil || Code(fetched.Error.GetCode()) == ErrOffsetOutOfRange {
@@ -147,7 +147,7 @@ func (k *Consumer) refused(c *cursor, err *Error) {
 		k.fail(err)
 	}
 	c.backOff()
-	k.trouble.note(err)
+	k.warner.note(err)
 }
 
 // unsubscribe discards what was fetched for a partition, so the next subscription begins at its position.

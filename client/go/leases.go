@@ -67,7 +67,7 @@ func (w *worker) step(v *view, now time.Time) time.Duration {
 			p.link.cancel() // a broker that runs ends the subscription itself
 		case p.link != nil || now.Before(p.retryAt):
 		case leader == 0:
-			w.trouble.note(errNoLeader)
+			w.warner.note(errNoLeader)
 		default:
 			w.subscribe(v, p)
 		}
@@ -223,7 +223,7 @@ func (w *worker) refused(p *workPartition, err *Error) {
 		w.refusal = cmp.Or(w.refusal, err)
 		w.stop()
 	default:
-		w.trouble.note(err)
+		w.warner.note(err)
 	}
 }
 
@@ -366,7 +366,7 @@ func (w *worker) receive(l *workLink, response *pb.WorkResponse) {
 
 func (w *worker) leased(p *workPartition, leased *pb.LeasedMessages) {
 	p.failures = 0
-	w.trouble.clear()
+	w.warner.clear()
 	if w.isTraced {
 		w.client.log.Debug("millpond: leased", "topic", p.topic, "partition", p.id.number,
 			"start", leased.Start, "end", leased.End, "ticket", leased.Ticket)

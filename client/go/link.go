@@ -36,11 +36,11 @@ type linkOwner struct {
 	ctx        context.Context
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
-	trouble    troubles
+	warner     failureWarner
 }
 
-func (o *linkOwner) init(c *Client, trouble string) {
-	o.client, o.wake, o.trouble = c, make(signal, 1), troubles{log: c.log, what: trouble}
+func (o *linkOwner) init(c *Client, what string) {
+	o.client, o.wake, o.warner = c, make(signal, 1), failureWarner{log: c.log, what: what}
 	o.ctx, o.cancel = context.WithCancel(c.ctx)
 }
 
@@ -164,14 +164,14 @@ func (r *retrying) backOff() {
 	r.failures++
 }
 
-// troubles warns of failures that have lasted for five seconds, once a minute. Fail-overs are quicker.
-type troubles struct {
+// failureWarner warns of failures that have lasted for five seconds, once a minute. Fail-overs are quicker.
+type failureWarner struct {
 	log                   *slog.Logger
 	what                  string
 	since, latest, toldAt time.Time
 }
 
-func (t *troubles) note(err error) {
+func (t *failureWarner) note(err error) {
 	now := time.Now()
 	if now.Sub(t.latest) > linkSilence {
 		t.since = now
@@ -182,6 +182,6 @@ func (t *troubles) note(err error) {
 	}
 }
 
-func (t *troubles) clear() { t.latest = time.Time{} }
+func (t *failureWarner) clear() { t.latest = time.Time{} }
 
 var errNoLeader = errors.New("a partition has no leader")

@@ -115,7 +115,7 @@ func (m *member) run() {
 		if m.lastError = err.withOutcome(false); m.aliveUntil.After(aliveUntil) {
 			failures = 0
 		}
-		m.trouble.note(err)
+		m.warner.note(err)
 		m.rest(retryDelay(failures))
 	}
 }

@@ -200,7 +200,7 @@ func (d Delivery) Wait(ctx context.Context) (Ack, error) {
 		select {
 		case <-d.batch.done:
 		case <-ctx.Done():
-			return Ack{}, timedOut(ctx, "the delivery", d.batch.trouble()).withOutcome(true)
+			return Ack{}, timedOut(ctx, "the delivery", d.batch.delayCause()).withOutcome(true)
 		}
 	}
 	for _, part := range d.batch.parts {
@@ -328,7 +328,7 @@ func (p *Producer) awaitRoom(ctx context.Context, size int) error {
 		for !p.isClosed && (p.line[0] != place || p.buffered+size > p.bufferBytes) {
 			if !p.progress.wait(ctx, &p.mu) {
 				full := errorf(ErrBufferFull, "the buffer of %d bytes has no room", p.bufferBytes)
-				return full.because(errors.Join(ctx.Err(), p.troubleOfOldest()))
+				return full.because(errors.Join(ctx.Err(), p.delayCauseOfOldest()))
 			}
 		}
 	}
@@ -424,7 +424,7 @@ func (p *Producer) Flush(ctx context.Context) error {
 		case <-waiting[i].done:
 			waiting = append(waiting, waiting[i].parts...)
 		case <-ctx.Done():
-			return timedOut(ctx, "flushing", waiting[i].trouble()).withOutcome(true)
+			return timedOut(ctx, "flushing", waiting[i].delayCause()).withOutcome(true)
 		}
 	}
 	return p.failuresAfter(reported)

@@ -123,7 +123,7 @@ func (p *Producer) expire(partition *outPartition, v *view, now time.Time) {
 		}
 		if now.After(b.deadline) {
 			late := errorf(ErrDeliveryTimeout, "a record was not acknowledged within %v", p.deliveryTimeout)
-			p.finish(partition, b, late.because(p.troubleOf(partition)))
+			p.finish(partition, b, late.because(p.delayCauseOf(partition)))
 		} else if i >= inFlightMax {
 			break
 		}
@@ -157,7 +157,7 @@ func (p *Producer) transmit(partition *outPartition, v *view) {
 	leader := v.leader(partition.id)
 	if leader == 0 {
 		partition.lastError = errNoLeader
-		p.trouble.note(errNoLeader)
+		p.warner.note(errNoLeader)
 		return
 	}
 	l := p.linkTo(v, leader)
@@ -199,11 +199,11 @@ func (p *Producer) newBatch(partition *outPartition, deadline time.Time) *outBat
 	}
 }
 
-// trouble returns why the batch is not acknowledged, or nil. The caller does not hold the producer's lock.
-func (b *outBatch) trouble() error {
+// delayCause returns why the batch is not acknowledged, or nil. The caller does not hold the producer's lock.
+func (b *outBatch) delayCause() error {
 	b.producer.mu.Lock()
 	defer b.producer.mu.Unlock()
-	return b.producer.troubleOf(b.partition)
+	return b.producer.delayCauseOf(b.partition)
 }
 
 // seal encodes a batch that is open. It then takes no more records.
@@ -309,7 +309,7 @@ func (p *Producer) answered(b *outBatch, result *pb.ProduceResult) {
 		b.detach(false)
 		b.ack = Ack{Topic: partition.topic, Partition: int(partition.id.number), Offset: result.BaseOffset}
 		partition.isKnown, partition.failures, partition.lastError = true, 0, nil
-		p.trouble.clear()
+		p.warner.clear()
 		p.finish(partition, b, nil)
 		return
 	}
@@ -335,7 +335,7 @@ func (p *Producer) retryLater(partition *outPartition, err *Error) {
 		partition.backOff()
 	}
 	partition.isDraining, partition.lastError = true, err.withOutcome(false)
-	p.trouble.note(err)
+	p.warner.note(err)
 }
 
 // split replaces a refused batch by smaller ones if some of its records may be taken (rule 19).

@@ -138,10 +138,10 @@ func (c *Client) publish(v *view) {
 
 // keepWatching follows the metadata until the client is closed.
 func (c *Client) keepWatching(w *watch) {
-	trouble := troubles{log: c.log, what: "no broker tells its metadata"}
+	warner := failureWarner{log: c.log, what: "no broker tells its metadata"}
 	for failures := 0; c.ctx.Err() == nil; failures++ {
 		if w != nil {
-			trouble.clear()
+			warner.clear()
 			failures = 0
 			silence := time.AfterFunc(watchSilence, w.cancel)
 			for c.publish(w.view); w.receive() == nil; c.publish(w.view) {
@@ -154,7 +154,7 @@ func (c *Client) keepWatching(w *watch) {
 		ctx, cancel := context.WithTimeout(c.ctx, attemptTimeout)
 		var err error
 		if w, err = c.findWatch(ctx, c.view.Load()); err != nil && c.ctx.Err() == nil {
-			trouble.note(err)
+			warner.note(err)
 		}
 		cancel()
 	}

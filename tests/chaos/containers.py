@@ -21,8 +21,10 @@ STOP_SECONDS: Final = 40
 LOG_LINES_MAX: Final = 200_000
 EXPLAINED: Final = frozenset({"disk_hangs", "metadata_voter_hangs"})
 """Errors in a broker's log that standing still explains: whoever is paused notices that time has passed."""
-EXPLAINED_TROUBLES: Final = frozenset({"disk_hangs", "disk_slow", "peer_unreachable", "too_few_in_sync"})
-"""Troubles that a broker rightly reports while it or the others are struck."""
+EXPLAINED_HEALTH_PROBLEMS: Final = frozenset(
+    {"disk_hangs", "disk_slow", "peer_unreachable", "too_few_in_sync"}
+)
+"""Health problems that a broker rightly reports while it or the others are struck."""
 CANCELLED: Final = "asyncio.exceptions.CancelledError"
 _LOSE: Final = """
 import os, pathlib, sys
@@ -234,6 +236,6 @@ def _is_fault(line: str) -> bool:
         isinstance(told, dict)
         and told.get("level") in ("critical", "error")
         and told.get("event") not in EXPLAINED
-        and told.get("kind") not in EXPLAINED_TROUBLES
+        and told.get("kind") not in EXPLAINED_HEALTH_PROBLEMS
         and not str(told.get("trace", "")).endswith(CANCELLED)
     )

@@ -21,7 +21,7 @@ MINUTES: Final = 80
 """For which there are samples, one a minute. Alerts are looked at in the end."""
 BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 
-TROUBLES: Final = (
+HEALTH_PROBLEMS: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
     " certificate disk_slow disk_reserve disk_low token_expires client_certificate limit_near"
     " dead_letters_expire group_unattended"
@@ -37,7 +37,7 @@ BY_BROKER: Final = {
     "millpond_topics_throttled": "0",
     'millpond_brokers{state="running"}': "3",
     'millpond_brokers{state="fenced"}': "0",
-    **{f'millpond_trouble{{kind="{kind}"}}': "0" for kind in TROUBLES},
+    **{f'millpond_trouble{{kind="{kind}"}}': "0" for kind in HEALTH_PROBLEMS},
     "millpond_sync_failures_total": "0",
     "millpond_disk_free_bytes": "100000000000-1000000",
     "millpond_unanswered_bytes": "1000",

@@ -395,10 +395,10 @@ class World:
 
 
 def run(seed, steps=200):
-    """A life of a group: trouble first, then quiet."""
+    """A life of a group: faults first, then quiet."""
     world = World(seed)
     for _ in range(steps):
-        _trouble(world, world.draw)
+        _inject_faults(world, world.draw)
         _step(world)
     world.judge_loads()
     world.refuses = False
@@ -411,7 +411,7 @@ def run(seed, steps=200):
     raise Violation(f"the group does not settle: {world.unsettled()}")
 
 
-def _trouble(world, draw):
+def _inject_faults(world, draw):
     if draw.random() < (0.2 if world.refuses else 0.03):
         world.refuses = not world.refuses  # the disk is full, or too few replicas are in sync
     if draw.random() < 0.03:

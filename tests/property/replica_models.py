@@ -280,7 +280,7 @@ class Plan:
     brokers: int = 3
     min_insync: int = 2
     waits_for_sync: bool = True
-    trouble: float = 0.05
+    fault_rate: float = 0.05
     """The share of steps that are a fault of some kind."""
     is_harsh: bool = False
     """Messages within a stream are lost, doubled and reordered, too."""
@@ -300,7 +300,7 @@ WORK: Final = (
     *["pass_time"] * 2,
 )
 """What goes on all the time, each as often as it is here."""
-TROUBLE: Final = (
+FAULTS: Final = (
     *["hang"] * 1,
     *["crash"] * 3,
     *["fence"] * 2,

@@ -25,7 +25,7 @@ from millpond_broker.core.replication.messages import (
 )
 from tests.property.replica_judge import Judge, Violation
 from tests.property.replica_models import (
-    TROUBLE,
+    FAULTS,
     WORK,
     Batch,
     Broker,
@@ -76,7 +76,7 @@ class World:
 
     def step(self) -> None:
         """One thing that may happen."""
-        kinds = TROUBLE if self.random.random() < self.plan.trouble else WORK
+        kinds = FAULTS if self.random.random() < self.plan.fault_rate else WORK
         getattr(self, self.random.choice(kinds))()
         self._judge()
 
@@ -517,9 +517,9 @@ class World:
     def _do(self, broker: Broker, turn: FollowerEffects) -> None:
         if turn.sets_aside:
             raise Violation(f"{broker.broker_id} would lose what was committed")
-        if turn.trouble is FollowerFault.CONTRADICTION:
-            raise Violation(f"{broker.broker_id} stops: {turn.trouble.value}")
-        if turn.trouble is FollowerFault.BEGINS_ANEW:
+        if turn.fault is FollowerFault.CONTRADICTION:
+            raise Violation(f"{broker.broker_id} stops: {turn.fault.value}")
+        if turn.fault is FollowerFault.BEGINS_ANEW:
             broker.reports = True
         if turn.cut_to is not None or turn.empty_at is not None:
             broker.cut = turn

@@ -27,8 +27,8 @@ def kept_by(host):
     return sum(each.log.log_end - each.log.log_start for each in host.broker._partitions)
 
 
-def trouble(host):
-    return " ".join(each.text for each in host.broker.troubles.current if each.kind == "clock")
+def clock_problem(host):
+    return " ".join(each.text for each in host.broker.health_monitor.current if each.kind == "clock")
 
 
 @pytest.mark.parametrize("wrong", [1, 2, 3])
@@ -42,14 +42,14 @@ def test_a_broker_whose_clock_is_ahead_says_so_leads_nothing_and_deletes_nothing
             host.kill()
             host.start()
         await asyncio.sleep(20)
-        assert "ahead of the other brokers" in trouble(host)
-        assert [key for key, other in world.hosts.items() if trouble(other)] == [wrong]
+        assert "ahead of the other brokers" in clock_problem(host)
+        assert [key for key, other in world.hosts.items() if clock_problem(other)] == [wrong]
         assert wrong not in leaders(world, "orders")
         assert world.is_whole(), "it stays in sync"
         assert [kept_by(each) for each in world.hosts.values()] == [30, 30, 30]
 
         host.clock.wrong_ms = 0
-        await until(lambda: wrong in leaders(world, "orders") and not trouble(host), seconds=30)
+        await until(lambda: wrong in leaders(world, "orders") and not clock_problem(host), seconds=30)
 
     play(story)
 
@@ -80,7 +80,7 @@ def test_after_a_power_cut_two_brokers_that_disagree_delete_nothing():
         world.hosts[2].start()
         await until(
             lambda: all(
-                "no majority" in trouble(world.hosts[key]) for key in (1, 2) if world.hosts[key].broker
+                "no majority" in clock_problem(world.hosts[key]) for key in (1, 2) if world.hosts[key].broker
             ),
             seconds=30,
         )
@@ -142,7 +142,7 @@ def test_when_all_clocks_jump_retention_waits_and_then_goes_by_the_new_time(monk
         world.hosts[1].start()
         await asyncio.sleep(25)
         assert await count(client) == 30
-        assert all("has jumped" in trouble(host) for host in world.hosts.values())
+        assert all("has jumped" in clock_problem(host) for host in world.hosts.values())
         await until(lambda: not any(map(kept_by, world.hosts.values())), seconds=30)
         assert any("records_deleted" in line and "retention" in line for line in world.told())
 
@@ -219,7 +219,7 @@ def test_files_that_were_written_by_a_clock_that_is_behind_get_the_right_time():
         async with client.producer() as producer:
             for partition in range(3):
                 await producer.send("orders", b"old", partition=partition, timestamp=now_ms - 30 * DAY_MS)
-        await until(lambda: trouble(host), seconds=30)
+        await until(lambda: clock_problem(host), seconds=30)
         host.clock.wrong_ms = 0
         await asyncio.sleep(30)
         assert 1 in leaders(world, "orders")

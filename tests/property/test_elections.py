@@ -13,7 +13,7 @@ from millpond_broker.core.metadata.partition_transitions import has_last_copy
 from millpond_broker.replication import follower_stream
 from millpond_broker.storage.directory import remove_log
 from tests.sim.cluster.disks import forgettable
-from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
+from tests.sim.cluster.script import health_problems, play, replica, state_of, values_of, within
 
 VALUES = [b"%d" % number for number in range(6)]
 INTERVAL = {"flush": "interval", "flush_interval_ms": 10_000}
@@ -71,7 +71,7 @@ def test_one_disk_that_forgets_costs_no_record(forgetful, min_insync, late_secon
         start(world, late)
         await within(15, world.is_whole)
         assert await values_of(client, "orders") == VALUES
-        assert not troubles(world, "records_set_aside")
+        assert not health_problems(world, "records_set_aside")
 
     play(story)
 
@@ -90,22 +90,22 @@ def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monke
             if not has_room:
                 free = disk.free_bytes
                 patch.setattr(disk, "free_bytes", lambda path: 10 if path.name == "set-aside" else free(path))
-                await within(20, lambda: troubles(world, "log_failed"))
+                await within(20, lambda: health_problems(world, "log_failed"))
                 await send(client, b"others go on")
                 assert 3 not in state_of(world, "orders").isr
-        await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside"))
+        await within(20, lambda: world.is_whole() and health_problems(world, "records_set_aside"))
         await client.admin.reassign("orders", {0: [1, 2]}, wait=True)
         world.hosts[3].kill(power=True)
         start(world, 3)
-        await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside"))
-        path = Path(troubles(world, "records_set_aside")[3].rpartition("see ")[2])
+        await within(20, lambda: world.is_whole() and health_problems(world, "records_set_aside"))
+        path = Path(health_problems(world, "records_set_aside")[3].rpartition("see ")[2])
         file = disk.open(path)
         (kept,) = map(json.loads, file.read_at(0, file.size()).splitlines())
         file.close()
         assert (kept["offset"], kept["value"]) == (6, {"base64": "/w=="})
         assert kept["headers"] == [["trace", "t"]]
         disk.unlink(path)
-        await within(5, lambda: not troubles(world, "records_set_aside"))
+        await within(5, lambda: not health_problems(world, "records_set_aside"))
 
     play(story)
 
@@ -169,7 +169,7 @@ def test_a_leader_that_nobody_reaches_hands_over_until_it_is_reached(followers, 
         await send(client, b"next")
         await asyncio.sleep(60)
         assert state_of(world, "orders").leader_epoch == epoch
-        assert sorted(troubles(world, "peer_unreachable")) == others
+        assert sorted(health_problems(world, "peer_unreachable")) == others
         world.network.repair_all()
         await within(10, lambda: state_of(world, "orders").leader == leader)
         assert await values_of(client, "orders") == [*VALUES, b"next"]
@@ -218,7 +218,9 @@ async def comes_back(world, follower):
 async def nothing_is_lost(world, client):
     await within(90, world.is_whole)
     await asyncio.sleep(5)
-    assert await values_of(client, "orders") == VALUES, f"set aside: {troubles(world, 'records_set_aside')}"
+    assert await values_of(client, "orders") == VALUES, (
+        f"set aside: {health_problems(world, 'records_set_aside')}"
+    )
 
 
 @pytest.mark.parametrize("config", [{}, INTERVAL])

@@ -169,7 +169,7 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule()
     def close(self) -> None:
-        """A clean stop, which a disk in trouble makes a plain one."""
+        """A clean stop, which a failing disk makes a plain one."""
         with suppress(SimulatedCrash):
             self.journal.close()
         self.disk.kill()

@@ -5,12 +5,11 @@ import json
 
 import pytest
 
-from millpond_broker.replication import segment_repairer
-from millpond_broker.replication import troubles as troubles_module
+from millpond_broker.replication import health_monitor, segment_repairer
 from millpond_broker.storage.set_aside import copies_in
 from tests.sim.cluster.disks import forgettable
 from tests.sim.cluster.process import DATA_DIR
-from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
+from tests.sim.cluster.script import health_problems, play, replica, state_of, values_of, within
 
 VALUES = [b"%d" % number for number in range(9)]
 FORGETFUL, WHOLE = 2, 3
@@ -63,7 +62,7 @@ def test_a_replaced_replica_sets_aside_exactly_what_the_others_lack(forgotten):
         world.hosts[WHOLE].start()
         await within(20, lambda: not world.hosts[WHOLE].disk.exists(directory))
         assert values_set_aside(world) == VALUES[len(VALUES) - forgotten :]
-        await within(5, lambda: (WHOLE in troubles(world, "records_set_aside")) == bool(forgotten))
+        await within(5, lambda: (WHOLE in health_problems(world, "records_set_aside")) == bool(forgotten))
 
     play(story)
 
@@ -109,14 +108,14 @@ def test_an_election_in_doubt_is_reported_for_a_while_and_another_is_not(monkeyp
         await within(10, lambda: state_of(world, "orders").leader == WHOLE)
         world.hosts[FORGETFUL].start()
         await within(20, world.is_whole)
-        assert not troubles(world, "election_in_doubt")
+        assert not health_problems(world, "election_in_doubt")
         await elect_in_doubt(world, forgotten=0)
         await asyncio.sleep(2)
         reported = (await client.admin.status()).troubles[FORGETFUL]
         assert [each.kind for each in reported if "(orders-0)" in each.text].count("election_in_doubt") == 1
-        await within(10, lambda: not troubles(world, "election_in_doubt"))
+        await within(10, lambda: not health_problems(world, "election_in_doubt"))
 
-    monkeypatch.setattr(troubles_module, "DOUBT_CHECKS", 10)
+    monkeypatch.setattr(health_monitor, "DOUBT_CHECKS", 10)
     play(story)
 
 
@@ -130,7 +129,7 @@ def test_a_replaced_replica_without_room_keeps_its_log_until_a_later_start(monke
             patch.setattr(host.disk, "free_bytes", lambda path: 10 if path.name == "set-aside" else 1 << 40)
             host.start()
             await asyncio.sleep(10)
-            assert str(directory) in troubles(world, "records_set_aside")[WHOLE]
+            assert str(directory) in health_problems(world, "records_set_aside")[WHOLE]
         host.kill()
         host.start()
         await within(20, lambda: not host.disk.exists(directory))
@@ -190,7 +189,7 @@ def test_a_damaged_replica_that_is_copied_anew_sets_aside_what_the_leader_lacks(
         await elect_in_doubt(world, forgotten=2)
         disk.flip_bit(log._segments.last.path, 8 * 40)
         world.hosts[WHOLE].start()
-        await within(30, lambda: world.is_whole() and WHOLE in troubles(world, "records_set_aside"))
+        await within(30, lambda: world.is_whole() and WHOLE in health_problems(world, "records_set_aside"))
         assert values_set_aside(world) == VALUES[-2:]
         assert await values_of(client, "orders") == VALUES[:-2]
         await within(5, lambda: not any(name.endswith(".aside") for name in disk.list(log.directory)))

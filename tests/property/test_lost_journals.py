@@ -7,7 +7,7 @@ import pytest
 from millpond_broker.replication import group_sync
 from millpond_broker.storage.journal import journal_files
 from tests.sim.cluster.process import DATA_DIR
-from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
+from tests.sim.cluster.script import health_problems, play, replica, state_of, values_of, within
 
 
 @pytest.fixture(autouse=True)
@@ -45,8 +45,10 @@ def test_the_loss_is_reported_and_costs_no_record_that_another_replica_has(loser
             disk.unlink(path)
         for host in world.hosts.values():
             host.start()
-        await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside").keys() == losers)
-        assert all("journal" in text for text in troubles(world, "records_set_aside").values())
+        await within(
+            20, lambda: world.is_whole() and health_problems(world, "records_set_aside").keys() == losers
+        )
+        assert all("journal" in text for text in health_problems(world, "records_set_aside").values())
         is_lost = losers == world.hosts.keys()
         assert await values_of(client, "orders") == ([] if is_lost else [b"order"])
         assert (state_of(world, "orders").recovering_epoch is not None) == is_lost

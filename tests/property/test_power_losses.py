@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from tests.sim.cluster.disks import forgettable
-from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
+from tests.sim.cluster.script import health_problems, play, replica, state_of, values_of, within
 
 pytestmark = pytest.mark.simulated
 
@@ -63,6 +63,6 @@ def test_nothing_is_lost_and_two_whole_copies_take_writes(forgetful, trace, thir
         await within(60, world.is_whole)
         for topic in TOPICS:
             assert await values_of(client, topic) == [*VALUES, b"next"], topic
-        assert not troubles(world, "records_set_aside")
+        assert not health_problems(world, "records_set_aside")
 
     play(story, brokers=6)

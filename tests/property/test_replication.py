@@ -17,9 +17,9 @@ from tests.property.replicas import World, run
 
 PLANS = {
     "three": Plan(),
-    "three, quiet": Plan(trouble=0.02),
-    "three, one is enough": Plan(min_insync=1, trouble=0.1),
-    "five": Plan(brokers=5, min_insync=3, trouble=0.04),
+    "three, quiet": Plan(fault_rate=0.02),
+    "three, one is enough": Plan(min_insync=1, fault_rate=0.1),
+    "five": Plan(brokers=5, min_insync=3, fault_rate=0.04),
     "two": Plan(brokers=2, min_insync=1),
     "flush=interval": Plan(waits_for_sync=False),
     "disordered streams": Plan(is_harsh=True),

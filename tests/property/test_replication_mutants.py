@@ -169,7 +169,7 @@ MUTANTS = [
     Mutant(Leader, "_own_end", leader_counts_its_log_end, Plan()),
     Mutant(Followers, "acknowledged", followers_count_their_log_end, Plan()),
     Mutant(InSync, "want", shrink_counts_at_once, Plan()),
-    Mutant(InSync, "want", expansion_counts_when_committed, Plan(trouble=0.1)),
+    Mutant(InSync, "want", expansion_counts_when_committed, Plan(fault_rate=0.1)),
     Mutant(
         Followers,
         "acknowledged",
@@ -191,7 +191,7 @@ MUTANTS = [
         Follower,
         "_is_of_current_session",
         answers_of_any_session_are_heard,
-        Plan(waits_for_sync=False, trouble=0.02, is_harsh=True),
+        Plan(waits_for_sync=False, fault_rate=0.02, is_harsh=True),
     ),
     Mutant(Follower, "corrupt", the_damaged_log_is_emptied_at_once, Plan()),
 ]

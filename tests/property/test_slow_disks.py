@@ -10,7 +10,7 @@ from statistics import median
 import pytest
 
 from millpond.client import Client
-from tests.sim.cluster.script import leaders, play, state_of, troubles, values_of, within
+from tests.sim.cluster.script import health_problems, leaders, play, state_of, values_of, within
 from tests.sim.cluster.world import World
 
 
@@ -46,13 +46,13 @@ def test_a_slow_broker_is_avoided_and_named_until_it_is_well():
         world.voters.depose()
         await asyncio.sleep(20)  # it catches up, and the new controller would prefer it by now
         assert epochs(world) == settled
-        assert list(troubles(world, "disk_slow")) == [3]
+        assert list(health_problems(world, "disk_slow")) == [3]
 
         world.hosts[3].speed.stall = 0.0
         await asyncio.sleep(8)
         assert epochs(world) == settled
         await within(12, lambda: isrs(world) == {(1, 2, 3)} and 3 in leaders(world, "orders"))
-        assert not troubles(world, "disk_slow")
+        assert not health_problems(world, "disk_slow")
 
     play(story)
 
@@ -107,7 +107,7 @@ def test_a_process_that_rarely_gets_the_processor_has_no_slow_disk():
                 await asyncio.sleep(0.15)
                 host.resume()
                 await asyncio.sleep(0.0001)
-                assert not troubles(world, "disk_slow")
+                assert not health_problems(world, "disk_slow")
                 if report := host.broker._heartbeats._disks.report():
                     longest_ms = max(longest_ms, report.sync_ms)
         assert longest_ms >= 150, "by the clock alone, it is slow"

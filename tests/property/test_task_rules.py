@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import steps, troubles, workflows
-from tests.sim.tasks.mutants import MUTANTS, STEP_MUTANTS, TROUBLE_MUTANTS, WORKFLOW_MUTANTS
+from tests.sim.tasks import failing_steps, steps, workflows
+from tests.sim.tasks.mutants import FAILING_STEP_MUTANTS, MUTANTS, STEP_MUTANTS, WORKFLOW_MUTANTS
 from tests.sim.tasks.run import run
 
 pytestmark = pytest.mark.simulated
@@ -35,14 +35,14 @@ def test_jobs_with_steps_end_and_lose_no_signal():
 
 
 def test_jobs_with_steps_survive_failures_cancels_retries_and_purges():
-    assert [(seed, broken) for seed in range(80) if (broken := troubles.report_of(seed).broken)] == []
+    assert [(seed, broken) for seed in range(80) if (broken := failing_steps.report_of(seed).broken)] == []
 
 
 def test_channels_new_runs_and_graceful_cancellations_survive_all_that():
     assert [(seed, broken) for seed in range(60) if (broken := workflows.report_of(seed).broken)] == []
 
 
-STORIES = {steps: STEP_MUTANTS, troubles: TROUBLE_MUTANTS, workflows: WORKFLOW_MUTANTS}
+STORIES = {steps: STEP_MUTANTS, failing_steps: FAILING_STEP_MUTANTS, workflows: WORKFLOW_MUTANTS}
 
 
 @pytest.mark.parametrize("name", [name for mutants in STORIES.values() for name in mutants])

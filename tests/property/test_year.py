@@ -12,7 +12,7 @@ from millpond._core.tasks.ticks import enqueue_run
 from millpond_broker.groups import lag
 from tests.sim.cluster.days import DAY, LOOK_SECONDS, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
-from tests.sim.cluster.script import play, troubles, values_of
+from tests.sim.cluster.script import health_problems, play, values_of
 
 CONTAINERS = (dict, list, set, tuple, deque)
 CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "TopicSummary", "Uptime", "Log")
@@ -59,19 +59,19 @@ def test_a_forgotten_queue_is_given_up_after_days_of_uptime_and_of_warnings():
         await switch_off(world, 100)
         world.skip(100 * DAY, is_awake=False)
         await run_for(world, 13)
-        assert not troubles(world, "queue_unattended")
+        assert not health_problems(world, "queue_unattended")
         await run_for(world, 4)
         assert "group jobs on jobs" in (await client.admin.status()).troubles[1][0].text
         await run_for(world, 7)
         assert await values_of(client, "jobs") == [b"first"]
         await run_for(world, 4)
         assert await values_of(client, "jobs") == []
-        assert not troubles(world, "queue_unattended")
+        assert not health_problems(world, "queue_unattended")
 
         await send(client, "jobs", b"late")
         await switch_off(world, 30)
         await run_for(world, 9)
-        assert troubles(world, "queue_unattended")
+        assert health_problems(world, "queue_unattended")
         assert await values_of(client, "jobs") == [b"late"], "it has had its own days of warning"
         await run_for(world, 2)
         assert await values_of(client, "jobs") == []
@@ -86,7 +86,7 @@ def test_a_user_who_comes_between_two_checks_keeps_the_queue(sign):
         await client.admin.pause_queue("jobs", "jobs")
         await send(client, "jobs", b"first")
         await run_for(world, 40)
-        assert troubles(world, "queue_unattended")
+        assert health_problems(world, "queue_unattended")
         if sign == "worker":
             async with client.worker("jobs", group="jobs") as worker:
                 await worker.poll(timeout=0.1)
@@ -95,7 +95,7 @@ def test_a_user_who_comes_between_two_checks_keeps_the_queue(sign):
         else:
             await client.admin.alter_queue("jobs", "jobs")
         await run_for(world, 10)
-        assert not troubles(world, "queue_unattended")
+        assert not health_problems(world, "queue_unattended")
         assert await values_of(client, "jobs") == [b"first"]
 
     play(story, brokers=1, voters=1)
@@ -134,18 +134,18 @@ def test_brokers_warn_of_old_dead_letters_until_they_are_purged_or_deleted(topic
         await fail()
         await run_for(world, 19)
         await fail()
-        assert not troubles(world, "dead_letters_expire")
+        assert not health_problems(world, "dead_letters_expire")
         await run_for(world, 2)
-        (trouble,) = (await client.admin.status()).troubles[1]
-        assert (trouble.kind, f"in {topic}.dlq;" in trouble.text) == ("dead_letters_expire", True)
+        (problem,) = (await client.admin.status()).troubles[1]
+        assert (problem.kind, f"in {topic}.dlq;" in problem.text) == ("dead_letters_expire", True)
         assert await client.admin.purge(topic, topic, state="dead", limit=1) == 1
         await run_for(world, 1)
-        assert not troubles(world, "dead_letters_expire")
+        assert not health_problems(world, "dead_letters_expire")
         await run_for(world, 18)
-        assert troubles(world, "dead_letters_expire")
+        assert health_problems(world, "dead_letters_expire")
         await run_for(world, 12)
         assert await values_of(client, f"{topic}.dlq") == []
-        assert not troubles(world, "dead_letters_expire")
+        assert not health_problems(world, "dead_letters_expire")
 
     play(story, brokers=1, voters=1)
 
@@ -162,16 +162,16 @@ def test_groups_with_unread_records_are_warned_of_in_one_line_before_they_expire
         await read_as_group(client, "events", "finished")
         await switch_off(world, 100)
         await run_for(world, 79)
-        assert not troubles(world, "group_unattended")
+        assert not health_problems(world, "group_unattended")
         await run_for(world, 2)
-        (trouble,) = (await client.admin.status()).troubles[1]
-        assert "'once-0', 'once-1', 'once-2' and 2 more; after 90 days" in trouble.text
+        (problem,) = (await client.admin.status()).troubles[1]
+        assert "'once-0', 'once-1', 'once-2' and 2 more; after 90 days" in problem.text
         await read_as_group(client, "events", "once-0")
         await run_for(world, 8)
-        assert "'once-1', 'once-2', 'once-3' and 1 more" in troubles(world, "group_unattended")[1]
+        assert "'once-1', 'once-2', 'once-3' and 1 more" in health_problems(world, "group_unattended")[1]
         await run_for(world, 3)
         assert await group_names(client) == {"once-0"}
-        assert not troubles(world, "group_unattended")
+        assert not health_problems(world, "group_unattended")
 
     play(story, brokers=1, voters=1)
 
@@ -200,12 +200,12 @@ def test_many_groups_without_members_are_measured_once_a_minute(monkeypatch):
     play(story, brokers=1, voters=1)
 
 
-def test_machines_that_sleep_report_no_trouble_with_their_clocks():
+def test_machines_that_sleep_report_no_problem_with_their_clocks():
     async def story(world, _client):
         for _ in range(6):
             world.skip(DAY, is_awake=False)
             await asyncio.sleep(5.1)
-        assert not troubles(world, "clock")
+        assert not health_problems(world, "clock")
 
     play(story)
 

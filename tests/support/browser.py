@@ -51,7 +51,7 @@ class Console:
         self._gateway = gateway
         self._client = client
         self._pages: list[Page] = []
-        self._troubles: list[str] = []
+        self._errors: list[str] = []
         self._expected: list[str] = []
 
     def open(self, path="/", *, token=None, phone=False, dark=False, gateway=None) -> Page:
@@ -66,16 +66,16 @@ class Console:
 
         def on_request(request: Request) -> None:
             if not request.url.startswith(f"{origin}/"):
-                self._troubles.append(f"a request to {request.url}")
+                self._errors.append(f"a request to {request.url}")
 
         def on_console(message: ConsoleMessage) -> None:
             if message.type == "error":  # Chromium also reports each violation of the policy here
-                self._troubles.append(f"{message.text} at {message.location['url']}")
+                self._errors.append(f"{message.text} at {message.location['url']}")
 
         page.on("request", on_request)
         page.on("console", on_console)
-        page.on("pageerror", lambda error: self._troubles.append(error.stack or str(error)))
-        page.on("dialog", lambda dialog: (self._troubles.append(dialog.message), dialog.dismiss()))
+        page.on("pageerror", lambda error: self._errors.append(error.stack or str(error)))
+        page.on("dialog", lambda dialog: (self._errors.append(dialog.message), dialog.dismiss()))
         if token := gateway.token if token is None else token:
             shown = f"Basic {base64.b64encode(f'token:{token}'.encode()).decode()}"
             page.add_init_script(f"sessionStorage.setItem('millpond-authorization', '{shown}')")
@@ -119,7 +119,7 @@ class Console:
         """Close all pages, and assert that nothing went wrong on them."""
         for page in self._pages:
             page.close()
-        unexpected = [each for each in self._troubles if not any(re.match(it, each) for it in self._expected)]
+        unexpected = [each for each in self._errors if not any(re.match(it, each) for it in self._expected)]
         assert not unexpected, "\n".join(unexpected)
 
 

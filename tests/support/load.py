@@ -198,13 +198,13 @@ class Load:
 
 class Reading:
     """A consumer that reads along from the beginning, whatever happens to the brokers: it gets every offset
-    once, in order. With `trouble_timeout` it notes what it raises for trouble that lasts, and reads on.
+    once, in order. With `trouble_timeout` it notes what it raises for a failure that lasts, and reads on.
     """
 
     def __init__(
         self, client: Client, topic: str, *, trouble_timeout: float | None = None, **options: Any
     ) -> None:
-        self.troubles: list[MillpondError] = []
+        self.lasting_errors: list[MillpondError] = []
         self._reads_on = trouble_timeout is not None
         if trouble_timeout is not None:
             options["trouble_timeout"] = trouble_timeout
@@ -232,7 +232,7 @@ class Reading:
             except MillpondError as error:
                 if not self._reads_on or not error.retriable:
                     raise
-                self.troubles.append(error)
+                self.lasting_errors.append(error)
 
     async def _read_on(self) -> None:
         async for record in self._consumer:

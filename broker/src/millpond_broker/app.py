@@ -207,7 +207,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         async with asyncio.TaskGroup() as tasks:
             helpers = [tasks.create_task(measure_loop_lag(metrics), name="loop lag")]
             if tls is not None:
-                helpers.append(tasks.create_task(tls.watch(broker.troubles), name="certificates"))
+                helpers.append(tasks.create_task(tls.watch(broker.health_monitor), name="certificates"))
             if parent is not None and not _stop_with_stdin(stopping):
                 helpers.append(tasks.create_task(_stop_with_parent(parent, stopping), name="parent"))
 
@@ -221,7 +221,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 helpers.append(tasks.create_task(_keep_history(broker), name="history"))
                 helpers.append(tasks.create_task(_feed_watchdog(), name="watchdog"))
                 if config.broker.advertise is not None:
-                    watching = watch_own_address(*Address.parse(address), broker.troubles)
+                    watching = watch_own_address(*Address.parse(address), broker.health_monitor)
                     helpers.append(tasks.create_task(watching, name="own address"))
                 _announce_ready(config.broker.id, address, broker.peer_address, http_address)
 
@@ -372,7 +372,7 @@ def _routes(broker: Broker, metrics: BrokerMetrics, rollout: Rollout) -> Routes:
         is_ready, how = broker.readiness()
         if in_sync and is_ready and (why_wait := rollout.why_wait(broker.metadata())) is not None:
             is_ready, how = False, why_wait
-        lines = (how, *(trouble.text for trouble in broker.troubles.current))
+        lines = (how, *(problem.text for problem in broker.health_monitor.current))
         return 200 if is_ready else 503, "text/plain", "".join(f"{line}\n" for line in lines).encode()
 
     return {

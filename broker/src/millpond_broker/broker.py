@@ -33,8 +33,8 @@ from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.core.cluster.early_warnings import Use, expiring_tokens, near_limits, uses_of_access
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
-from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.core.metadata.incarnations import new_incarnation
@@ -59,10 +59,10 @@ from millpond_broker.queues.service import WorkQueues
 from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.cleaner import Cleaning
 from millpond_broker.replication.confirming import Confirmations
+from millpond_broker.replication.health_monitor import POLL_SECONDS, HealthMonitor
 from millpond_broker.replication.lag import Counter, preload_for_lag
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager, ReplicaManagerOptions
-from millpond_broker.replication.troubles import POLL_SECONDS, Troubles
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
@@ -164,7 +164,7 @@ class Broker:
         self._reserve = Reserve(
             files, options.data_dir, options.reserve_bytes, f"on broker {options.broker_id}", clock.now_ms
         )
-        self.troubles = Troubles()
+        self.health_monitor = HealthMonitor()
         self.tunnel_ends: Final = TunnelEnds()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
         self.client_certificates: Final = ClientCertificates(clock)
@@ -283,7 +283,7 @@ class Broker:
                 tasks.create_task(parts.features.run(), name="features"),
                 tasks.create_task(member.heartbeats.run(), name="heartbeats"),
                 tasks.create_task(chore(self._clock, lambda: self._upkeep(parts)), name="upkeep"),
-                tasks.create_task(self._check_for_trouble(partitions), name="troubles"),
+                tasks.create_task(self._check_health(partitions), name="health checks"),
                 tasks.create_task(parts.disks.run(), name="slow disks"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
@@ -375,7 +375,7 @@ class Broker:
         if (free_bytes := self._files.free) is None:
             return None
         logs = (LogSize(*it.key, it.log.size_bytes) for it in self._partitions or () if it.log is not None)
-        return room_of(free_bytes, logs, (each.kind for each in self.troubles.current))
+        return room_of(free_bytes, logs, (each.kind for each in self.health_monitor.current))
 
     def _make_slow_disks(
         self, host: ControllerHost, partitions: ReplicaManager, directory: DataDirectory
@@ -413,7 +413,7 @@ class Broker:
             metadata=metadata,
             has_lease=lease.holds,
             streams=self._peers,
-            troubles=self.troubles,
+            health_monitor=self.health_monitor,
             cleaning=self._cleaning,
             lacks_descriptors=self._files.is_short_of_descriptors,
             reserve=self._reserve,
@@ -474,11 +474,13 @@ class Broker:
             uses.append(Use("limits.partitions_max", tally(image).partitions, self.options.partitions_max))
             uses += [metadata.room.use(image), *uses_of_access(image, now_ms)]
             expiring = expiring_tokens(image.access.tokens.values(), now_ms)
-        self.troubles.announce(TroubleKind.LIMIT_NEAR, near_limits(uses))
-        self.troubles.announce(TroubleKind.TOKEN_EXPIRES, expiring)
-        self.troubles.announce(TroubleKind.CLIENT_CERTIFICATE, self.client_certificates.describe_expiring())
+        self.health_monitor.announce(HealthProblemKind.LIMIT_NEAR, near_limits(uses))
+        self.health_monitor.announce(HealthProblemKind.TOKEN_EXPIRES, expiring)
+        self.health_monitor.announce(
+            HealthProblemKind.CLIENT_CERTIFICATE, self.client_certificates.describe_expiring()
+        )
 
-    async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
+    async def _check_health(self, partitions: ReplicaManager) -> None:
         assert self._features is not None, "it runs beside them"
         early_trims = EarlyTrims(partitions, self._features.queues.backlogs, self._clock)
         while True:
@@ -486,12 +488,12 @@ class Broker:
             self._reserve.refresh()
             if self._reserve.is_near:
                 early_trims.tend()
-            self.troubles.check_space(self._reserve, partitions)
-            self.troubles.check_states(partitions, partitions.syncer, self._files)
-            self.troubles.check_set_aside(partitions.set_aside)
-            self.troubles.check_peers(partitions.unreached())
+            self.health_monitor.check_space(self._reserve, partitions)
+            self.health_monitor.check_states(partitions, partitions.syncer, self._files)
+            self.health_monitor.check_set_aside(partitions.set_aside)
+            self.health_monitor.check_peers(partitions.unreached())
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
-            self.troubles.check_clock_skew(self._clock, is_serving=is_serving)
+            self.health_monitor.check_clock_skew(self._clock, is_serving=is_serving)
             self._clock.note_uptime(is_serving=is_serving)
             await next_tick(POLL_SECONDS)
 
@@ -749,7 +751,7 @@ class Broker:
         yield "controller_unheard_seconds", {}, round(self.unheard_seconds(), 3)
         yield "unanswered_bytes", {}, self.unanswered_bytes
         yield "unanswered_bytes_max", {}, self.options.produce.total_bytes_max
-        yield from self.troubles.gauges()
+        yield from self.health_monitor.gauges()
         yield from self._clients.gauges()
         yield from self.identity.gauges()
         yield from self.access.gauges()

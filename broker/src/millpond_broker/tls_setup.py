@@ -10,8 +10,8 @@ from typing import Final
 
 from millpond_broker.access.certificates import CertificateFiles, TlsFiles, watch_certificates
 from millpond_broker.config import TlsConfig
-from millpond_broker.core.cluster.troubles import TroubleKind
-from millpond_broker.replication.troubles import Troubles
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
+from millpond_broker.replication.health_monitor import HealthMonitor
 from millpond_broker.rpc.encryption import Encryption, try_handshake
 
 
@@ -50,13 +50,13 @@ class TlsSetup:
             self._files.append(for_peers)
             self.peers = Encryption(for_peers, is_optional=tls.optional)
 
-    async def watch(self, troubles: Troubles) -> None:
+    async def watch(self, health_monitor: HealthMonitor) -> None:
         """Reload the certificates when they change, and report their problems, until cancelled."""
 
         def tell(problem: str | None) -> None:
             if problem is None:
-                troubles.clear(TroubleKind.CERTIFICATE)
+                health_monitor.clear(HealthProblemKind.CERTIFICATE)
             else:
-                troubles.report(TroubleKind.CERTIFICATE, reason=problem)
+                health_monitor.report(HealthProblemKind.CERTIFICATE, reason=problem)
 
         await watch_certificates(self._files, tell)

@@ -67,9 +67,9 @@ OnRevoke = Callable[[list[TopicPartition]], Awaitable[None] | None]
 RACK_VARIABLE: Final = "MILLPOND_RACK"
 YIELD_RECORDS: Final = 1000
 """The number of records after which iteration lets other tasks run, even if more are ready."""
-TROUBLE_CHECK_SECONDS: Final = 0.5
+ERROR_CHECK_SECONDS: Final = 0.5
 """How often a waiting consumer checks for errors to raise."""
-TROUBLE_TOLD_SECONDS: Final = 5.0
+ERROR_WARNING_SECONDS: Final = 5.0
 """How long an error lasts before it is logged. A failed leader is replaced by then."""
 
 
@@ -165,7 +165,7 @@ class Consumer(Openable, Generic[K, V]):
         self._is_uncommitted = isolation == "uncommitted"
         self._connection = connection
         self._trouble_timeout = trouble_timeout
-        self._is_trouble_told = False
+        self._is_error_reported = False
         rack = _preferred_rack(read_from, rack)
         self._fetcher = Fetcher(
             buffer_bytes=buffer_bytes,
@@ -622,7 +622,7 @@ class Consumer(Openable, Generic[K, V]):
             return True
         now = loop.time()
         self._report_lasting_errors(now)
-        wait = TROUBLE_CHECK_SECONDS
+        wait = ERROR_CHECK_SECONDS
         if deadline is not None:
             if deadline.expired(now):
                 await asyncio.sleep(0)  # a program that polls in a loop must not block other tasks
@@ -650,16 +650,16 @@ class Consumer(Openable, Generic[K, V]):
     def _report_lasting_errors(self, now: float) -> None:
         """Raise an error that has lasted too long. Log once that reading waits, and that it continues."""
         if self._fetcher.lasting_error(now, 0.0) is None:
-            if self._is_trouble_told:
-                self._is_trouble_told = False
+            if self._is_error_reported:
+                self._is_error_reported = False
                 _log.warning("reading continues")
             return
         if (
-            not self._is_trouble_told
-            and (trouble := self._fetcher.lasting_error(now, TROUBLE_TOLD_SECONDS)) is not None
+            not self._is_error_reported
+            and (lasting := self._fetcher.lasting_error(now, ERROR_WARNING_SECONDS)) is not None
         ):
-            self._is_trouble_told = True
-            _log.warning("%s; reading waits until this is resolved", trouble)
+            self._is_error_reported = True
+            _log.warning("%s; reading waits until this is resolved", lasting)
         if (overdue := self._fetcher.overdue(now, self._trouble_timeout)) is not None:
             raise overdue
 

@@ -49,7 +49,7 @@ from millpond._transport.consumer.giving_up import PartitionReleaser
 from millpond._transport.consumer.group_end import GroupEnd
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
-from millpond.consumer import TROUBLE_CHECK_SECONDS, Consumer, OnRevoke
+from millpond.consumer import ERROR_CHECK_SECONDS, Consumer, OnRevoke
 from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
@@ -629,16 +629,14 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._fenced_since = now
             what = f"joining group {self._group!r} again"
             late = OperationTimeout(what=what, timeout=self._trouble_timeout)
-            raise caused(late, self._membership.trouble)
+            raise caused(late, self._membership.last_error)
         if deadline is not None and deadline.expired(now):
             await asyncio.sleep(0)
             return False
         self._ready.clear()
         try:
             async with asyncio.timeout(
-                TROUBLE_CHECK_SECONDS
-                if deadline is None
-                else min(TROUBLE_CHECK_SECONDS, deadline.left_s(now))
+                ERROR_CHECK_SECONDS if deadline is None else min(ERROR_CHECK_SECONDS, deadline.left_s(now))
             ):
                 await self._ready.wait()
         except TimeoutError:

@@ -222,7 +222,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         For health checks: this may be called in any thread, even while the event loop is blocked. A handler
         that is still running after its time limit is one such problem.
         """
-        return self._taking.troubles()
+        return self._taking.health_problems()
 
     # --- messages --------------------------------------------------------------------------------------
 

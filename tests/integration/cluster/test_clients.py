@@ -92,7 +92,7 @@ async def test_records_sent_while_the_cluster_is_down_arrive_once_and_in_order(
             for broker in range(3):
                 three.kill(broker)
             await asyncio.sleep(DOWN_SECONDS)  # it is the length that is tested
-            told = list(impatient.troubles)
+            told = list(impatient.lasting_errors)
             await three.aio.restart(0, 1, 2)
             back_after = await load.progress()
             await healed(client)

@@ -26,7 +26,7 @@ def test_dead_letters_need_attention_with_a_link_to_their_cause(console, gateway
     expect(page.locator("figure canvas")).to_have_count(4)
     console.check("overview")
 
-    page.goto(f"/#/?attention=all&problems.q={topic}")  # other tests leave troubles, too
+    page.goto(f"/#/?attention=all&problems.q={topic}")  # other tests leave problems, too
     dead = page.get_by_role("row").filter(has_text="dead letter")
     expect(dead).to_contain_text("<img src=x")
     assert dead.bounding_box()["height"] < 100

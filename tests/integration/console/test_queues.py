@@ -67,7 +67,7 @@ def queue(gateway):
 
 
 @pytest.fixture
-def troubled(queue):
+def failing_queue(queue):
     """A queue with two kinds of dead letters, and messages in each other state."""
     reasons = [f"SMTPError: mailbox {number} is full" for number in (17, 18, 19)]
     queue.fail([*reasons, AWKWARD_REASON], [{"to": "ann@example.org"}, MARKUP, FOREIGN, BINARY])
@@ -78,12 +78,12 @@ def troubled(queue):
     return queue
 
 
-def test_each_state_has_its_list_and_awkward_data_stays_text(console, troubled):
+def test_each_state_has_its_list_and_awkward_data_stays_text(console, failing_queue):
     page = console.open("/queues")
-    search(page, troubled.topic)
+    search(page, failing_queue.topic)
     expect(rows(page)).to_have_count(1)
     console.check("queues")
-    link(page, troubled.topic).click()
+    link(page, failing_queue.topic).click()
     expect(page.locator("main")).to_contain_text("are kept")
     console.check("queue")
     for name, count, text in (("Ready", 2, "first"), ("Leased", 1, "held"), ("Waiting", 1, "no answer")):
@@ -114,8 +114,8 @@ def test_all_of_sixty_dead_letters_can_be_seen(console, queue):
     assert sorted(seen + re.findall(r"mail-\d\d", page.inner_text("main"))) == values
 
 
-def test_failures_are_grouped_and_one_group_is_retried_after_a_question(console, troubled):
-    page = console.open(f"{troubled.view}?tab=failures")
+def test_failures_are_grouped_and_one_group_is_retried_after_a_question(console, failing_queue):
+    page = console.open(f"{failing_queue.view}?tab=failures")
     expect(rows(page)).to_have_count(2)
     console.check("queue-failures")
     link(rows(page, "SMTPError"), "3").click()
@@ -124,27 +124,27 @@ def test_failures_are_grouped_and_one_group_is_retried_after_a_question(console,
     button(page, "Retry matching").click()
     confirm = button(dialog(page), "Retry 3 dead letters")
     expect(confirm).to_be_enabled()
-    troubled.until(dead=4)
+    failing_queue.until(dead=4)
     confirm.click()
-    troubled.until(dead=1, ready=5)
+    failing_queue.until(dead=1, ready=5)
     expect(rows(page)).to_have_count(0)
 
 
-def test_purging_takes_only_one_message_or_those_of_the_filter(console, troubled):
-    page = console.open(f"{troubled.view}?tab=dead")
+def test_purging_takes_only_one_message_or_those_of_the_filter(console, failing_queue):
+    page = console.open(f"{failing_queue.view}?tab=dead")
     button(rows(page, "ValueError"), "Purge").click()
     button(dialog(page), "Purge 1 dead letter").click()
-    troubled.until(dead=3)
+    failing_queue.until(dead=3)
     tab(page, "Ready").click()
     expect(rows(page, "first")).to_have_count(1)
     search(page, "first")
     button(page, "Purge matching").click()
     expect(dialog(page)).to_contain_text("cannot be undone")
     console.check("queue-purge")
-    troubled.send(["first, but after the question"])
+    failing_queue.send(["first, but after the question"])
     button(dialog(page), "Purge 1 message").click()
     expect(page.get_by_text("1 message purged.")).to_be_visible()
-    assert [each["value"] for each in troubled.take(2)] == [LONG, "first, but after the question"]
+    assert [each["value"] for each in failing_queue.take(2)] == [LONG, "first, but after the question"]
 
 
 def test_a_message_shows_the_steps_of_its_recorded_trace(console, cluster, client, queue):
@@ -166,8 +166,8 @@ def test_a_queue_is_paused_and_resumed(console, queue):
     queue.until(paused=False)
 
 
-def test_a_reader_sees_dead_letters_and_no_button_that_changes_them(console, troubled):
-    page = console.open(f"{troubled.view}?tab=dead", token=console.token(*READER))
+def test_a_reader_sees_dead_letters_and_no_button_that_changes_them(console, failing_queue):
+    page = console.open(f"{failing_queue.view}?tab=dead", token=console.token(*READER))
     expect(rows(page)).to_have_count(4)
     expect(changing_buttons(page)).to_have_count(0)
     tab(page, "Failures").click()

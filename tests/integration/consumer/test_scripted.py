@@ -116,7 +116,7 @@ async def test_a_stalled_stream_is_given_up_and_opened_anew(
         assert await values(consumer, 1) == [b"b"]
 
 
-async def test_trouble_that_lasts_is_raised_instead_of_hanging(broker: ScriptedBroker) -> None:
+async def test_a_failure_that_lasts_is_raised_instead_of_hanging(broker: ScriptedBroker) -> None:
     async with (
         millpond.connect(broker.address, timeout=2.0) as client,
         client.consumer("t", trouble_timeout=0.8) as consumer,
@@ -143,7 +143,7 @@ async def test_trouble_that_lasts_is_raised_instead_of_hanging(broker: ScriptedB
 async def test_a_consumer_outlasts_what_its_client_would_not_wait_for(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("millpond.consumer.TROUBLE_TOLD_SECONDS", 0.2)
+    monkeypatch.setattr("millpond.consumer.ERROR_WARNING_SECONDS", 0.2)
     monkeypatch.setattr("millpond._core.consumer.cursor.PING_AFTER_SECONDS", 0.1)
     async with millpond.connect(broker.address, timeout=1.5) as client, client.consumer("t") as consumer:
         broker.append(0, b"a")

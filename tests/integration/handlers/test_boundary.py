@@ -151,10 +151,10 @@ def test_work_that_has_not_begun_goes_to_a_worker_that_is_idle(place: Place) -> 
                 may_end.set()
 
 
-def test_a_thread_that_goes_on_after_its_time_limit_is_a_trouble_until_it_ends(place: Place) -> None:
+def test_a_thread_that_goes_on_after_its_time_limit_is_a_health_problem_until_it_ends(place: Place) -> None:
     place.send("hang")
     with place.running(misbehaving.plain, time_limit=0.05) as worker:
-        block_until(lambda: any("is still at message" in trouble for trouble in worker.troubles()))
+        block_until(lambda: any("is still at message" in problem for problem in worker.troubles()))
         misbehaving.LET_GO.set()
         block_until(lambda: not worker.troubles())
     block_until(place.dead)

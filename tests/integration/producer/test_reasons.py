@@ -116,7 +116,7 @@ async def test_nothing_is_written_to_a_leader_that_never_completes_a_connection(
                     await producer.flush(timeout=0.1)
                 with pytest.raises(DeliveryTimeout, match="the leader of t-0") as late:
                     await delivery
-                await until(lambda: "could not be reached" in str(delivery._batch.trouble))
+                await until(lambda: "could not be reached" in str(delivery._batch.delay_cause))
             assert late.value.outcome is Outcome.NOT_WRITTEN
         finally:
             await broker.stop()

@@ -13,7 +13,7 @@ from millpond._local.certificates import Authority
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.early_warnings import DAY_MS
 from millpond_broker.core.metadata.commands import SetToken
-from tests.sim.cluster.script import play, troubles, within
+from tests.sim.cluster.script import health_problems, play, within
 from tests.support.cli import run_command
 from tests.support.gateway import Gateway, running
 from tests.support.waiting import block_until
@@ -92,12 +92,12 @@ def test_one_broker_announces_a_token_until_it_is_revoked():
         now_ms = broker._clock.now_ms()
         old = SetToken("old", "shop", bytes(32), now_ms - 85 * DAY_MS, now_ms + 5 * DAY_MS - 60_000)
         await broker._credentials._propose(old)
-        await within(60, lambda: troubles(world, "token_expires"))
+        await within(60, lambda: health_problems(world, "token_expires"))
         await asyncio.sleep(30)
-        (text,) = troubles(world, "token_expires").values()
+        (text,) = health_problems(world, "token_expires").values()
         assert text == "programs will soon be locked out: a token expires within 5 days"
         await broker._credentials.revoke_token("old")
-        await within(60, lambda: not troubles(world, "token_expires"))
+        await within(60, lambda: not health_problems(world, "token_expires"))
 
     play(story)
 

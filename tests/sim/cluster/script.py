@@ -60,11 +60,14 @@ def replica(world: World, broker_id: int, topic: str, number: int = 0) -> Partit
     return broker._running_replicas().find(topic_id_of(world.image, topic) or b"", number)
 
 
-def troubles(world: World, kind: str) -> dict[int, str]:
-    """The texts of this kind of trouble, by the brokers that report it."""
+def health_problems(world: World, kind: str) -> dict[int, str]:
+    """The texts of this kind of health problem, by the brokers that report it."""
     brokers = {key: host.broker for key, host in world.hosts.items() if host.broker is not None}
     return {
-        key: each.text for key, at in brokers.items() for each in at.troubles.current if each.kind == kind
+        key: each.text
+        for key, at in brokers.items()
+        for each in at.health_monitor.current
+        if each.kind == kind
     }
 
 

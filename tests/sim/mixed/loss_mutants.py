@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from millpond_broker.core.queues import machine
 from millpond_broker.core.queues.machine import QueueMachine, ReadProgress
+from millpond_broker.replication.health_monitor import HealthMonitor
 from millpond_broker.replication.log_tasks import Delete, LogWork
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.troubles import Troubles
 from tests.sim.mixed.losses import FORGET, POWER, UNCLEAN
 from tests.sim.mixed.planting import Mutant, around
 from tests.sim.mixed.stories import Story, story
@@ -92,7 +92,7 @@ LOSSES: Final = (
     Mutant(
         "nobody warns of an unclean election (rule 5)",
         ("unreported-loss",),
-        ((Troubles, "report_election_in_doubt", lambda *_told: None),),
+        ((HealthMonitor, "report_election_in_doubt", lambda *_told: None),),
         losing(UNCLEAN, seconds=7),
     ),
 )

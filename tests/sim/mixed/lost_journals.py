@@ -92,9 +92,9 @@ class JournalThief:
     def _outstanding(self) -> Iterator[Anomaly]:
         broker = self._victim.broker
         copies = () if broker is None or broker._partitions is None else broker._partitions.set_aside
-        troubles = () if broker is None else broker.troubles.current
+        problems = () if broker is None else broker.health_monitor.current
         is_marked = any(path.name == DAMAGED_JOURNAL for path in copies)
-        if is_marked and any(trouble.kind == "records_set_aside" for trouble in troubles):
+        if is_marked and any(problem.kind == "records_set_aside" for problem in problems):
             self._unreported = None
         if self._unreported is not None:
             yield Anomaly("journal-unreported", self._unreported)

@@ -7,7 +7,7 @@ import multiprocessing
 import sys
 from collections import Counter
 
-from tests.sim.tasks import steps, troubles, workflows
+from tests.sim.tasks import failing_steps, steps, workflows
 from tests.sim.tasks.run import run as run_rules
 from tests.support.history import NoHistory
 from tests.support.results import print_result
@@ -22,11 +22,11 @@ def main() -> int:
     parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
     parser.add_argument("--steps", action="store_true", help="the story of jobs with steps")
     parser.add_argument(
-        "--troubles", action="store_true", help="the same, with failures, cancels and retries"
+        "--failing-steps", action="store_true", help="the same, with failures, cancels and retries"
     )
     parser.add_argument("--workflows", action="store_true", help="channels, new runs, graceful cancellations")
     options = parser.parse_args()
-    stories = {steps: options.steps, troubles: options.troubles, workflows: options.workflows}
+    stories = {steps: options.steps, failing_steps: options.failing_steps, workflows: options.workflows}
     run = next((story.report_of for story, is_chosen in stories.items() if is_chosen), run_rules)
     if options.replay is not None:
         report = run(options.replay, trace := [])

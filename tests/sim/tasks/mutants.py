@@ -14,7 +14,7 @@ from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
 from millpond.wire.job_index import JobIndex
-from tests.sim.tasks import judge, steps, troubles, workflows
+from tests.sim.tasks import failing_steps, judge, steps, workflows
 
 
 class Mutant(NamedTuple):
@@ -96,20 +96,22 @@ STEP_MUTANTS = {
         steps.CHILDREN, children.enqueue, "id_of_named_batch(entry.batch)", "jobs.port.new_id()"
     ),
 }
-TROUBLE_MUTANTS = {
+FAILING_STEP_MUTANTS = {
     "a signal wakes no job": Mutant(
-        troubles.WOKEN,
+        failing_steps.WOKEN,
         running.signal,
         "woken(change, _with_steps(",
         "(lambda _, same: same)(change, _with_steps(",
     ),
     "a job without a message is only marked as cancelled": Mutant(
-        troubles.CANCELS,
+        failing_steps.CANCELS,
         finalizing._cancelling,
         "else end(change, ended)",
         "else save(change, replace(status, cancel_ms=1))",
     ),
-    "children outlive a cancelled job": Mutant(troubles.ORPHANS, finalizing.end, '== "cancelled"', "is None"),
+    "children outlive a cancelled job": Mutant(
+        failing_steps.ORPHANS, finalizing.end, '== "cancelled"', "is None"
+    ),
 }
 WORKFLOW_MUTANTS = {
     "a message that is sent again counts twice": Mutant(

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from millpond_broker.core.cluster.troubles import TroubleKind
-from millpond_broker.replication.troubles import Troubles
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
+from millpond_broker.replication.health_monitor import HealthMonitor
 
 CONNECT_SECONDS_MAX: Final = 3.0
 """The time-out for a connection to this broker's own address; a firewall may drop the packets."""
@@ -18,14 +18,14 @@ AGAIN_SECONDS: Final = 30.0
 """The interval between two checks: DNS entries and forwarded ports change while brokers are running."""
 
 
-async def watch_own_address(host: str, port: int, troubles: Troubles) -> None:
+async def watch_own_address(host: str, port: int, health_monitor: HealthMonitor) -> None:
     """Report the advertised address while it cannot be reached, until cancelled."""
     while True:
         reason = await _connection_error(host, port)
         if reason is None:
-            troubles.clear(TroubleKind.ADDRESS_UNREACHABLE)
+            health_monitor.clear(HealthProblemKind.ADDRESS_UNREACHABLE)
         else:
-            troubles.report(TroubleKind.ADDRESS_UNREACHABLE, reason=f"{host}:{port}: {reason}")
+            health_monitor.report(HealthProblemKind.ADDRESS_UNREACHABLE, reason=f"{host}:{port}: {reason}")
         await asyncio.sleep(AGAIN_SECONDS)
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.core.cluster.disk_latency import SLOW_MS_MIN, DiskLatency, DiskReport, Sample
-from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.files import Files
 from millpond_broker.system import Blocking
@@ -28,7 +28,9 @@ KEPT_MS: Final = 3000
 """How long a report counts. In that time, a new controller has heard from every live broker."""
 HAND_OVER_MS: Final = 10_000
 """Between two attempts of a slow controller to let another voter lead."""
-CANNOT_WRITE: Final = frozenset({TroubleKind.DISK_FULL, TroubleKind.DISK_RESERVE, TroubleKind.OPEN_FILES})
+CANNOT_WRITE: Final = frozenset(
+    {HealthProblemKind.DISK_FULL, HealthProblemKind.DISK_RESERVE, HealthProblemKind.OPEN_FILES}
+)
 
 
 class SlowDisks:
@@ -73,7 +75,7 @@ class SlowDisks:
         has_cause = self._now_ms() < self._asks_until_ms
         report = self._latency.report(self._host.broker_id, pending_ms, has_cause=has_cause)
         if not self._latency.is_slow and any(each.is_slow for each, _ in self._others.values()):
-            kinds = {each.kind for each in self._partitions.troubles.current}
+            kinds = {each.kind for each in self._partitions.health_monitor.current}
             if self.is_stopping or kinds & CANNOT_WRITE:
                 return DiskReport(self._host.broker_id, 0, asks=False, is_slow=False, needs_relief=True)
         return report
@@ -107,9 +109,11 @@ class SlowDisks:
     def _act(self, others: Sequence[DiskReport]) -> None:
         report, metadata = self.report(), self._host.metadata
         if report is None or not report.is_slow:
-            self._partitions.troubles.clear(TroubleKind.DISK_SLOW)
+            self._partitions.health_monitor.clear(HealthProblemKind.DISK_SLOW)
             return
-        self._partitions.troubles.report(TroubleKind.DISK_SLOW, reason=f"a sync takes {report.sync_ms:,} ms")
+        self._partitions.health_monitor.report(
+            HealthProblemKind.DISK_SLOW, reason=f"a sync takes {report.sync_ms:,} ms"
+        )
         has_relief = any(not each.is_slow and each.broker_id in metadata.image.voters for each in others)
         if self._hand_over and metadata.log.term and has_relief and self._now_ms() >= self._hands_over_at_ms:
             self._hands_over_at_ms = self._now_ms() + HAND_OVER_MS

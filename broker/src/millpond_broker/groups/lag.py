@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.cluster.troubles import TroubleKind, first_names
+from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
 from millpond_broker.core.groups.assignors import Partition
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.groups.requests import Topics
@@ -107,7 +107,7 @@ class LagMonitor:
         """`coordinators` returns the coordinators that are serving on this broker. `retention_ms`: the uptime
         for which a group without members is kept.
         """
-        self._troubles = partitions.troubles
+        self._health_monitor = partitions.health_monitor
         self._warned_after_ms = retention_ms - min(WARNING_MS_MAX, retention_ms // 2)
         self._retention_ms = retention_ms
         self._coordinators = coordinators
@@ -213,7 +213,7 @@ class LagMonitor:
         ]
         days = self._retention_ms / DAY_MS
         reason = f"{first_names(names)}; after {days:g} days without members, a group loses its offsets"
-        self._troubles.announce(TroubleKind.GROUP_UNATTENDED, reason if names else "")
+        self._health_monitor.announce(HealthProblemKind.GROUP_UNATTENDED, reason if names else "")
 
     # --- asking the leaders ---------------------------------------------------------------------------
 

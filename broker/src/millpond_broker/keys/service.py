@@ -40,7 +40,7 @@ class Keys:
         self._clock = clock
         self._led: dict[Partition, PartitionKeys] = {}
         # The code of the last error in the background, so that each is logged once.
-        self._troubles: dict[PartitionKeys, str] = {}
+        self._last_error_codes: dict[PartitionKeys, str] = {}
         self._added = asyncio.Event()  # there is a new index, or one can go on
         # Also of followers, which may lead next (rule K5).
         self._arrivals: dict[Partition, Arrivals] = {}
@@ -72,7 +72,9 @@ class Keys:
             self._added.clear()
             self._note_arrivals()
             self._led = {partition: keys for partition, keys in self._led.items() if not keys.has_ended}
-            self._troubles = {keys: code for keys, code in self._troubles.items() if not keys.has_ended}
+            self._last_error_codes = {
+                keys: code for keys, code in self._last_error_codes.items() if not keys.has_ended
+            }
             busy, until = list(self._led.values()), self._clock.monotonic() + EXPIRY_SECONDS
             while busy and self._clock.monotonic() < until and not self._added.is_set():
                 busy = [keys for keys in busy if await self._step(keys)]
@@ -91,8 +93,8 @@ class Keys:
         try:
             has_more = keys.work()
         except MillpondError as error:
-            if not keys.has_ended and self._troubles.get(keys) != error.code:
-                self._troubles[keys] = error.code
+            if not keys.has_ended and self._last_error_codes.get(keys) != error.code:
+                self._last_error_codes[keys] = error.code
                 name = str(keys.partition.name)
                 event(_log, logging.WARNING, "key_index_held_up", log=name, error=str(error))
             return False

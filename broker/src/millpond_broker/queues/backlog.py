@@ -21,7 +21,7 @@ from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.uptime import DAY_MS
-from millpond_broker.core.cluster.troubles import TroubleKind, first_names
+from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -179,11 +179,11 @@ class Backlogs:
             and (topic := queue_topic(self._metadata.image, topic_id, group)) is not None
         }
         if not names:
-            self._partitions.troubles.clear(TroubleKind.QUEUE_UNATTENDED)
+            self._partitions.health_monitor.clear(HealthProblemKind.QUEUE_UNATTENDED)
             return
         named = first_names(names)
         reason = f"{named}; after {UNATTENDED_DAYS} days, retention deletes what it has not handled"
-        self._partitions.troubles.report(TroubleKind.QUEUE_UNATTENDED, reason=reason)
+        self._partitions.health_monitor.report(HealthProblemKind.QUEUE_UNATTENDED, reason=reason)
 
     async def _warn_of_old_letters(self) -> None:
         """Report the dead letters that the default retention is going to delete."""
@@ -193,7 +193,9 @@ class Backlogs:
                 if await self._has_old_letters(partition):
                     names.add(partition.name.topic)
         reason = f"in {first_names(names)}; they are kept for {RETENTION_MS // DAY_MS} days"
-        self._partitions.troubles.announce(TroubleKind.DEAD_LETTERS_EXPIRE, reason if names else "")
+        self._partitions.health_monitor.announce(
+            HealthProblemKind.DEAD_LETTERS_EXPIRE, reason if names else ""
+        )
 
     async def _has_old_letters(self, partition: Partition) -> bool:
         """Whether a partition that is led here has an unfinished letter in the last days of its time."""

@@ -176,7 +176,7 @@ class Following:
             parsed = parse_push(data)
         except (CorruptBatch, UnsupportedFormat) as error:
             # Damaged by the leader's disk or on the way, or written by a newer version. Ask for it again.
-            self._log_trouble("push_refused", error)
+            self._log_failure("push_refused", error)
             self._interrupt_and_retry()
             return True
         turn = self._machine.pushed(push, parsed.bounds)
@@ -341,8 +341,8 @@ class Following:
             self._host.empty(partition, turn.empty_at, sets_aside=turn.sets_aside)
         if turn.begin_later:
             self._send_position_later()
-        if turn.trouble is not None:
-            self._handle_fault(turn.trouble)
+        if turn.fault is not None:
+            self._handle_fault(turn.fault)
 
     def _send_to_leader(self, turn: FollowerEffects) -> None:
         send, (topic_id, number) = self._send, self._partition.key
@@ -374,14 +374,14 @@ class Following:
             self._host.background_writer.request(self._partition, is_awaited=True)
         return replace(message, log_start=log.stored_start)
 
-    def _handle_fault(self, trouble: FollowerFault) -> None:
-        self._log_trouble("follower_stopped", trouble.value)
-        if trouble in (FollowerFault.BAD_BYTES, FollowerFault.BEGINS_ANEW):
+    def _handle_fault(self, fault: FollowerFault) -> None:
+        self._log_failure("follower_stopped", fault.value)
+        if fault in (FollowerFault.BAD_BYTES, FollowerFault.BEGINS_ANEW):
             self._host.give_up(self._partition, leaves=True)
 
     def _handle_log_failure(self, log: Log, error: MillpondError) -> None:
         """Handle an operation on the log that failed completely or partly."""
-        self._log_trouble("replica_not_written", error)
+        self._log_failure("replica_not_written", error)
         if log.corruption is not None:
             self.log_corrupt()
         elif log.failure is not None:
@@ -393,7 +393,7 @@ class Following:
                 self._host.cannot_write(self._partition)
             self._interrupt_and_retry()
 
-    def _log_trouble(self, name: str, error: object) -> None:
+    def _log_failure(self, name: str, error: object) -> None:
         event(
             _log,
             logging.WARNING,

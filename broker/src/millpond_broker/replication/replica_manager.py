@@ -66,6 +66,7 @@ from millpond_broker.replication.follower import Following
 from millpond_broker.replication.follower_stream import StreamToLeader
 from millpond_broker.replication.full_disk import FullDisk
 from millpond_broker.replication.group_sync import Syncer
+from millpond_broker.replication.health_monitor import HealthMonitor
 from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX, KeyWindows
 from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.last_copies import LastCopies, known_in
@@ -77,7 +78,6 @@ from millpond_broker.replication.recovered import Recovered, log_report, partiti
 from millpond_broker.replication.replica_repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
 from millpond_broker.replication.segment_repairer import SegmentRepairer
-from millpond_broker.replication.troubles import Troubles
 from millpond_broker.replication.upkeep import IsNeeded, Upkeep
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
@@ -137,7 +137,7 @@ class ReplicaManager:
         metadata: Proposing,
         has_lease: Callable[[], bool],
         streams: PeerStreams | None,
-        troubles: Troubles | None = None,
+        health_monitor: HealthMonitor | None = None,
         cleaning: Cleaning | None = None,
         lacks_descriptors: Callable[[], bool],
         reserve: Reserve | None = None,
@@ -151,7 +151,7 @@ class ReplicaManager:
         journal = Journal(files, directory, has_threads=group_commit.has_threads)
         self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
         self.has_lease, self.request_sync = has_lease, self.syncer.request
-        self.troubles = troubles or Troubles()
+        self.health_monitor = health_monitor or HealthMonitor()
         self._options = options
         self._files = files
         self._directory = directory
@@ -272,7 +272,7 @@ class ReplicaManager:
             self._options.scrub,
             self._files,
             self._disk,
-            self.troubles,
+            self.health_monitor,
             can_be_spared=lambda partition: bool(set(self._isr_of(partition)) - {self._options.broker_id}),
             damaged=self._handle_scrubbed_damage,
         )
@@ -459,7 +459,7 @@ class ReplicaManager:
     def _report_elections_in_doubt(self, before: MetadataImage | None) -> None:
         for topic, number in elections_in_doubt(before, self._image, self.broker_id):
             name = TopicPartition(shown_name(topic), number)
-            self.troubles.report_election_in_doubt(name, topic.partitions[number].recovering_epoch)
+            self.health_monitor.report_election_in_doubt(name, topic.partitions[number].recovering_epoch)
 
     def _follow_changes(self, before: MetadataImage) -> None:
         """Assign the roles that may have changed since an image, and drop the replicas that are gone."""

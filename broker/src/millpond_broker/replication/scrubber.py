@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.health_monitor import HealthMonitor
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.troubles import Troubles
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import BadBatch, scan
@@ -62,7 +62,7 @@ class Scrubber:
         options: ScrubOptions,
         files: Files,
         disk: Blocking,
-        troubles: Troubles,
+        health_monitor: HealthMonitor,
         *,
         can_be_spared: Callable[[Partition], bool],
         damaged: Callable[[Partition], None],
@@ -73,7 +73,7 @@ class Scrubber:
         self._options = options
         self._files = files
         self._disk = disk
-        self._troubles = troubles
+        self._health_monitor = health_monitor
         self._can_be_spared = can_be_spared
         self._damaged = damaged
         self._reported: set[TopicPartition] = set()
@@ -94,9 +94,9 @@ class Scrubber:
         for partition in partitions:
             if (reason := await self._scrub(partition)) is not None:
                 left_as_they_are.add(partition.name)
-                self._troubles.report(TroubleKind.LOG_DAMAGED, partition.name, reason=reason)
+                self._health_monitor.report(HealthProblemKind.LOG_DAMAGED, partition.name, reason=reason)
         for name in self._reported - left_as_they_are:
-            self._troubles.clear(TroubleKind.LOG_DAMAGED, name)
+            self._health_monitor.clear(HealthProblemKind.LOG_DAMAGED, name)
         self._reported = left_as_they_are
 
     async def _scrub(self, partition: Partition) -> str | None:

@@ -145,7 +145,7 @@ class MetadataService:
         image = visible_metadata(self._broker.metadata())
         cluster = self._cluster_message(image, _requested_topics(image, request.topics))
         cluster.MergeFrom(self._contact_message())
-        for kind, partitions, text in self._broker.troubles.current if sees_cluster() else ():
+        for kind, partitions, text in self._broker.health_monitor.current if sees_cluster() else ():
             cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
         return cluster
 

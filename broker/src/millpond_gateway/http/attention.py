@@ -27,7 +27,7 @@ SLOW_SECONDS: Final = 300.0
 """How long a message may wait in a queue that has workers."""
 ALIKE_MAX: Final = 3
 """How many findings of one kind are listed one by one. More are folded into one."""
-_MILD_TROUBLES: Final = (
+_MILD_HEALTH_PROBLEMS: Final = (
     "disk_low",
     "queue_unattended",
     "dead_letters_expire",
@@ -71,8 +71,8 @@ _EFFECTS: Final[dict[Kind, str]] = {
 
 class Finding(msgspec.Struct):
     """Something that needs attention. `cause` says more, and may be empty. `topic`, `group`, `app` and
-    `broker` say where it is, `trouble` what kind a broker reports, and `effects` what follows from it.
-    One that sums up many of its kind has those in `effects`.
+    `broker` say where it is, `trouble` which kind of health problem a broker reports, and `effects` what
+    follows from it. One that sums up many of its kind has those in `effects`.
     """
 
     kind: Kind
@@ -188,7 +188,7 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
             text = f"Broker {broker.id} reports a problem: {each.kind.replace('_', ' ')}."
             yield Finding(
                 "broker_trouble",
-                "warning" if each.kind in _MILD_TROUBLES else "critical",
+                "warning" if each.kind in _MILD_HEALTH_PROBLEMS else "critical",
                 text,
                 each.text,
                 each.partitions,

@@ -164,7 +164,7 @@ class Handlers:
         )
 
     @property
-    def troubles(self) -> list[str]:
+    def health_problems(self) -> list[str]:
         """Describe the handlers that are running past their time limit. May be called in any thread."""
         overdue = [
             (executor.name, executor.message, executor.overdue)

@@ -99,7 +99,7 @@ class ProcessHandlers(Handlers):
             self._start_child()
 
     @property
-    def troubles(self) -> list[str]:
+    def health_problems(self) -> list[str]:
         return [f"a process cannot start: {self._unable}"] if self._failed_starts else []
 
     # --- processes --------------------------------------------------------------------------------------

@@ -394,7 +394,7 @@ def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
     )
 
 
-_TROUBLE_TEXTS: Final = {
+_HEALTH_PROBLEM_TEXTS: Final = {
     "disk_full": (
         "with a full disk",
         "free space, or let topics keep less (millpond topic alter TOPIC --config retention_ms=MS{b})",
@@ -474,10 +474,10 @@ _TROUBLE_TEXTS: Final = {
         'delete what is not used, or raise the limit; see "What runs out or expires" in the runbook',
     ),
 }
-"""The troubles that brokers report about themselves, by kind: in words, and what to do."""
-_DUPLICATE_TROUBLE: Final = "too_few_in_sync"
-"""A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
-_POSSIBLY_HARMLESS_TROUBLES: Final = (
+"""The health problems that brokers report about themselves, by kind: in words, and what to do."""
+_DUPLICATE_KIND: Final = "too_few_in_sync"
+"""A kind of health problem that is not printed, because it is also reported as `under_min_insync`."""
+_POSSIBLY_HARMLESS_KINDS: Final = (
     "address_unreachable",
     "election_in_doubt",
     "disk_low",
@@ -496,18 +496,18 @@ _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to thi
 
 
 def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
-    """Report the troubles of the brokers by kind."""
+    """Report the health problems of the brokers by kind."""
     found: dict[str, list[str]] = {}
-    for broker, troubles in sorted(status.troubles.items()):
-        for trouble in troubles:
-            if trouble.kind != _DUPLICATE_TROUBLE:
-                text = trouble.text.removeprefix(_SAID_BY_THE_HEADING)
-                found.setdefault(trouble.kind, []).append(f"broker {broker}: {text}")
+    for broker, health_problems in sorted(status.troubles.items()):
+        for health_problem in health_problems:
+            if health_problem.kind != _DUPLICATE_KIND:
+                text = health_problem.text.removeprefix(_SAID_BY_THE_HEADING)
+                found.setdefault(health_problem.kind, []).append(f"broker {broker}: {text}")
     for kind, told in found.items():
-        says, do = _TROUBLE_TEXTS.get(kind, ("with a problem", "see the log of that broker"))
+        says, do = _HEALTH_PROBLEM_TEXTS.get(kind, ("with a problem", "see the log of that broker"))
         says = f"{counted(len(told), 'broker')} {says}"
         named = tuple(told[:NAMED_MAX])
-        harmful = kind not in _POSSIBLY_HARMLESS_TROUBLES
+        harmful = kind not in _POSSIBLY_HARMLESS_KINDS
         yield Problem(name=kind, count=len(told), says=says, do=do, first=named, harmful=harmful)
 
 

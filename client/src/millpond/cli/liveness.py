@@ -17,7 +17,7 @@ from millpond._runner.forks import private
 from millpond._streams.listening import listening_socket
 from millpond.cli.output import say
 
-Troubles = Callable[[], list[str]]
+HealthProblems = Callable[[], list[str]]
 Metrics = Callable[[], str]
 
 CONNECTION_SECONDS: Final = 10.0
@@ -73,8 +73,8 @@ class _BoundedHandler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def answering(host: str, port: int, troubles: Troubles, metrics: Metrics) -> Iterator[None]:
-    """Answer every GET: 200 while there are no troubles, otherwise 503 with a list of them. `/metrics`
+def answering(host: str, port: int, health_problems: HealthProblems, metrics: Metrics) -> Iterator[None]:
+    """Answer every GET: 200 while there are no health problems, otherwise 503 with a list of them. `/metrics`
     answers with the metrics, for Prometheus.
 
     This happens in threads of its own, so that it works while the event loop is blocked. Raises OSError if
@@ -86,7 +86,7 @@ def answering(host: str, port: int, troubles: Troubles, metrics: Metrics) -> Ite
             if self.path.partition("?")[0] == "/metrics":
                 self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", metrics().encode())
                 return
-            found = troubles()
+            found = health_problems()
             status = HTTPStatus.SERVICE_UNAVAILABLE if found else HTTPStatus.OK
             body = json.dumps({"status": "failing" if found else "ok", "troubles": found}).encode() + b"\n"
             self._answer(status, "application/json", body)

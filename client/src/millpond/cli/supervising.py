@@ -37,15 +37,15 @@ def supervised(workers: Sequence[Worker], http: tuple[str, int] | None, home: Pa
     for worker in workers:
         worker.waits_for_cluster = False
 
-    def troubles() -> list[str]:
-        return [trouble for each in workers for trouble in each.troubles()]
+    def health_problems() -> list[str]:
+        return [problem for each in workers for problem in each.troubles()]
 
     with ExitStack() as stack:
         for worker in workers if home is not None else ():
             stack.enter_context(worker._as_whole_process())  # noqa: SLF001 - it is not for programs
         if http is not None:
             stack.enter_context(
-                answering(*http, troubles, lambda: prometheus([it.metrics for it in workers]))
+                answering(*http, health_problems, lambda: prometheus([it.metrics for it in workers]))
             )
         if home is not None:
             has_ended = threading.Event()

@@ -84,9 +84,9 @@ class Handling:
         return self._handlers is not None and self._handlers.runs_handler_in(task, thread)
 
     @property
-    def troubles(self) -> list[str]:
-        """The problems that the running handlers report for health checks; see `Handlers.troubles`."""
-        return [] if self._handlers is None else self._handlers.troubles
+    def health_problems(self) -> list[str]:
+        """The problems that the running handlers report for health checks; see `Handlers.health_problems`."""
+        return [] if self._handlers is None else self._handlers.health_problems
 
     # --- on the event loop ------------------------------------------------------------------------------
 

@@ -45,12 +45,12 @@ def open_log_whole(
 
 def close_logs(partitions: Sequence[Partition], inventory: Inventory, path: Path) -> None:
     """Make all logs durable and close them. Raises the first error, after all are closed."""
-    troubles: list[MillpondError] = []
+    failures: list[MillpondError] = []
     for partition in partitions:
         with partition.lock:
             if partition.log.failure is not None and not partition.waits_for_sync:
                 # Records were acknowledged before this failed sync.
-                troubles.append(partition.log.failure)
+                failures.append(partition.log.failure)
             try:
                 partition.log.close(broker_epoch=0)
                 if partition.log.corruption is None:
@@ -60,9 +60,9 @@ def close_logs(partitions: Sequence[Partition], inventory: Inventory, path: Path
                 # has to verify them.
                 _logger.warning("the clean close could not be recorded: %s", str(error))
             except MillpondError as error:
-                troubles.append(error)
-    if troubles:
-        raise troubles[0]
+                failures.append(error)
+    if failures:
+        raise failures[0]
     try:
         inventory.close()
     except OSError as error:  # the next start uses the older inventory

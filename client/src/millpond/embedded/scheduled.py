@@ -80,7 +80,7 @@ class Scheduler:
         self._commits = commits
         self.turn: Final = threading.Lock()
         """While this lock is held, no message is posted."""
-        self._has_trouble = False
+        self._is_failing = False
         self._reset_state()
 
     def _reset_state(self) -> None:
@@ -116,14 +116,14 @@ class Scheduler:
         try:
             has_posted = self._post(log)
         except (MillpondError, OSError) as error:
-            if not self._has_trouble:
+            if not self._is_failing:
                 _logger.error("scheduled messages have to wait: %s", error)  # noqa: TRY400 - a traceback would not help
-            self._has_trouble = True
+            self._is_failing = True
             self._reset_state()  # the log may have been truncated
             return False
         finally:
             self.turn.release()
-        self._has_trouble = False
+        self._is_failing = False
         return has_posted
 
     def post_due(self) -> None:

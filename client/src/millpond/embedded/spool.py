@@ -91,7 +91,7 @@ class _Spool:
         self._positions: dict[str, int] = {}
         """How far each file was taken in."""
         self._quiet_since: dict[str, float] = {}
-        self._troubles: set[str] = set()
+        self._failing_names: set[str] = set()
         """Files for which an error was already logged."""
         self._damaged: set[str] = set()
         """Files with records that cannot be read."""
@@ -119,17 +119,17 @@ class _Spool:
         for name in self._positions.keys() - names:
             del self._positions[name]
         new = [name for name in names if found[name] > self._positions.get(name, 0)]
-        before, tickets, trouble = dict(self._positions), list[PendingAppend](), None
+        before, tickets, last_error = dict(self._positions), list[PendingAppend](), None
         for name in new:
             try:
                 self._append_from_file(name, tickets)
             except OSError as error:
-                trouble = error
+                last_error = error
         if self._commits.wait(tickets):  # also after an error: files are removed once they were taken in
             self._positions = before  # the logs were truncated: read the lost batches again
             return False
-        if trouble is not None:
-            raise trouble
+        if last_error is not None:
+            raise last_error
         now = time.monotonic()
         for name in names:
             if self._positions.get(name, 0) != before.get(name, 0):
@@ -151,8 +151,8 @@ class _Spool:
                 try:
                     ticket = self._places.at(batch.header.leader_epoch).append_once(batch)
                 except MillpondError as error:
-                    if name not in self._troubles:
-                        self._troubles.add(name)
+                    if name not in self._failing_names:
+                        self._failing_names.add(name)
                         _logger.error("records of another process have to wait: %s", error)  # noqa: TRY400 - a traceback would not help
                     break
                 if ticket is not None:
@@ -187,7 +187,7 @@ class _Spool:
             self._positions.pop(name, None)
             self._quiet_since.pop(name, None)
             self._damaged.discard(name)
-            self._troubles.discard(name)
+            self._failing_names.discard(name)
         finally:
             lock.release()
 

@@ -64,7 +64,7 @@ READY_SECONDS: Final = 0.1
 """A worker's ready messages should last about this long, since other workers could be taking them."""
 STUCK_SECONDS: Final = 0.2
 """Messages that a worker has not started after this long are taken back, if another worker is idle."""
-TROUBLE_SECONDS: Final = 1.0
+FAILURE_SECONDS: Final = 1.0
 """The pause after a disk error, before the next attempt."""
 ASK_SECONDS: Final = 120.0
 """How long a question waits for the group's thread, which waits while the disk fails."""
@@ -213,7 +213,7 @@ class Group:
         self._loads: dict[int, int] = {}
         self._storing: dict[int, StoreProgress] = {}
         self._is_closing = False
-        self._has_trouble = False
+        self._is_failing = False
         self.failure: BaseException | None = None
         has_letters = home.log.read(self._key(LETTERS)).is_closed
         logs = {**home.places.messages, **({LETTERS: home.letters.created()} if has_letters else {})}
@@ -299,7 +299,7 @@ class Group:
         while time.monotonic() < deadline:
             self.check()
             with suppress(TimeoutError):
-                return answer.result(TROUBLE_SECONDS)
+                return answer.result(FAILURE_SECONDS)
         raise OperationTimeout(what=f"waiting for work queue {self._name}", timeout=ASK_SECONDS)
 
     def close(self) -> None:
@@ -329,14 +329,14 @@ class Group:
             seen = self._wake.count
             try:
                 is_busy = self._step()
-                self._has_trouble = False
+                self._is_failing = False
             except (MillpondError, OSError) as error:
-                if not self._has_trouble:
+                if not self._is_failing:
                     _logger.warning("work queue %s waits: %s", self._name, str(error))
-                self._has_trouble, is_busy = True, False
+                self._is_failing, is_busy = True, False
                 if self._is_closing:
                     return  # messages whose outcomes are not stored are redelivered
-                time.sleep(TROUBLE_SECONDS)
+                time.sleep(FAILURE_SECONDS)
             if self._is_closing and not is_busy:
                 return
             if not is_busy:

@@ -126,7 +126,7 @@ class Worker(Generic[Key, Value]):
         the error that has stopped its group.
         """
         failure = self._group.failure
-        found = [trouble for handling in self._handlings for trouble in handling.troubles]
+        found = [problem for handling in self._handlings for problem in handling.health_problems]
         return found if failure is None else [*found, reason_of(failure)]
 
     def _pause(self, is_paused: bool) -> None:

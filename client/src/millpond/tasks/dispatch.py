@@ -135,7 +135,7 @@ class Dispatch:
         self._begun: dict[Current, tuple[int, float | None]] = {}
         """The start and the time limit of each running attempt whose start is not stored."""
         self._has_begun = asyncio.Event()
-        self._trouble = ""
+        self._last_error = ""
         self._lacks_space = False
         self._stopping = Stopping()
         self._step_threads = ThreadPoolExecutor(THREADS_MAX, "millpond-step")
@@ -179,8 +179,8 @@ class Dispatch:
         """The pool gets no more jobs than it has processes, so one that waits does so for a start."""
         return self._pool is not None and self._pool.has_waiting
 
-    def troubles(self) -> list[str]:
-        unstored = [f"the statuses of jobs cannot be stored: {self._trouble}"] if self._trouble else []
+    def health_problems(self) -> list[str]:
+        unstored = [f"the statuses of jobs cannot be stored: {self._last_error}"] if self._last_error else []
         return [*unstored, *self.overruns.stuck.copy().values()]
 
     # --- messages ---------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ class Dispatch:
                 trace=trace_of(message),
             )
         except MillpondError as error:  # of the backend and before the body, so no attempt is counted
-            self._note_trouble(error)
+            self._note_error(error)
             message.release(AGAIN_SECONDS)
             return
         except _StillRunning:
@@ -354,14 +354,14 @@ class Dispatch:
             try:
                 await self._finish(left)
             except Exception as error:  # the results exist only here, so no error may drop them
-                self._note_trouble(error)
+                self._note_error(error)
                 self._lacks_space |= isinstance(error, StorageFull) or isinstance(
                     error.__cause__, StorageFull
                 )
                 await asyncio.sleep(AGAIN_SECONDS)
                 left = [each for each in left if each.lease.outcome is None]
             else:
-                left, self._trouble = [], ""
+                left, self._last_error = [], ""
         for each in batch:
             self._unreported.release(each.outcome.exception)
         self._unstored -= len(batch)
@@ -402,12 +402,12 @@ class Dispatch:
                     self._has_stored.clear()
                     await self._has_stored.wait()
 
-    def _note_trouble(self, error: Exception) -> None:
-        if not self._trouble:
+    def _note_error(self, error: Exception) -> None:
+        if not self._last_error:
             trace = None if isinstance(error, MillpondError) else error
             what = "app %s cannot reach the statuses of its jobs; trying again: %s"
             _log.warning(what, self._app.name, error, exc_info=trace)
-        self._trouble = str(error)
+        self._last_error = str(error)
 
     # --- progress ---------------------------------------------------------------------------------------
 

@@ -253,9 +253,11 @@ class Worker:
         if obstacle := self._obstacle:
             return [f"the worker of app {self._app.name} takes no jobs: {obstacle}"]
         found = [
-            trouble for lane_worker in list(self._lane_workers.values()) for trouble in lane_worker.troubles()
+            problem
+            for lane_worker in list(self._lane_workers.values())
+            for problem in lane_worker.health_problems()
         ]
-        return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.troubles())]
+        return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.health_problems())]
 
     def prometheus(self) -> str:
         """Return the metrics by task in the text format of Prometheus. It can be called in any thread."""

@@ -10,7 +10,7 @@ from millpond.wire.errors import StorageFailed
 from millpond_broker.core.metadata.commands import CreateTopic
 from millpond_broker.core.metadata.image import Truncation
 from millpond_broker.core.storage.retention import nothing_needed
-from millpond_broker.replication.troubles import Troubles
+from millpond_broker.replication.health_monitor import HealthMonitor
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.missing import OFFSETS_UNSEEN
 from millpond_broker.storage.space import WatchedFiles
@@ -206,6 +206,6 @@ async def test_a_log_that_may_never_have_existed_is_not_called_lost_for_certain(
             node.files.unlink(INVENTORY / name)
         await node.up()
         await recovering(cluster)
-        troubles = Troubles()
-        troubles.check_states([node.partition()], node.partitions.syncer, WatchedFiles(node.files))
-        assert "nothing if the topic was created just before a crash" in troubles.current[0].text
+        monitor = HealthMonitor()
+        monitor.check_states([node.partition()], node.partitions.syncer, WatchedFiles(node.files))
+        assert "nothing if the topic was created just before a crash" in monitor.current[0].text

@@ -10,7 +10,7 @@ import pytest
 
 from millpond.wire.errors import CorruptBatch
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.metadata.commands import REPLICA_FETCH_LEVEL
 from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication import segment_repairer
@@ -165,12 +165,12 @@ async def test_the_scrubber_only_reports_where_no_other_replica_is_in_sync() -> 
         corrupt(node, 4)
         await scrub(node)
         assert node.log().corruption is None
-        (trouble,) = node.partitions.troubles.current
-        assert trouble.kind is TroubleKind.LOG_DAMAGED
-        assert "at offset 4" in trouble.text
+        (problem,) = node.partitions.health_monitor.current
+        assert problem.kind is HealthProblemKind.LOG_DAMAGED
+        assert "at offset 4" in problem.text
         await cluster.nodes[2].up()
         await cluster.nodes[3].up()
         await cluster.settled()
         await scrub(node)
         await is_whole_again(cluster)
-        assert not node.partitions.troubles.current
+        assert not node.partitions.health_monitor.current

@@ -1,4 +1,4 @@
-"""One log without trouble: append, roll, read by offset and by time."""
+"""One log without faults: append, roll, read by offset and by time."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from millpond.admin import BrokerDescription, ClusterStatus, PartitionDescriptio
 from millpond.cli import main as command
 from millpond.cli.commands import cluster
 from millpond.cli.health import LATER, NAMED_MAX, problems_of
-from millpond_broker.core.cluster import troubles
+from millpond_broker.core.cluster import health_problems
 
 WELL = PartitionDescription(partition=0, leader=1, leader_epoch=3, replicas=(1, 2, 3), isr=(1, 2, 3), elr=())
 
@@ -126,7 +126,7 @@ def test_brokers_that_do_not_run_and_a_missing_controller_come_first() -> None:
     )
 
 
-def test_troubles_that_brokers_report_are_problems_of_the_cluster() -> None:
+def test_health_problems_that_brokers_report_are_problems_of_the_cluster() -> None:
     full = Trouble("disk_full", "the disk is full: no space left for /data", 0)
     few, newer = Trouble("too_few_in_sync", "too few (t-0)", 1), Trouble("of_a_newer_broker", "odd", 0)
     status = replace(told(THREE, topic(WELL)), troubles={2: (full, few, newer), 3: (full,)})
@@ -343,8 +343,10 @@ def test_a_command_that_is_advised_reaches_the_same_cluster(
 
 
 def test_unreachable_addresses_are_explained_once():
-    kind = troubles.TroubleKind.ADDRESS_UNREACHABLE
-    (own,) = troubles.summary([troubles.Problem(kind=kind, partition="", reason="far:1: refused")])
+    kind = health_problems.HealthProblemKind.ADDRESS_UNREACHABLE
+    (own,) = health_problems.summary(
+        [health_problems.Symptom(kind=kind, partition="", reason="far:1: refused")]
+    )
     reported = dict.fromkeys((1, 2), (Trouble(kind.value, own.text, 0),))
     (problem,) = problems_of(replace(told(THREE, topic(WELL)), troubles=reported))
     assert problem.line.endswith("they advertise: broker 1: far:1: refused, broker 2: far:1: refused")

@@ -195,7 +195,7 @@ def test_a_group_whose_next_records_were_dropped_skips_them_with_a_warning(
         assert "skips" not in caplog.text, "a group that never committed missed nothing"
 
 
-def test_trouble_with_dropping_old_segments_is_logged_and_the_records_are_acknowledged(
+def test_a_failure_to_drop_old_segments_is_logged_and_the_records_are_acknowledged(
     directory: Path, clock: Iterator[list[int]], caplog: pytest.LogCaptureFixture
 ) -> None:
     files = WatchedFiles()

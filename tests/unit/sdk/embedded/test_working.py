@@ -148,7 +148,7 @@ def test_a_damaged_partition_holds_up_no_other(directory: Path, caplog: pytest.L
 def test_messages_wait_for_a_disk_that_cannot_be_read(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(work, "TROUBLE_SECONDS", 0.01)
+    monkeypatch.setattr(work, "FAILURE_SECONDS", 0.01)
     with embedded.open(directory, partitions=2) as queue:
         places = queue.produce_many([(b"%d" % number, b"v") for number in range(20)])
         partition, is_broken = queue._store.data[0], True

@@ -84,7 +84,8 @@ class Balancer:
             if session is None or session.room is None or now_ms - session.opened_at_ms < SETTLE_MS:
                 return "a broker, or the controller, has just started"
             if session.room.trouble:
-                self._unrest = now_ms, f"broker {broker.broker_id} has the trouble {session.room.trouble}"
+                reason = f"broker {broker.broker_id} has the health problem {session.room.trouble}"
+                self._unrest = now_ms, reason
         return self._unrest[1] if self._unrest and now_ms - self._unrest[0] < SETTLE_MS else None
 
 

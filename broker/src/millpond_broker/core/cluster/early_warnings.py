@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.access.changes import RULES_MAX
 from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.access.limits import WARNING
-from millpond_broker.core.cluster.troubles import NAMED_MAX
+from millpond_broker.core.cluster.health_problems import NAMED_MAX
 from millpond_broker.core.metadata.credentials import credentials_max
 from millpond_broker.core.metadata.image import MetadataImage
 

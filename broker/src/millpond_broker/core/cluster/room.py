@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 
 LISTED_MAX: Final = 32
 """How many logs a report lists. The others count as large as the last one."""
@@ -15,22 +15,24 @@ FREE_BYTES_MIN: Final = 256 << 20
 """Moves leave a fifth of a broker's space free, and at least this much."""
 LASTING: Final = frozenset(
     {
-        TroubleKind.RECORDS_LOST,
-        TroubleKind.RECORDS_SET_ASIDE,
-        TroubleKind.ELECTION_IN_DOUBT,
-        TroubleKind.TOO_FEW_IN_SYNC,
-        TroubleKind.ADDRESS_UNREACHABLE,
-        TroubleKind.CERTIFICATE,
-        TroubleKind.DISK_LOW,
-        TroubleKind.QUEUE_UNATTENDED,
-        TroubleKind.DEAD_LETTERS_EXPIRE,
-        TroubleKind.GROUP_UNATTENDED,
-        TroubleKind.TOKEN_EXPIRES,
-        TroubleKind.CLIENT_CERTIFICATE,
-        TroubleKind.LIMIT_NEAR,
+        HealthProblemKind.RECORDS_LOST,
+        HealthProblemKind.RECORDS_SET_ASIDE,
+        HealthProblemKind.ELECTION_IN_DOUBT,
+        HealthProblemKind.TOO_FEW_IN_SYNC,
+        HealthProblemKind.ADDRESS_UNREACHABLE,
+        HealthProblemKind.CERTIFICATE,
+        HealthProblemKind.DISK_LOW,
+        HealthProblemKind.QUEUE_UNATTENDED,
+        HealthProblemKind.DEAD_LETTERS_EXPIRE,
+        HealthProblemKind.GROUP_UNATTENDED,
+        HealthProblemKind.TOKEN_EXPIRES,
+        HealthProblemKind.CLIENT_CERTIFICATE,
+        HealthProblemKind.LIMIT_NEAR,
     }
 )
-"""The troubles during which balancing goes on: it resolves them, or they only wait for an administrator."""
+"""The health problems during which balancing goes on: it resolves them, or they only wait for an
+administrator.
+"""
 
 
 class LogSize(NamedTuple):
@@ -42,12 +44,13 @@ class LogSize(NamedTuple):
 
 
 class Room(NamedTuple):
-    """A broker's space, its largest logs from the largest on, and its most urgent trouble, if any."""
+    """A broker's space, its largest logs from the largest on, and its most urgent health problem, if any."""
 
     free_bytes: int
     used_bytes: int
     largest: tuple[LogSize, ...] = ()
     trouble: str = ""
+    """The kind of that health problem. The name is that of the field on the wire."""
 
     @property
     def spare_bytes(self) -> int:
@@ -62,9 +65,9 @@ class Room(NamedTuple):
         return self.largest[-1].size_bytes if len(self.largest) >= LISTED_MAX else 0
 
 
-def room_of(free_bytes: int, logs: Iterable[LogSize], troubles: Iterable[TroubleKind]) -> Room:
+def room_of(free_bytes: int, logs: Iterable[LogSize], problems: Iterable[HealthProblemKind]) -> Room:
     """Make a broker's report."""
     logs = list(logs)
     largest = heapq.nlargest(LISTED_MAX, logs, key=lambda each: each.size_bytes)
-    trouble = next((str(kind) for kind in troubles if kind not in LASTING), "")
-    return Room(free_bytes, sum(each.size_bytes for each in logs), tuple(largest), trouble)
+    most_urgent = next((str(kind) for kind in problems if kind not in LASTING), "")
+    return Room(free_bytes, sum(each.size_bytes for each in logs), tuple(largest), most_urgent)

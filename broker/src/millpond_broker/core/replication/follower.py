@@ -111,7 +111,7 @@ class FollowerEffects:
     acknowledge: Acknowledgement | None = None
     begin_later: bool = False
     """Call `begin` after a pause, because the leader does not know this replica or epoch yet."""
-    trouble: FollowerFault | None = None
+    fault: FollowerFault | None = None
 
 
 class Follower:
@@ -290,7 +290,7 @@ class Follower:
                 # in rule 15.
                 self._enter(FollowerState.LEAVING)
                 self._empties_at = answer.starts_at
-                return FollowerEffects(trouble=FollowerFault.BEGINS_ANEW)
+                return FollowerEffects(fault=FollowerFault.BEGINS_ANEW)
             return self._empty_log(answer.starts_at)
         if answer.log_start > position.log_end:
             # A leader that has lost its log goes on after the lost offsets, which looks like retention.
@@ -366,7 +366,7 @@ class Follower:
         """
         self._enter(FollowerState.LEAVING)
         self._empties_at = None
-        return FollowerEffects(trouble=FollowerFault.BAD_BYTES)
+        return FollowerEffects(fault=FollowerFault.BAD_BYTES)
 
     # --- effects --------------------------------------------------------------------------------------
 
@@ -426,9 +426,9 @@ class Follower:
         self._enter(FollowerState.CUTTING)
         return FollowerEffects(empty_at=offset, sets_aside=sets_aside)
 
-    def _stop(self, trouble: FollowerFault) -> FollowerEffects:
+    def _stop(self, fault: FollowerFault) -> FollowerEffects:
         self._enter(FollowerState.STOPPED)
-        return FollowerEffects(trouble=trouble)
+        return FollowerEffects(fault=fault)
 
     def _enter(self, state: FollowerState) -> None:
         assert state in _NEXT[self.state], f"a follower went from {self.state} to {state}: {self.position}"

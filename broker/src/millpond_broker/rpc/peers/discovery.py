@@ -57,7 +57,7 @@ class _Name:
     brokers: dict[str, int | None] = field(default_factory=dict)
     """Who answered last at each address. Of several with one id, the first is tried. Besides the
     addresses that the name has, there are up to ADDRESSES_MAX that it had."""
-    trouble: str = ""
+    failure: str = ""
     """Why the last survey may have missed a broker."""
     is_survey_due: bool = False
     thread: threading.Thread | None = None
@@ -99,10 +99,10 @@ class Discovery:
             if found := known.address_of(broker_id):
                 return Route(found, address)
             if not known.brokers:
-                why = known.trouble or "DNS has not answered yet"
+                why = known.failure or "DNS has not answered yet"
                 raise LinkRefused(Reason.UNREACHABLE, f"no address of {address} is known: {why}")
             detail = f"broker {broker_id} is at none of the {len(known.brokers)} addresses of {address}"
-            raise LinkRefused(Reason.UNREACHABLE, f"{detail}; {known.trouble}" if known.trouble else detail)
+            raise LinkRefused(Reason.UNREACHABLE, f"{detail}; {known.failure}" if known.failure else detail)
 
     def open_channel(self, route: Route, options: tuple[tuple[str, Any], ...]) -> grpc.Channel:
         """Return a channel for the route. It may block, as `Encryption.open_channel` does."""
@@ -159,11 +159,11 @@ class Discovery:
                 self._changed.wait_for(lambda: self._closed, pause)
 
     def _survey(self, name: str, known: _Name) -> None:
-        addresses, trouble = [], ""
+        addresses, failure = [], ""
         try:
             addresses = look_up(name, self._name_server)
         except OSError as error:
-            trouble = f"the name was not resolved: {error}"
+            failure = f"the name was not resolved: {error}"
             self._log.tell(logging.WARNING, "name_not_resolved", 0, address=name, detail=str(error))
         with self._changed:
             if self._closed:
@@ -180,10 +180,10 @@ class Discovery:
         with self._changed:
             for route, answer in answers.items():
                 if isinstance(answer, str):
-                    trouble = trouble or f"{route.address}: {answer}"
+                    failure = failure or f"{route.address}: {answer}"
                     if known.brokers[route.address] in answers.values():
                         known.brokers[route.address] = None
-            known.trouble = trouble
+            known.failure = failure
 
     def _ask(self, known: _Name, route: Route) -> int | str:
         """Return the id of the broker there, or why there is none. An id is noted at once, so that a silent

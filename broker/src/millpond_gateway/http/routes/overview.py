@@ -74,7 +74,7 @@ class BrokerSummaries(msgspec.Struct, kw_only=True):
 
 
 async def attention(gateway: Gateway, call: HttpCall) -> Findings:
-    """List what needs attention, such as dead letters, queues without workers and troubles of brokers."""
+    """List what needs attention, such as dead letters, queues without workers and unhealthy brokers."""
     admin = await gateway.admin()
     status, figures = await admin.status(topics=False), await admin.measure()
     refused = await find_refused_jobs(await gateway.cluster.client(), figures)
@@ -91,7 +91,7 @@ async def history(gateway: Gateway, call: HttpCall) -> History:
 
 
 async def list_brokers(gateway: Gateway, call: HttpCall) -> BrokerSummaries:
-    """List the brokers, with their partitions, disks and troubles."""
+    """List the brokers, with their partitions, disks and health problems."""
     admin = await gateway.admin()
     status = await admin.status(topics=False)
     figures = (await admin.measure(topics=False, queues=False, groups=False)).brokers
@@ -116,7 +116,7 @@ async def list_brokers(gateway: Gateway, call: HttpCall) -> BrokerSummaries:
             size_bytes=its.size_bytes,
             disk_free_bytes=its.disk_free_bytes,
             why=status.silent.get(each.id) or status.not_ready.get(each.id, ""),
-            troubles=[BrokerTrouble(**trouble._asdict()) for trouble in status.troubles.get(each.id, ())],
+            troubles=[BrokerTrouble(**problem._asdict()) for problem in status.troubles.get(each.id, ())],
         )
         for each in page
         if (its := figures.get(each.id)) is not None  # otherwise it was forgotten meanwhile

@@ -70,9 +70,9 @@ class Cursor:
     """Consecutive failures since records last arrived."""
     corrupt: int = 0
     """Consecutive batches with a wrong checksum."""
-    trouble: MillpondError | None = None
+    last_error: MillpondError | None = None
     """The error that prevents the cursor from receiving records."""
-    troubled_at: float = 0.0
+    failing_since: float = 0.0
     """The time of the first such error."""
     halted: bool = False
     """Whether an error of the partition is in the buffer. Fetching stops until the error is raised."""

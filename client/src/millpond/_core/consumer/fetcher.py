@@ -146,7 +146,7 @@ class Fetcher:
         cursor.halted = False
         cursor.failures = cursor.corrupt = 0
         cursor.retry_at = 0.0
-        cursor.trouble = None
+        cursor.last_error = None
 
     def rewind(self, key: TopicPartition, offset: int, *, floating: bool) -> None:
         """Go back to an offset that was handed out. The buffer may hide a loss since, which is found anew."""
@@ -244,8 +244,8 @@ class Fetcher:
         error = self.lasting_error(now, timeout_s)
         if error is not None:
             for cursor in self.cursors.values():
-                if cursor.trouble is not None and now - cursor.troubled_at >= timeout_s:
-                    cursor.troubled_at = now
+                if cursor.last_error is not None and now - cursor.failing_since >= timeout_s:
+                    cursor.failing_since = now
         return error
 
     def lasting_error(self, now: float, since_s: float) -> MillpondError | None:
@@ -253,10 +253,10 @@ class Fetcher:
         `overdue`, this does not restart the time.
         """
         for cursor in self.cursors.values():
-            if cursor.trouble is None or cursor.is_idle:
+            if cursor.last_error is None or cursor.is_idle:
                 continue
-            if now - cursor.troubled_at >= since_s:
-                return cursor.trouble
+            if now - cursor.failing_since >= since_s:
+                return cursor.last_error
         return None
 
     def _new_session(self, broker: int, now: float) -> FetcherSession:
@@ -297,15 +297,15 @@ class Fetcher:
         cursor.session = None
 
     def _record_failure(self, cursor: Cursor, error: MillpondError, now: float) -> None:
-        if cursor.trouble is None:
-            cursor.troubled_at = now
-        cursor.trouble = error
+        if cursor.last_error is None:
+            cursor.failing_since = now
+        cursor.last_error = error
         cursor.failures += 1
         cursor.retry_at = now + RETRY.delay_s(cursor.failures, self._jitter())
 
     def _clear_failures(self, cursor: Cursor) -> None:
         cursor.failures = 0
-        cursor.trouble = None
+        cursor.last_error = None
 
     # --- requests ---------------------------------------------------------------------------------------
 
@@ -376,7 +376,7 @@ class Fetcher:
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
                 self._on_subscription_ended(session, cursor, part.error, part, now)
         for cursor in session.cursors.values():
-            if (cursor.failures or cursor.trouble) and now - cursor.attached_at >= SETTLED_SECONDS:
+            if (cursor.failures or cursor.last_error) and now - cursor.attached_at >= SETTLED_SECONDS:
                 self._clear_failures(cursor)
 
     def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:

@@ -248,7 +248,7 @@ class Accumulator:
         """The error for a full buffer. Its cause, if known, is why the oldest batch is not acknowledged."""
         error = BufferFull(buffer_bytes=self.options.buffer_bytes)
         oldest = next(iter(self.unsettled.values()), None)
-        error.__cause__ = None if oldest is None else oldest.trouble
+        error.__cause__ = None if oldest is None else oldest.delay_cause
         return error
 
     def no_room(self, timeout: float) -> DeliveryTimeout:

@@ -201,12 +201,12 @@ class PendingBatch:
         return self.leased - self.left
 
     @property
-    def trouble(self) -> MillpondError | None:
+    def delay_cause(self) -> MillpondError | None:
         """Why the batch is not acknowledged yet, if that is known."""
         queue = self.queue
         if self.last_error is None and queue.broker is None:
             return NotLeader(topic=queue.topic, partition=queue.partition)
-        return self.last_error or queue.trouble
+        return self.last_error or queue.last_error
 
     @property
     def awaited_broker(self) -> str:
@@ -221,7 +221,7 @@ class PendingBatch:
 
     def late(self, timeout: float, outcome: Outcome = Outcome.UNKNOWN) -> DeliveryTimeout:
         """Return the DeliveryTimeout for a caller that has waited for this batch for `timeout` seconds."""
-        error = caused(DeliveryTimeout(timeout=timeout, outcome=outcome), self.trouble)
+        error = caused(DeliveryTimeout(timeout=timeout, outcome=outcome), self.delay_cause)
         error.reason = error.reason or self.awaited_broker
         return error
 

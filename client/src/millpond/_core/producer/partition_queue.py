@@ -96,7 +96,7 @@ class PartitionQueue:
         """The earliest time of the next attempt."""
         self.failures = 0
         """The number of consecutive refusals."""
-        self.trouble: MillpondError | None = None
+        self.last_error: MillpondError | None = None
         """The last refusal or stream error, until a batch is acknowledged."""
         self._settle = settle
 
@@ -220,14 +220,14 @@ class PartitionQueue:
     def acked(self, batch: PendingBatch, base_offset: int) -> None:
         """Record that a batch is in the log. If it was given up before, this closes the hole that it left."""
         batch.state = BatchState.ACKED
-        self.confirmed, self.failures, self.not_before, self.trouble = True, 0, 0.0, None
+        self.confirmed, self.failures, self.not_before, self.last_error = True, 0, 0.0, None
         if not batch.settled:
             self._settle(batch, base_offset, None)
         self._advance()
 
     def refused(self, batch: PendingBatch, error: MillpondError) -> bool:
         """Record that the broker refused an attempt. Returns whether it refused the identity itself."""
-        batch.last_error = self.trouble = error
+        batch.last_error = self.last_error = error
         out_of_order = isinstance(error, OutOfOrderSequence)
         if not out_of_order and error.outcome is Outcome.UNKNOWN:
             # Brokers check sequence numbers before the append, so an out-of-order attempt was not written.

@@ -141,11 +141,11 @@ class Peer:
         self._places = count()
         self.failures = 0
         self.not_before = 0.0
-        self.trouble: MillpondError | None = None
+        self.last_error: MillpondError | None = None
         """Why its last session was lost, until the broker answers again."""
-        self.troubled_at = 0.0
+        self.failing_since = 0.0
         """When the first of the consecutive failed sessions was lost."""
-        self.is_trouble_reported = False
+        self.is_error_reported = False
         self.connect_by = math.inf
         """When it is avoided unless a session has got its connection. Infinite if none is awaited."""
 
@@ -167,7 +167,7 @@ class Peer:
         session = self.session
         if now >= self.connect_by or session is None or not session.outstanding:
             return now >= self.connect_by
-        return self.trouble is not None or now >= session.heard_at + SILENT_SECONDS
+        return self.last_error is not None or now >= session.heard_at + SILENT_SECONDS
 
 
 class Sender:
@@ -242,7 +242,7 @@ class Sender:
         if broker not in self.peers:
             self.peers[broker] = Peer(broker)
         self.peers[broker].put_last(queue)
-        queue.trouble = _named(self.peers[broker].trouble, queue) or queue.trouble
+        queue.last_error = _named(self.peers[broker].last_error, queue) or queue.last_error
 
     def _drop_deleted_queue(self, queue: PartitionQueue, partitions: int | None) -> None:
         def error_of(batch: PendingBatch) -> MillpondError:
@@ -324,11 +324,11 @@ class Sender:
         assert peer.session is session, "a session ends once"
         peer.session = None
         if not peer.failures:
-            peer.troubled_at, peer.is_trouble_reported = now, False
+            peer.failing_since, peer.is_error_reported = now, False
         if peer.broker in self.accumulator.avoided:
             peer.connect_by = now
         peer.failures += 1
-        peer.trouble = error
+        peer.last_error = error
         peer.not_before = now + RETRY.delay_s(peer.failures, self._jitter())
         outstanding, session.outstanding = session.outstanding, {}
         refused = is_turned_away(error)
@@ -338,7 +338,7 @@ class Sender:
             self._retire_if_idle(batch.queue)  # if the batch was given up, it needs no new stream
         for queue in peer.queues:
             queue.confirmed = False
-            queue.trouble = _named(error, queue) or queue.trouble
+            queue.last_error = _named(error, queue) or queue.last_error
 
     def take_unreachable_warning(self, now: float) -> MillpondError | None:
         """The error of an unreachable leader that is needed or avoided, for a warning. Returned once."""
@@ -348,12 +348,12 @@ class Sender:
                 queue = next(iter(peer.queues), None)
             if (
                 queue is not None
-                and isinstance(peer.trouble, ClusterUnavailable)
-                and not peer.is_trouble_reported
-                and now - peer.troubled_at >= WARN_AFTER_SECONDS
+                and isinstance(peer.last_error, ClusterUnavailable)
+                and not peer.is_error_reported
+                and now - peer.failing_since >= WARN_AFTER_SECONDS
             ):
-                peer.is_trouble_reported = True
-                return _named(peer.trouble, queue)
+                peer.is_error_reported = True
+                return _named(peer.last_error, queue)
         return None
 
     def _on_attempt_unanswered(
@@ -534,7 +534,7 @@ class Sender:
                     session.quickest_s = now - batch.sent_at
                 if peer is not None:
                     peer.failures = 0
-                    peer.trouble = None
+                    peer.last_error = None
                 queue.acked(batch, base_offset)
             else:
                 self._on_attempt_refused(queue, batch, error, now)
@@ -630,10 +630,10 @@ class Sender:
                 queue.give_up(batch, batch.late(self.options.delivery_timeout, outcome))
         self._retire_if_idle(queue)
 
-    def trouble(self) -> MillpondError | None:
+    def delay_cause(self) -> MillpondError | None:
         """Why the oldest batch is not acknowledged yet, if there is a known error."""
         batch = next(iter(self.accumulator.unsettled.values()), None)
-        return None if batch is None else batch.trouble
+        return None if batch is None else batch.delay_cause
 
     def awaited_broker(self) -> str:
         """Names the broker that the oldest batch waits for; empty if there is none."""

@@ -272,7 +272,7 @@ class Attempts:
             (plain if is_plain_result(ended) else others).append(ended)
         if not others:
             await self._finish_plain(plain)
-        else:  # no trouble of the one kind holds up the other
+        else:  # no failure of the one kind holds up the other
             await self._port.together([self._finish_plain(plain), self._finish_by_owners(others)])
 
     async def _finish_plain(self, attempts: Sequence[Ended]) -> None:

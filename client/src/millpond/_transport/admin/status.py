@@ -55,7 +55,7 @@ class Survey(NamedTuple):
 
 
 class Trouble(NamedTuple):
-    """A problem that a broker reports about itself."""
+    """A health problem that a broker reports about itself."""
 
     kind: str
     """A stable name for programs, such as `disk_full`."""

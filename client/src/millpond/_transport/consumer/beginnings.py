@@ -23,7 +23,7 @@ from millpond.wire.errors import MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
 
 ATTEMPT_SECONDS: Final = 5.0
-"""How long leaders are asked before the trouble is logged."""
+"""How long leaders are asked before the failure is logged."""
 PAUSE_SECONDS: Final = 0.5
 BOUNDS_SECONDS: Final = 2.0
 """How long leaders are asked where logs begin. One that is away must not keep other partitions waiting."""

@@ -86,7 +86,7 @@ class Membership:
         """Set after each change of the member, to wake tasks that wait for one."""
         self._loop = asyncio.get_running_loop()
         self._told_blocked_at = -BLOCKED_AGAIN_SECONDS
-        self.trouble: MillpondError | None = None
+        self.last_error: MillpondError | None = None
         """Why there is no coordinator now."""
 
     def start(self) -> None:
@@ -133,7 +133,7 @@ class Membership:
         except TimeoutError as error:
             if isinstance(error, MillpondError):
                 raise
-            raise caused(OperationTimeout(what=what, timeout=deadline.timeout), self.trouble)  # noqa: B904 - it has its cause
+            raise caused(OperationTimeout(what=what, timeout=deadline.timeout), self.last_error)  # noqa: B904 - it has its cause
 
     async def leave(self, timeout: float) -> bool:
         """Commit the remaining offsets and leave the group. Returns whether that was done within `timeout`
@@ -176,7 +176,7 @@ class Membership:
                     error = failed
                 finally:
                     member.disconnected(is_unheard=_no_request_was_executed(error))
-            self.trouble = error or BrokerNotReady(reason="the coordinator ended the stream")
+            self.last_error = error or BrokerNotReady(reason="the coordinator ended the stream")
             pointed_to = error.leader if isinstance(error, NotLeader) else None
             refusals = refusals + 1 if isinstance(error, UnsupportedFormat) else 0
             if isinstance(error, Unauthenticated | Forbidden | QuotaExceeded):
@@ -246,7 +246,7 @@ class Membership:
                 )
             )
         if self._member.is_joined:
-            self.trouble = None
+            self.last_error = None
         self._notify_change()
 
     def _notify_change(self) -> None:

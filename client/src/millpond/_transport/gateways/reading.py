@@ -171,8 +171,8 @@ class BatchReader:
         cursor = self._fetcher.cursors.get(key)
         if cursor is None:
             return Read(batches, -1, -1, error)
-        if not batches and error is None and cursor.trouble is not None and cursor.high_watermark < 0:
-            error = cursor.trouble
+        if not batches and error is None and cursor.last_error is not None and cursor.high_watermark < 0:
+            error = cursor.last_error
         return Read(batches, cursor.log_start, cursor.high_watermark, error, cursor.ends, aborted)
 
     async def close(self, timeout: float | None = None) -> None:

@@ -243,7 +243,7 @@ class Pipeline:
         except TimeoutError:
             assert timeout is not None, "only a wait with a timeout can time out"
             late = OperationTimeout(what="flush", timeout=timeout, reason=self.sender.awaited_broker())
-            raise caused(late, self.sender.trouble())  # noqa: B904 - `caused` chains it
+            raise caused(late, self.sender.delay_cause())  # noqa: B904 - `caused` chains it
 
     async def _wait_for_fast_sends(self) -> None:
         for broker, began in self.fast_sends.copy().items():
@@ -276,10 +276,10 @@ class Pipeline:
         hang.
         """
         with self.lock:
-            count, trouble = self.unsettled, self.sender.trouble()
-        if trouble is not None:
+            count, cause = self.unsettled, self.sender.delay_cause()
+        if cause is not None:
             seconds = self.delivery_timeout
-            _log.warning("waiting up to %g s for %d unacknowledged record(s): %s", seconds, count, trouble)
+            _log.warning("waiting up to %g s for %d unacknowledged record(s): %s", seconds, count, cause)
 
     @property
     def unsettled(self) -> int:

@@ -299,14 +299,14 @@ class MessageSource:
 
     # --- health ---------------------------------------------------------------------------------------
 
-    def troubles(self) -> list[str]:
+    def health_problems(self) -> list[str]:
         """Describe what blocks the worker. May be called in any thread."""
-        found = [each for handlers in list(self._running) for each in handlers.troubles]
+        found = [each for handlers in list(self._running) for each in handlers.health_problems]
         found += [f"topic {name!r} was deleted" for name in self._working.missing]
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
             found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
         elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_SECONDS:
-            reason = self._working.trouble or "some partitions have no leader"
+            reason = self._working.last_error or "some partitions have no leader"
             found.append(f"no messages for {apart_s:.0f} s: {reason}")
         elif (stuck_s := self._loop.time() - self._working.settled_at) >= STUCK_SECONDS:
             found.append(f"no outcome has become durable for {stuck_s:.0f} s")

@@ -141,7 +141,7 @@ class WorkerStreams:
         """Topics with dead letters that are to be tried again."""
         self.begin: Mapping[tuple[bytes, int], int] = {}
         """Where a new group begins, by topic id and partition."""
-        self.trouble: MillpondError | None = None
+        self.last_error: MillpondError | None = None
         """Why no messages come from some partition."""
         self.refusal: MillpondError | None = None
         """Why no message will ever come, for example because the group's name belongs to consumers."""
@@ -270,7 +270,7 @@ class WorkerStreams:
             self.heard_at = now
         elif now - self.heard_at >= TELL_AFTER_SECONDS and now - self._told_at >= TELL_AGAIN_SECONDS:
             self._told_at = now
-            reason = self.trouble or "some of its partitions have no leader"
+            reason = self.last_error or "some of its partitions have no leader"
             _log.warning("a worker of group %r gets no messages: %s; trying again", self._group, reason)
 
     def _why_unfair(self) -> str:
@@ -295,7 +295,7 @@ class WorkerStreams:
             error = await self._stream(link, stream)
         except MillpondError as failed:
             error = failed
-        self.trouble = error or self.trouble
+        self.last_error = error or self.last_error
         if isinstance(error, Unauthenticated | Forbidden):
             self.refusal = error
         self._progress()
@@ -427,9 +427,9 @@ class WorkerStreams:
                 )
         for ended in response.ended:
             stream.tier.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
-            self.trouble = error_of(ended.error)
-            if isinstance(self.trouble, InvalidRequest | Forbidden):
-                self.refusal = self.trouble
+            self.last_error = error_of(ended.error)
+            if isinstance(self.last_error, InvalidRequest | Forbidden):
+                self.refusal = self.last_error
                 self._progress()
             self._wake.set()
         for handle in response.redriven:

@@ -50,7 +50,7 @@ class LaneWorker(Protocol):
     async def flush(self) -> None:
         """Wait a while for the outcomes so far to be durable, and keep the other leases."""
 
-    def troubles(self) -> list[str]:
+    def health_problems(self) -> list[str]:
         """What blocks the worker."""
 
 

@@ -501,5 +501,5 @@ class _ClusterWorker:
         source = worker._taking  # noqa: SLF001 - it is not for programs
         source.name_process(worker_name())
         source.let_acks_wait()
-        self.run, self.troubles = worker.run, worker.troubles
+        self.run, self.health_problems = worker.run, worker.troubles
         self.pause, self.flush, self.look_ahead = source.pause, source.flush, source.look_ahead

@@ -434,5 +434,5 @@ class _DirectoryWorker:
     async def flush(self) -> None:
         await self._in_thread(self._worker._flush)  # noqa: SLF001 - as above
 
-    def troubles(self) -> list[str]:
+    def health_problems(self) -> list[str]:
         return list(self._worker.troubles())

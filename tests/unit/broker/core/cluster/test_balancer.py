@@ -105,11 +105,11 @@ def test_a_broker_gets_only_what_leaves_it_a_fifth_of_its_space():
     assert bench.settle() == "waiting: broker 2 has too little free space for t-2"
 
 
-@pytest.mark.parametrize("cause", ["trouble", "upgrade"])
+@pytest.mark.parametrize("cause", ["health problem", "upgrade"])
 def test_it_rests_during_and_after_unrest(cause):
     bench = Bench("aa", *[(1,)] * 4)
     version = bench.cluster.image.brokers[2].version
-    if cause == "trouble":
+    if cause == "health problem":
         bench.rooms[1] = ROOMY._replace(trouble="disk_slow")
     else:
         bench.change(2, version="next")

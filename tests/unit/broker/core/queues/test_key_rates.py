@@ -73,12 +73,12 @@ def test_keys_that_wait_for_an_hour_are_deferred_cost_no_step_and_outlast_a_fail
     assert queue.counts()[2] == len(queue.listed(State.WAITING)) == 60
 
 
-@pytest.mark.parametrize("trouble", ["busy", "given back", "fail-over"])
-def test_tokens_do_not_pile_up(trouble):
+@pytest.mark.parametrize("obstacle", ["busy", "given back", "fail-over"])
+def test_tokens_do_not_pile_up(obstacle):
     queue = Queue("1" * 100)
     queue.run(at_rate(queue, 2, None), steps=40)
-    queue.run(at_rate(queue, 2, ACK if trouble == "busy" else None), steps=200, credit=trouble != "busy")
-    if trouble == "fail-over":
+    queue.run(at_rate(queue, 2, ACK if obstacle == "busy" else None), steps=200, credit=obstacle != "busy")
+    if obstacle == "fail-over":
         queue.take_over()
     queue.run(lambda *_: UNSTARTED, steps=20, credit=0)
     queue.done.clear()

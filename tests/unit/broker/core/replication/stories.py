@@ -358,8 +358,8 @@ class FollowerStory(_Story):
             self.say(f"acknowledges {ack.log_end}, durable {ack.durable_end}, session {ack.session}{more}")
         if turn.begin_later:
             self.say("begins later")
-        if turn.trouble is not None:
-            self.say(turn.trouble.value)
+        if turn.fault is not None:
+            self.say(turn.fault.value)
         if self.follower.state in (FollowerState.STOPPED, FollowerState.LEAVING):
             self.say(f"is {self.follower.state.value}")
 

@@ -126,7 +126,7 @@ def test_the_fetcher_waits_for_a_leader_and_reports_a_long_wait() -> None:
     assert len(made.plan(cluster(1, version=2), 10.2)) == 1
 
 
-def test_partitions_of_one_cluster_that_is_down_are_one_trouble() -> None:
+def test_partitions_of_one_cluster_that_is_down_have_one_error() -> None:
     made = fetcher(0, 1)
     for session in made.plan(cluster(1, 2), 0.0):
         made.lost(session, ClusterUnavailable(tried={"b": "refused"}), 0.0)
@@ -142,7 +142,7 @@ def test_partitions_of_one_cluster_that_is_down_are_one_trouble() -> None:
     assert made.overdue(10.0, 5.0) is not None
 
 
-def test_trouble_ends_with_the_first_thing_that_comes() -> None:
+def test_an_error_ends_with_the_first_thing_that_comes() -> None:
     made, log = fetcher(), Log()
     log.append(b"a")
     made.lost(opened(made), ClusterUnavailable(tried={}), 0.0)
@@ -150,7 +150,7 @@ def test_trouble_ends_with_the_first_thing_that_comes() -> None:
     assert made.overdue(1000.0, 1.0) is None
 
 
-def test_an_idle_stream_that_answers_is_no_trouble() -> None:
+def test_an_idle_stream_that_answers_is_no_error() -> None:
     made = fetcher()
     made.lost(opened(made), None, 0.0)
     session = opened(made, now=2.0)

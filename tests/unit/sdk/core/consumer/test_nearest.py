@@ -74,7 +74,7 @@ def test_where_no_follower_serves_it_the_leader_does_for_a_while() -> None:
     made.received(nearby, [refusal], 1.0)
     (at_leader,) = made.plan(view(), 1.0)
     assert at_leader.broker == 1
-    assert made.lasting_error(1.0, 0.0) is None, "that is no trouble"
+    assert made.lasting_error(1.0, 0.0) is None, "that is no error"
     assert made.retry_at() == 1.0 + AGAIN_SECONDS
     (nearby,) = made.plan(view(), 1.0 + AGAIN_SECONDS)
     assert nearby.broker == 2

@@ -135,7 +135,7 @@ def test_small_records_that_come_while_one_is_under_way_leave_together() -> None
     assert len(second.batch) == 3
 
 
-def test_a_world_without_trouble_loses_nothing() -> None:
+def test_a_world_without_faults_loses_nothing() -> None:
     world = World(1, faults=0.0, delivery_timeout=1e6)
     for _ in range(2000):
         world.step()

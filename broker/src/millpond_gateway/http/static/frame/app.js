@@ -50,7 +50,7 @@ function signOut() {
 function Sidebar({ sections, me }) {
   const section = address.use().parts[0] ?? "";
   const attention = useData(me ? "/v1/attention" : null, { limit: 1, fold: true }).data;
-  const troubles = attention?.total > 0 && html`
+  const attentionBadge = attention?.total > 0 && html`
     <span class="badge ${attention.items[0].severity === "critical" ? "bad" : "warn"}">${count(attention.total)}<span class="unseen"> to attend to</span></span>`;
   return html`
     <header class="sidebar">
@@ -58,7 +58,7 @@ function Sidebar({ sections, me }) {
       <a class="brand" href="#/">millpond</a>
       <nav aria-label="Sections">
         ${sections.map(([name, label]) => html`
-          <a href=${href([name])} aria-current=${name === section ? "page" : null}><${Icon} name=${name} />${label}${name === "" && troubles}</a>`)}
+          <a href=${href([name])} aria-current=${name === section ? "page" : null}><${Icon} name=${name} />${label}${name === "" && attentionBadge}</a>`)}
       </nav>
       <div class="account">
         <a href="/docs">HTTP API</a>

@@ -2,7 +2,7 @@
 import { Badge, bytes, count, html, List, Loaded, Notice, Page, Stats, useData } from "../frame/index.js";
 
 const sum = (brokers, field) => brokers.reduce((total, broker) => total + (broker[field] ?? 0), 0);
-const troublesOf = (broker) => [broker.why, ...broker.troubles.map((trouble) => trouble.text)].filter(Boolean);
+const problemsOf = (broker) => [broker.why, ...broker.troubles.map((problem) => problem.text)].filter(Boolean);
 const numbers = (label, field, format) => ({ label, number: true, cell: (broker) => format(broker[field]), sort: (broker) => broker[field] });
 
 const COLUMNS = [
@@ -33,7 +33,7 @@ export function Brokers() {
         const controller = brokers.find((broker) => broker.controller);
         return html`
           ${!current && html`<${Notice} tone="bad">No controller can be reached. These are the last known states.<//>`}
-          ${brokers.flatMap((broker) => troublesOf(broker).map((text) => html`<${Notice} tone="warn"><b>Broker ${broker.id}:</b> ${text}<//>`))}
+          ${brokers.flatMap((broker) => problemsOf(broker).map((text) => html`<${Notice} tone="warn"><b>Broker ${broker.id}:</b> ${text}<//>`))}
           <${Stats} items=${[
             { label: "Running", value: `${running} of ${brokers.length}`, tone: running < brokers.length ? "bad" : "" },
             { label: "Controller", value: controller ? `Broker ${controller.id}` : "none", tone: controller ? "" : "bad" },

@@ -1,4 +1,4 @@
-"""The problems of this broker, collected in one place.
+"""The health problems of this broker, collected in one place.
 
 Code that notices an event reports it (`report`, `clear`); states are checked once a second (`check_states`).
 The log, `/readyz`, the metrics and `cluster status` read `current`.
@@ -14,7 +14,13 @@ from typing import Final
 
 from millpond.wire.errors import CorruptBatch, StorageFailed
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.cluster.troubles import NAMED_MAX, Problem, Trouble, TroubleKind, summary
+from millpond_broker.core.cluster.health_problems import (
+    NAMED_MAX,
+    HealthProblem,
+    HealthProblemKind,
+    Symptom,
+    summary,
+)
 from millpond_broker.core.replication.isr import Committed
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -39,47 +45,49 @@ moment when brokers stop or leaders change."""
 DOUBT_CHECKS: Final = 3600
 """For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
 _WARNINGS: Final = (
-    TroubleKind.ELECTION_IN_DOUBT,
-    TroubleKind.DISK_LOW,
-    TroubleKind.QUEUE_UNATTENDED,
-    TroubleKind.DEAD_LETTERS_EXPIRE,
-    TroubleKind.GROUP_UNATTENDED,
-    TroubleKind.TOKEN_EXPIRES,
-    TroubleKind.CLIENT_CERTIFICATE,
-    TroubleKind.LIMIT_NEAR,
+    HealthProblemKind.ELECTION_IN_DOUBT,
+    HealthProblemKind.DISK_LOW,
+    HealthProblemKind.QUEUE_UNATTENDED,
+    HealthProblemKind.DEAD_LETTERS_EXPIRE,
+    HealthProblemKind.GROUP_UNATTENDED,
+    HealthProblemKind.TOKEN_EXPIRES,
+    HealthProblemKind.CLIENT_CERTIFICATE,
+    HealthProblemKind.LIMIT_NEAR,
 )
 """The kinds that are not logged as errors, since nothing is known to have failed."""
 
 
-class Troubles:
-    """Collects this broker's current problems. Used only on the event loop's thread."""
+class HealthMonitor:
+    """Collects this broker's current health problems. Used only on the event loop's thread."""
 
     def __init__(self) -> None:
         # At most one entry for each kind and partition.
-        self._reported: dict[tuple[TroubleKind, str], Problem] = {}
-        self._seen: list[Problem] = []
+        self._reported: dict[tuple[HealthProblemKind, str], Symptom] = {}
+        self._seen: list[Symptom] = []
         # Partitions that are led here with too few in-sync replicas, and the number of checks in a row that
         # found it.
         self._few: dict[Key, int] = {}
         self._unreached: dict[int, int] = {}  # likewise, by broker id
         self._checks = 0
         # The elections in doubt, at most one for each partition, with the last check that reports each.
-        self._doubts: dict[Problem, int] = {}
-        self._current: tuple[Trouble, ...] = ()
+        self._doubts: dict[Symptom, int] = {}
+        self._current: tuple[HealthProblem, ...] = ()
 
     @property
-    def current(self) -> tuple[Trouble, ...]:
+    def current(self) -> tuple[HealthProblem, ...]:
         """The current problems, the most urgent first."""
         return self._current
 
-    def report(self, kind: TroubleKind, partition: TopicPartition | None = None, *, reason: str = "") -> None:
+    def report(
+        self, kind: HealthProblemKind, partition: TopicPartition | None = None, *, reason: str = ""
+    ) -> None:
         """Report a problem until it is cleared. Reporting it again replaces the reason."""
-        found = Problem(kind, _partition_label(partition), reason)
+        found = Symptom(kind, _partition_label(partition), reason)
         if self._reported.get((kind, found.partition)) != found:
             self._reported[kind, found.partition] = found
             self._update()
 
-    def clear(self, kind: TroubleKind, partition: TopicPartition | None = None) -> None:
+    def clear(self, kind: HealthProblemKind, partition: TopicPartition | None = None) -> None:
         """Clear a problem. One that was not reported is ignored."""
         if self._reported.pop((kind, _partition_label(partition)), None) is not None:
             self._update()
@@ -88,7 +96,7 @@ class Troubles:
         """Warn that a partition has got a leader that may lack acknowledged records (rule 5)."""
         name = _partition_label(partition)
         event(_log, logging.WARNING, "election_in_doubt", log=name, leader_epoch=leader_epoch)
-        self._doubts[Problem(TroubleKind.ELECTION_IN_DOUBT, name, "")] = self._checks + DOUBT_CHECKS
+        self._doubts[Symptom(HealthProblemKind.ELECTION_IN_DOUBT, name, "")] = self._checks + DOUBT_CHECKS
 
     def check_states(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
         """Check the disk and all partitions. There may be thousands, most of them without problems."""
@@ -116,8 +124,8 @@ class Troubles:
         used_bytes = sum(each.log.size_bytes for each in partitions if each.log is not None)
         is_low = reserve.is_near or free_bytes * LOW_SHARE < free_bytes + used_bytes
         reason = f"{free_bytes >> 20:,} MiB are free, and the reserve is {reserve.size_bytes >> 20:,} MiB"
-        self.announce(TroubleKind.DISK_RESERVE, reason if reserve.is_reached else "")
-        self.announce(TroubleKind.DISK_LOW, reason if is_low and not reserve.is_reached else "")
+        self.announce(HealthProblemKind.DISK_RESERVE, reason if reserve.is_reached else "")
+        self.announce(HealthProblemKind.DISK_LOW, reason if is_low and not reserve.is_reached else "")
 
     def check_set_aside(self, copies: Sequence[Path]) -> None:
         """Report the files with records that replicas had to cut (rule 5)."""
@@ -125,9 +133,9 @@ class Troubles:
             more = f" and {len(copies) - 1:,} more beside it" if len(copies) > 1 else ""
             is_journal = copies[0].name == DAMAGED_JOURNAL
             cause = "this broker's journal was damaged or missing; " if is_journal else ""
-            self.report(TroubleKind.RECORDS_SET_ASIDE, reason=f"{cause}see {copies[0]}{more}")
+            self.report(HealthProblemKind.RECORDS_SET_ASIDE, reason=f"{cause}see {copies[0]}{more}")
         else:
-            self.clear(TroubleKind.RECORDS_SET_ASIDE)
+            self.clear(HealthProblemKind.RECORDS_SET_ASIDE)
 
     def check_peers(self, unreached: Iterable[int]) -> None:
         """Report the running brokers that this one cannot connect to (rule 51), unless they have only just
@@ -135,9 +143,9 @@ class Troubles:
         """
         self._unreached = {each: self._unreached.get(each, 0) + 1 for each in sorted(unreached)}
         if names := [f"broker {each}" for each, checks in self._unreached.items() if checks > FEW_CHECKS_MIN]:
-            self.report(TroubleKind.PEER_UNREACHABLE, reason=", ".join(names))
+            self.report(HealthProblemKind.PEER_UNREACHABLE, reason=", ".join(names))
         else:
-            self.clear(TroubleKind.PEER_UNREACHABLE)
+            self.clear(HealthProblemKind.PEER_UNREACHABLE)
 
     def check_clock_skew(self, clock: ClusterClock, *, is_serving: bool) -> None:
         """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""
@@ -145,17 +153,17 @@ class Troubles:
         if report.is_off:
             by = timedelta(seconds=round(abs(report.correction_ms) / 1000))
             where = "ahead of" if report.correction_ms < 0 else "behind"
-            self.report(TroubleKind.CLOCK, reason=f"it is {by} {where} the other brokers")
+            self.report(HealthProblemKind.CLOCK, reason=f"it is {by} {where} the other brokers")
         elif not report.is_confirmed and is_serving:
             reason = "no majority of the brokers has confirmed it, so no records are deleted for their age"
-            self.report(TroubleKind.CLOCK, reason=reason)
+            self.report(HealthProblemKind.CLOCK, reason=reason)
         elif clock.held_ms():
             reason = "it has jumped ahead; no records are deleted for their age in the hour after that"
-            self.report(TroubleKind.CLOCK, reason=reason)
+            self.report(HealthProblemKind.CLOCK, reason=reason)
         else:
-            self.clear(TroubleKind.CLOCK)
+            self.clear(HealthProblemKind.CLOCK)
 
-    def announce(self, kind: TroubleKind, reason: str) -> None:
+    def announce(self, kind: HealthProblemKind, reason: str) -> None:
         """Report a problem of the whole broker, or clear it if the reason is empty."""
         if reason:
             self.report(kind, reason=reason)
@@ -164,48 +172,52 @@ class Troubles:
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield 1 for each kind of problem that exists, and 0 for all others."""
-        kinds = {trouble.kind for trouble in self._current}
-        for kind in TroubleKind:
+        kinds = {problem.kind for problem in self._current}
+        for kind in HealthProblemKind:
             yield "trouble", {"kind": kind.value}, int(kind in kinds)
 
     def _update(self) -> None:
         before, self._current = self._current, summary((*self._reported.values(), *self._seen))
-        was, now = ({trouble.kind for trouble in troubles} for troubles in (before, self._current))
-        for trouble in self._current:
-            if trouble.kind not in was:
-                level = logging.WARNING if trouble.kind in _WARNINGS else logging.ERROR
-                event(_log, level, "trouble", kind=trouble.kind.value, reason=trouble.text)
-        for trouble in before:
-            if trouble.kind not in now:
-                event(_log, logging.INFO, "trouble_over", kind=trouble.kind.value)
+        was, now = ({problem.kind for problem in problems} for problems in (before, self._current))
+        for problem in self._current:
+            if problem.kind not in was:
+                level = logging.WARNING if problem.kind in _WARNINGS else logging.ERROR
+                event(_log, level, "trouble", kind=problem.kind.value, reason=problem.text)
+        for problem in before:
+            if problem.kind not in now:
+                event(_log, logging.INFO, "trouble_over", kind=problem.kind.value)
 
 
 def _partition_label(partition: TopicPartition | None) -> str:
     return "" if partition is None else f"{partition.topic}-{partition.partition}"
 
 
-def _disk_problems(syncer: Syncer, files: WatchedFiles) -> Iterator[Problem]:
+def _disk_problems(syncer: Syncer, files: WatchedFiles) -> Iterator[Symptom]:
     if (full_at := files.full_at) is not None:
-        yield Problem(TroubleKind.DISK_FULL, "", f"no space left for {full_at}")
+        yield Symptom(HealthProblemKind.DISK_FULL, "", f"no space left for {full_at}")
     if (not_opened := files.not_opened) is not None:
-        yield Problem(TroubleKind.OPEN_FILES, "", f"no descriptor left for {not_opened}")
+        yield Symptom(HealthProblemKind.OPEN_FILES, "", f"no descriptor left for {not_opened}")
     if syncer.pending_seconds > FLUSH_STALL_SECONDS:
-        yield Problem(TroubleKind.DISK_HANGS, "", f"a sync has taken more than {FLUSH_STALL_SECONDS:g} s")
+        yield Symptom(
+            HealthProblemKind.DISK_HANGS, "", f"a sync has taken more than {FLUSH_STALL_SECONDS:g} s"
+        )
 
 
-def _log_problems(partition: Partition) -> Iterator[Problem]:
+def _log_problems(partition: Partition) -> Iterator[Symptom]:
     """Yield the problems of one replica's log."""
     log, name = partition.log, _partition_label(partition.name)
     if log is not None and log.corruption is not None:
-        yield Problem(TroubleKind.LOG_DAMAGED, name, log.corruption.reason)
+        yield Symptom(HealthProblemKind.LOG_DAMAGED, name, log.corruption.reason)
     elif log is not None and log.failure is not None:
-        yield Problem(TroubleKind.LOG_FAILED, name, log.failure.reason)
+        yield Symptom(HealthProblemKind.LOG_FAILED, name, log.failure.reason)
     elif partition.state is State.OFFLINE and isinstance(partition.error, CorruptBatch):
-        yield Problem(TroubleKind.LOG_DAMAGED, name, partition.error.reason)
+        yield Symptom(HealthProblemKind.LOG_DAMAGED, name, partition.error.reason)
     elif partition.state is State.OFFLINE and isinstance(partition.error, StorageFailed):
-        yield Problem(TroubleKind.LOG_FAILED, name, partition.error.reason)
+        yield Symptom(HealthProblemKind.LOG_FAILED, name, partition.error.reason)
     if lost := partition.lost_records[:NAMED_MAX]:
-        yield Problem(TroubleKind.RECORDS_LOST, name, ", ".join(_describe_lost_range(each) for each in lost))
+        yield Symptom(
+            HealthProblemKind.RECORDS_LOST, name, ", ".join(_describe_lost_range(each) for each in lost)
+        )
 
 
 def _describe_lost_range(lost: LostRange) -> str:
@@ -215,6 +227,6 @@ def _describe_lost_range(lost: LostRange) -> str:
     return "everything in its missing log, which is nothing if the topic was created just before a crash"
 
 
-def _too_few_in_sync_problem(partition: Partition, committed: Committed) -> Problem:
+def _too_few_in_sync_problem(partition: Partition, committed: Committed) -> Symptom:
     reason = f"{len(committed.isr)} in sync, {committed.min_insync} needed"
-    return Problem(TroubleKind.TOO_FEW_IN_SYNC, _partition_label(partition.name), reason)
+    return Symptom(HealthProblemKind.TOO_FEW_IN_SYNC, _partition_label(partition.name), reason)

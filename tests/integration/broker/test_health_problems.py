@@ -15,11 +15,11 @@ import pytest
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.replication.isr import Committed, InSync, Member
 from millpond_broker.observe.logs import JsonLines
-from millpond_broker.replication import troubles as troubles_module
-from millpond_broker.replication.troubles import FEW_CHECKS_MIN, Troubles
+from millpond_broker.replication import health_monitor
+from millpond_broker.replication.health_monitor import FEW_CHECKS_MIN, HealthMonitor
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.space import FREE_BYTES_MIN, WatchedFiles
 from tests.integration.broker.disk_use import used_bytes
@@ -30,10 +30,10 @@ from tests.support.waiting import until
 
 
 def kinds(served: Served) -> list[str]:
-    return [trouble.kind.value for trouble in served.broker.troubles.current]
+    return [problem.kind.value for problem in served.broker.health_monitor.current]
 
 
-def gauge(served: Served, kind: TroubleKind) -> float:
+def gauge(served: Served, kind: HealthProblemKind) -> float:
     (value,) = (
         value
         for name, labels, value in served.broker.gauges()
@@ -60,8 +60,8 @@ async def test_a_full_disk_is_reported_everywhere_until_there_is_space_again(
         assert code_of(refused.error) == "STORAGE_FULL"
 
         await until(lambda: kinds(served) == ["disk_full"])
-        assert gauge(served, TroubleKind.DISK_FULL) == 1
-        assert gauge(served, TroubleKind.DISK_HANGS) == 0
+        assert gauge(served, HealthProblemKind.DISK_FULL) == 1
+        assert gauge(served, HealthProblemKind.DISK_HANGS) == 0
         (line,) = logged(caplog, "trouble")
         assert (line["level"], line["kind"]) == ("error", "disk_full")
         described = await client.call("MetadataService", "Describe", metadata_pb2.DescribeRequest())
@@ -71,27 +71,27 @@ async def test_a_full_disk_is_reported_everywhere_until_there_is_space_again(
 
         disk.capacity_bytes += FREE_BYTES_MIN
         await until(lambda: kinds(served) == [])
-        assert gauge(served, TroubleKind.DISK_FULL) == 0
+        assert gauge(served, HealthProblemKind.DISK_FULL) == 0
         assert [line["kind"] for line in logged(caplog, "trouble_over")] == ["disk_full"]
 
 
-async def test_a_trouble_is_reported_until_it_is_cleared(tmp_path: Path) -> None:
+async def test_a_health_problem_is_reported_until_it_is_cleared(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
-        troubles = served.broker.troubles
-        troubles.report(TroubleKind.RECORDS_LOST, TopicPartition("orders", 3), reason="offsets 7 to 9")
-        troubles.report(TroubleKind.RECORDS_LOST, TopicPartition("orders", 3), reason="offsets 7 to 12")
-        assert [trouble.text for trouble in troubles.current] == [
+        monitor = served.broker.health_monitor
+        monitor.report(HealthProblemKind.RECORDS_LOST, TopicPartition("orders", 3), reason="offsets 7 to 9")
+        monitor.report(HealthProblemKind.RECORDS_LOST, TopicPartition("orders", 3), reason="offsets 7 to 12")
+        assert [problem.text for problem in monitor.current] == [
             "records were lost (orders-3): offsets 7 to 12"
         ]
-        troubles.clear(TroubleKind.RECORDS_LOST, TopicPartition("orders", 3))
-        troubles.clear(TroubleKind.RECORDS_LOST, TopicPartition("orders", 3))
-        assert troubles.current == ()
+        monitor.clear(HealthProblemKind.RECORDS_LOST, TopicPartition("orders", 3))
+        monitor.clear(HealthProblemKind.RECORDS_LOST, TopicPartition("orders", 3))
+        assert monitor.current == ()
 
 
 async def test_a_disk_that_does_not_finish_a_sync_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(troubles_module, "FLUSH_STALL_SECONDS", 0.2)
+    monkeypatch.setattr(health_monitor, "FLUSH_STALL_SECONDS", 0.2)
     async with serving(tmp_path) as served, RawClient(served.address) as client:
         topic = await client.create_topic("orders")
         served.syncs.hold()
@@ -114,24 +114,24 @@ async def test_a_damaged_log_is_reported_by_its_partition_and_where_it_is_damage
         with pytest.raises(CorruptBatch):
             partition.read(0, 1 << 20)
         await until(lambda: kinds(served) == ["log_damaged"])
-        assert "the log is damaged (orders-0): " in served.broker.troubles.current[0].text
+        assert "the log is damaged (orders-0): " in served.broker.health_monitor.current[0].text
 
 
-def test_too_few_replicas_in_sync_are_trouble_once_it_lasts(tmp_path: Path) -> None:
+def test_too_few_replicas_in_sync_are_a_health_problem_once_it_lasts(tmp_path: Path) -> None:
     few = InSync(Member(1, 1), 1, Committed(1, frozenset({1, 2}), frozenset({1}), 2, {}))
     leader = SimpleNamespace(in_sync=few)
     name = TopicPartition("orders", 3)
     log = SimpleNamespace(corruption=None, failure=None)
     partition: Any = SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, lost_records=())
     syncer: Any = SimpleNamespace(pending_seconds=0.0)
-    troubles, files = Troubles(), WatchedFiles(OsFiles())
+    monitor, files = HealthMonitor(), WatchedFiles(OsFiles())
     for _ in range(FEW_CHECKS_MIN):
-        troubles.check_states([partition], syncer, files)
-        assert troubles.current == ()
-    troubles.check_states([partition], syncer, files)
-    (trouble,) = troubles.current
-    assert trouble.kind is TroubleKind.TOO_FEW_IN_SYNC
-    assert trouble.text.endswith("(orders-3): 1 in sync, 2 needed")
+        monitor.check_states([partition], syncer, files)
+        assert monitor.current == ()
+    monitor.check_states([partition], syncer, files)
+    (problem,) = monitor.current
+    assert problem.kind is HealthProblemKind.TOO_FEW_IN_SYNC
+    assert problem.text.endswith("(orders-3): 1 in sync, 2 needed")
     partition.leader = None
-    troubles.check_states([partition], syncer, files)
-    assert troubles.current == ()
+    monitor.check_states([partition], syncer, files)
+    assert monitor.current == ()
