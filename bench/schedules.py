@@ -89,14 +89,14 @@ class Stage:
             assert not answer.HasField("refused"), answer.error
             return
 
-    async def posted(self, topic: str) -> int:
+    async def produced(self, topic: str) -> int:
         """How many messages have entered a topic."""
         return sum((await self.client.admin.list_offsets(topic, at="end")).values())
 
-    async def until_posted(self, topic: str, count: int) -> float:
+    async def until_produced(self, topic: str, count: int) -> float:
         """When all of them were there, on the monotonic clock."""
         async with asyncio.timeout(WAIT_SECONDS):
-            while await self.posted(topic) < count:
+            while await self.produced(topic) < count:
                 await asyncio.sleep(0.05)
         return time.monotonic()
 
@@ -157,7 +157,7 @@ async def stage() -> AsyncIterator[Stage]:
             await client.admin.create_topic(topic, partitions=3)
         found = Stage(cluster, client)
         await found.schedule("warm", WARM_MESSAGES, time.time_ns() // 1_000_000)
-        await found.until_posted("warm", WARM_MESSAGES)
+        await found.until_produced("warm", WARM_MESSAGES)
         yield found
 
 
@@ -217,7 +217,7 @@ async def _at_once(messages: int) -> list[Row]:
         beside = asyncio.create_task(found.beside(busy))
         await asyncio.sleep(due - time.monotonic())
         cpu = sum(brokers_cpu_seconds().values())
-        took = await found.until_posted("later", messages) - due
+        took = await found.until_produced("later", messages) - due
         cpu = sum(brokers_cpu_seconds().values()) - cpu
         beside.cancel()
         await asyncio.wait([beside])
@@ -225,7 +225,7 @@ async def _at_once(messages: int) -> list[Row]:
         calm.sort()
         busy.sort()
         return [
-            row(f"{messages:,} due at once: posted after", "s", [took], cpu_us_each=1e6 * cpu / messages),
+            row(f"{messages:,} due at once: produced after", "s", [took], cpu_us_each=1e6 * cpu / messages),
             row("another queue before", "ms", [at(calm, 0.5)], p99=at(calm, 0.99)),
             row("another queue meanwhile", "ms", [at(busy, 0.5)], p99=at(busy, 0.99), worst=busy[-1]),
         ]
@@ -259,8 +259,8 @@ async def _failover(messages: int) -> list[Row]:
         found.cluster.kill(victim - 1)
         took = await asyncio.gather(*map(served, lost))
         await found.cluster.aio.restart(victim - 1)
-        assert time.monotonic() < due, "they were to be posted after that"
-        await found.until_posted("later", messages)
+        assert time.monotonic() < due, "they were to be produced after that"
+        await found.until_produced("later", messages)
         await found.check("later", messages)
         pending = messages * count / PARTITIONS
         return [row("until all of its partitions serve", "s", sorted(took), waited_there=pending)]

@@ -206,7 +206,7 @@ async def scheduled_million() -> list[Target]:
         brokers_us = used.microseconds_each(MILLION)
         grown_mb = max(resident_mb(pid) - before for pid, before in before_mb.items())
         late_ms = await stage.lateness()
-        waiting = MILLION - await stage.posted("later")
+        waiting = MILLION - await stage.produced("later")
     how = (
         f"three brokers, 100 bytes each, scheduled at {two_digits(rate)}/s in requests of "
         f"{schedules.REQUEST_MESSAGES}. A message costs the brokers {busiest_first(brokers_us)}, "

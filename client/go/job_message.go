@@ -57,20 +57,20 @@ func (c *Client) findMessage(
 	tiers []Priority,
 	key string,
 ) (jobMessage, error) {
-	// Most messages were never scheduled. One that is posted meanwhile is found by the third search.
-	message, err := c.findPosted(ctx, queue, tiers, key)
+	// Most messages were never scheduled. One that is produced meanwhile is found by the third search.
+	message, err := c.findProduced(ctx, queue, tiers, key)
 	if err == nil && message.place == nowhere {
 		message, err = c.findScheduled(ctx, queue, key)
 	}
 	if err == nil && message.place == nowhere {
-		message, err = c.findPosted(ctx, queue, tiers, key)
+		message, err = c.findProduced(ctx, queue, tiers, key)
 	}
 	return message, err
 }
 
-// findPosted asks the dead letters last, since a message is settled only after its letter is posted (rules Q9
-// and Q14).
-func (c *Client) findPosted(
+// findProduced asks the dead letters last, since a message is settled only after its letter is produced
+// (rules Q9 and Q14).
+func (c *Client) findProduced(
 	ctx context.Context,
 	queue string,
 	tiers []Priority,

@@ -109,7 +109,7 @@ func (v jobView) state() JobState {
 	switch {
 	case status.isFinal():
 		return JobState(status.Phase)
-	case status.Owned != nil && status.Owned.Stage == "posting":
+	case status.Owned != nil && status.Owned.Stage == "posting": // its message is still to be produced
 		return JobQueued
 	case message.place == nowhere || message.place == placeScheduled:
 		return JobScheduled

@@ -159,7 +159,7 @@ func ToPartition(number int) SendOption { return func(s *sending) { s.partition 
 // AtPriority sends a message of a work queue with another priority than [Normal].
 func AtPriority(priority Priority) SendOption { return func(s *sending) { s.priority = priority } }
 
-// After has the brokers keep the record, and post it once when the delay has passed. Such a record takes
+// After has the brokers keep the record, and produce it once when the delay has passed. Such a record takes
 // neither a Timestamp nor [ToPartition], and Enqueue waits until it is stored. A delay of 0 or less is none.
 func After(delay time.Duration) SendOption { return func(s *sending) { s.delay = delay } }
 

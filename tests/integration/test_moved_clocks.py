@@ -35,9 +35,9 @@ async def test_a_month_off_takes_no_waiting_message_and_a_wrong_clock_stops_no_s
         await producer.schedule("ticks", b"tick", every=1, id="tick")
         moved_clocks.set_wrong(timedelta(days=30))
         await until_next_run(lambda days: days > 89)
-        posted = len(await values(client, "ticks"))
+        produced = len(await values(client, "ticks"))
         async with asyncio.timeout(WAIT_SECONDS):
-            while len(await values(client, "ticks")) < posted + 2:
+            while len(await values(client, "ticks")) < produced + 2:
                 await asyncio.sleep(0.1)
         moved_clocks.set_wrong(timedelta())
         await until_next_run(lambda days: days < 61)

@@ -156,7 +156,7 @@ class World:
         table, now_ms = leader.table, MS + round(self.now * 1000)
         table.advance(0, self.end if leader is self.leader else self.epochs[leader.epoch][1])
         table.tick(self.now, now_ms)
-        self.post(table)
+        self.produce(table)
         if leader.change is None:
             leader.change = table.next_change()
             leader.step += leader.change is not None
@@ -173,17 +173,17 @@ class World:
         while table.changes.answers:
             self.settled(table.changes.answers.popleft())
 
-    def post(self, table):
-        """Post a dead letter, as an idempotent producer does."""
+    def produce(self, table):
+        """Produce a dead letter, as an idempotent producer does."""
         letters = table.letters
         found = letters.next()
         if not found or self.random.random() < 0.2:
             return
-        if letters.posting is None:
+        if letters.producer is None:
             letters.set_producer_id(len(self.sequences))
             self.sequences[len(self.sequences)] = 0
             return
-        producer_id, first, _ = letters.posting
+        producer_id, first, _ = letters.producer
         batch = first, first + len(found) - 1
         if first == self.sequences.setdefault(producer_id, 0):
             self.sequences[producer_id] += len(found)
@@ -192,7 +192,7 @@ class World:
         elif (producer_id, *batch) not in self.batches:
             raise Violation(f"letters {found} would be taken for others")
         if self.random.random() < 0.8:  # or the answer was lost
-            letters.posted(found, len(letters.after(found, self.random.randrange(4))))
+            letters.produced(found, len(letters.after(found, self.random.randrange(4))))
 
     # --- workers --------------------------------------------------------------------------------------
 
@@ -413,6 +413,6 @@ def run(seed, **kind):
                 raise Violation(f"records were opened again and never came: {world.owed}")
             twice = {offset for offset, times in world.letters.items() if times > 1} - world.reopened
             if twice:
-                raise Violation(f"dead letters were posted twice: {twice}")
+                raise Violation(f"dead letters were produced twice: {twice}")
             return world
     raise Violation(f"record {world.head()} is never settled")

@@ -11,7 +11,7 @@ from millpond_broker.core.coordination import Coordinator, CoordinatorCall
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.schedules.due_index import due_ms_of
 from millpond_broker.core.schedules.events import Opened
-from millpond_broker.core.schedules.machine import Post, Remove, Schedule, ScheduleMachine
+from millpond_broker.core.schedules.machine import Produce, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import Message, decode_message
 
 TOPICS = (b"a" * 16, b"b" * 16)
@@ -38,7 +38,7 @@ class World:
         self.log: dict[int, bytes] = {}
         self.log_start = self.log_end = 0
         self.waiting: dict[int, Known] = {}
-        self.posted: dict[bytes, int] = {}
+        self.produced: dict[bytes, int] = {}
         self.seen: set[tuple[int, int, str, int]] = set()
         self.producer_id = self.sequence = self.count = self.loads = self.trims = 0
         self.load()
@@ -127,10 +127,10 @@ class World:
                 topic_id, 2, dues, numbers, sizes, topic_id, 0, self.producer_id, self.sequence, self.now_ms
             )
             self.sequence += len(entries)
-            self.ask(Post(opened=[opened]))
+            self.ask(Produce(opened=[opened]))
             for number in numbers:
                 if self.waiting.pop(number, None) is None:
-                    raise Violation(f"{number} is posted, though it was posted or cancelled before")
+                    raise Violation(f"{number} is produced, though it was produced or cancelled before")
 
     def set_aside(self) -> None:
         """A target does not take its next message, or takes again what it has refused."""
@@ -150,17 +150,17 @@ class World:
             if not self.log.keys() >= set(batch.offsets.values()) or len(batch.offsets) < len(opened.numbers):
                 raise Violation(f"messages of {opened} are lost")
             values = [decode_message(self.log[batch.offsets[number]]).value for number in opened.numbers]
-            name = (opened.producer_id, opened.sequence, opened.posted_to, opened.partition)
+            name = (opened.producer_id, opened.sequence, opened.produced_to, opened.partition)
             if name not in self.seen:
                 self.seen.add(name)
                 for due_ms, value in zip(opened.due_ms, values, strict=True):
-                    if value in self.posted:
-                        raise Violation(f"{value} was posted twice")
+                    if value in self.produced:
+                        raise Violation(f"{value} was produced twice")
                     if due_ms > self.now_ms:
-                        raise Violation(f"{value} was posted early")
-                    self.posted[value] = self.now_ms
+                        raise Violation(f"{value} was produced early")
+                    self.produced[value] = self.now_ms
             if self.random.random() < 0.7:
-                self.ask(Post(closed=[place]))
+                self.ask(Produce(closed=[place]))
 
     def trim(self) -> None:
         """Write the first part of the log again, and remove it."""

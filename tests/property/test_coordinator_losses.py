@@ -282,15 +282,15 @@ async def test_a_producer_goes_on_scheduling_after_its_requests_were_forgotten(w
 
 @story(brokers=1)
 async def test_a_new_message_is_not_taken_for_a_retry_of_a_forgotten_one(world, client):
-    async def post(value):
+    async def produce(value):
         async with client.producer() as producer:
             await producer.schedule("jobs", value, delay=0.1, id="reminder")
         await asyncio.sleep(3)
 
-    await post(b"kept")
+    await produce(b"kept")
     async with forgetting(world, *REMINDERS):
-        await post(b"forgotten")
-    await post(b"new")
+        await produce(b"forgotten")
+    await produce(b"new")
     assert await values_of(client, "jobs") == [b"kept", b"forgotten", b"new"]
 
 

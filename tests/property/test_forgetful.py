@@ -27,10 +27,12 @@ def test_random_programs_lose_nothing_later(seed):
 
 
 def test_they_find_a_dead_letter_with_the_sequence_of_a_forgotten_one(monkeypatch):
-    def counted_on(posting, _ticket):
-        return posting._replace(sequence=posting.sequence + 1)
+    def counted_on(letter_producer, _ticket):
+        return letter_producer._replace(sequence=letter_producer.sequence + 1)
 
-    monkeypatch.setattr(machine, "posting_after_load", lambda stored, _loaded, _ticket: stored.posting)
+    monkeypatch.setattr(
+        machine, "letter_producer_after_load", lambda stored, _loaded, _ticket: stored.letter_producer
+    )
     monkeypatch.setattr(pending_dead_letters, "renewed", counted_on)
     with pytest.raises(Anomaly, match=r"never reached jobs\.dlq"):
         forgetful.run(30)

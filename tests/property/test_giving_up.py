@@ -135,7 +135,7 @@ def test_a_coordinator_with_a_gap_waits_until_its_state_is_given_up_too():
 
 
 @pytest.mark.parametrize("lost", [0, 2, 4, 5, 7])
-def test_the_other_scheduled_messages_are_posted_once_the_loss_is_accepted(lost):
+def test_the_other_scheduled_messages_are_produced_once_the_loss_is_accepted(lost):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1)
         async with client.producer() as producer:
@@ -146,13 +146,13 @@ def test_the_other_scheduled_messages_are_posted_once_the_loss_is_accepted(lost)
         await damage(world, dict.fromkeys(world.hosts, (lost,)), "__scheduled", number)
         assert await client.admin.give_up_damaged("__scheduled", partition=number)
         await asyncio.sleep(70)
-        assert await values_of(client, "orders") == VALUES[:2], "nothing is posted yet (rule H6)"
+        assert await values_of(client, "orders") == VALUES[:2], "nothing is produced yet (rule H6)"
         await client.admin.trim_topic("__scheduled", partition=number, before=0)
         await asyncio.sleep(5)
         await restart(world)  # the next leader does not wait again
         await asyncio.sleep(120)
-        posted = await values_of(client, "orders")
-        assert set(posted) == set(VALUES[:4]) - {VALUES[lost] if lost > 1 else None}
+        produced = await values_of(client, "orders")
+        assert set(produced) == set(VALUES[:4]) - {VALUES[lost] if lost > 1 else None}
 
     play(story)
 
@@ -253,7 +253,7 @@ def test_workers_pass_a_missing_file_however_many_offsets_it_took(lost):
     play(story)
 
 
-def test_scheduled_messages_behind_a_missing_file_are_posted_once_the_loss_is_accepted():
+def test_scheduled_messages_behind_a_missing_file_are_produced_once_the_loss_is_accepted():
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1)
         values = [Random(seed).randbytes(600_000) for seed in range(4)]

@@ -242,10 +242,10 @@ async def test_dead_letters_go_on_after_their_topic_has_lost_some(world, client)
 def test_a_batch_of_dead_letters_that_has_lost_some_messages_has_the_others_once(was_written, monkeypatch):
     is_stuck = asyncio.Event()
 
-    async def post(self, source, group, letters, posting, *, usual=DeadLetters.post):
+    async def produce(self, source, group, letters, producer, *, usual=DeadLetters.produce):
         hangs = len(letters) > 1 and not is_stuck.is_set()
         if was_written or not hangs:
-            await usual(self, source, group, letters, posting)
+            await usual(self, source, group, letters, producer)
         if hangs:
             is_stuck.set()
             await asyncio.Event().wait()
@@ -260,7 +260,7 @@ def test_a_batch_of_dead_letters_that_has_lost_some_messages_has_the_others_once
         await reject_all(client)
         assert await values_of(client, "jobs.dlq") == kept + (lost if was_written else []) + new
 
-    monkeypatch.setattr(DeadLetters, "post", post)
+    monkeypatch.setattr(DeadLetters, "produce", produce)
     story(told)()
 
 

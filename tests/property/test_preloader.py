@@ -267,7 +267,7 @@ async def lag_behind_forgotten_markers(world, client):
         assert [each.lag_records for each in (await client.admin.describe_group("g")).offsets] == [2]
 
 
-async def schedules_trimmed_while_they_are_posted(world, client):
+async def schedules_trimmed_while_they_are_produced(world, client):
     host = world.hosts[1]
     await client.admin.create_topic("t", partitions=1)
     async with client.producer() as producer:
@@ -328,7 +328,7 @@ async def follower_whose_clock_is_behind(world, client):
         fail_over_and_catching_up,
         keys_of_an_earlier_leaders_messages,
         lag_behind_forgotten_markers,
-        schedules_trimmed_while_they_are_posted,
+        schedules_trimmed_while_they_are_produced,
         locks_after_a_jump_of_the_clock,
         follower_whose_clock_is_behind,
     ],
@@ -544,7 +544,7 @@ def test_a_restore_stops_waiting_for_a_write_that_hangs():
     play(story, brokers=1, voters=1)
 
 
-def test_a_message_is_not_posted_while_its_committed_cancellation_waits_for_the_disk():
+def test_a_message_is_not_produced_while_its_committed_cancellation_waits_for_the_disk():
     async def story(world, client):
         await client.admin.create_topic("t", partitions=1)
         async with client.producer() as producer:

@@ -90,7 +90,7 @@ def answers_do_not_wait_until_they_are_stored(self, worker, settlement, now_ms):
 def letters_go_under_a_new_id_after_each_election(self, progress, **others):
     """Rule Q9."""
     _init(self, progress, **others)
-    progress.posting = None
+    progress.letter_producer = None
 
 
 def purged_records_are_not_stored(self, records, **how):
@@ -131,7 +131,7 @@ BUGS = [
     Bug(LeaseTable, "take", leases_are_not_announced, "by two|came again"),
     Bug(LeaseTable, "_reclaim_doubtful_records", void_tickets_count, "by two"),
     Bug(LeaseTable, "settle", answers_do_not_wait_until_they_are_stored, "came again"),
-    Bug(LeaseTable, "__init__", letters_go_under_a_new_id_after_each_election, "posted twice"),
+    Bug(LeaseTable, "__init__", letters_go_under_a_new_id_after_each_election, "produced twice"),
     Bug(PendingChanges, "settle", purged_records_are_not_stored, "came again"),
     Bug(Step, "change", reopened_records_are_not_stored, "never came"),
     Bug(Receipts, "__init__", receipts_are_forgotten_by_the_next_leader, "void before|never settled"),

@@ -19,15 +19,15 @@ SEEDS_MAX = 400
 
 
 @pytest.mark.search
-def test_each_message_is_posted_once_or_cancelled_and_never_early():
+def test_each_message_is_produced_once_or_cancelled_and_never_early():
     """Rules S1, S2 and H7."""
     worlds = [run(seed) for seed in SEEDS]
     assert sum(world.loads for world in worlds) > 5 * len(SEEDS)
     assert sum(world.trims for world in worlds) > 5 * len(SEEDS)
-    assert sum(len(world.posted) for world in worlds) > 30 * len(SEEDS)
+    assert sum(len(world.produced) for world in worlds) > 30 * len(SEEDS)
 
 
-def test_an_open_batch_whose_first_records_were_trimmed_away_is_posted_after_a_load():
+def test_an_open_batch_whose_first_records_were_trimmed_away_is_produced_after_a_load():
     run(1798347991240)
 
 
@@ -94,7 +94,7 @@ def batches_are_written_again_without_their_event(self, request):
     return decision._replace(events=events)
 
 
-def what_is_being_posted_is_not_written_again(self, request):
+def what_is_being_produced_is_not_written_again(self, request):
     return _rewrite(self, request._replace(batches={}))
 
 
@@ -114,7 +114,7 @@ def the_offset_stays_after_a_copy(self, when, number, _offset):
 BUGS = [
     (machines, "with_number", copies_are_new_messages, "pending|lost"),
     (ScheduleMachine, "_decide_rewrite", batches_are_written_again_without_their_event, "pending"),
-    (ScheduleMachine, "_decide_rewrite", what_is_being_posted_is_not_written_again, "lost"),
+    (ScheduleMachine, "_decide_rewrite", what_is_being_produced_is_not_written_again, "lost"),
     (ScheduleMachine, "_bind_id", the_same_id_does_not_replace, "pending"),
     (Pending, "mark_due", messages_are_due_a_little_early, "early"),
     (Pending, "move", the_offset_stays_after_a_copy, "not at|lost"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
-from millpond_broker.coordinators.poster import Poster
+from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.jobs.service import JobOwners
 from millpond_broker.keys.service import Keys
@@ -52,7 +52,9 @@ class Features:
         self._clock = clock
         self.keys = Keys(partitions, clock)
         self._others = others = OtherBrokers(streams, metadata.address_of)
-        self._poster = poster = Poster(metadata, partitions, others, broker_id=broker_id)
+        self._internal_producer = internal_producer = InternalProducer(
+            metadata, partitions, others, broker_id=broker_id
+        )
         self.groups = Groups(
             partitions,
             metadata,
@@ -63,7 +65,12 @@ class Features:
             streams=streams,
         )
         self.schedules = Schedules(
-            partitions, metadata, clock, broker_id=broker_id, poster=poster, new_producer_id=new_producer_id
+            partitions,
+            metadata,
+            clock,
+            broker_id=broker_id,
+            internal_producer=internal_producer,
+            new_producer_id=new_producer_id,
         )
         self.schemas = SchemaRegistry(partitions, metadata, clock, broker_id=broker_id, others=others)
         self.record_checks = RecordChecks(metadata, self.schemas, clock)
@@ -87,7 +94,7 @@ class Features:
             new_id=new_id,
             new_producer_id=new_producer_id,
             groups=self.groups,
-            poster=poster,
+            internal_producer=internal_producer,
             ask_transactions=self.transactions.ask_coordinators,
             webhook_networks=options.webhook_networks,
         )
@@ -96,7 +103,7 @@ class Features:
             partitions,
             self.keys,
             self.queues,
-            poster=poster,
+            internal_producer=internal_producer,
             others=others,
             clock=clock,
             broker_id=broker_id,
@@ -137,7 +144,7 @@ class Features:
             return self.job_owners.answer(question)
         if isinstance(question, SchemaQuery):
             return self.schemas.answer(question)
-        return self._poster.answer(question)
+        return self._internal_producer.answer(question)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics that are computed when they are scraped."""

@@ -52,7 +52,7 @@ def is_idle(clock: Clock) -> bool:
 
 
 async def chore(clock: Clock, work: Callable[[], Awaitable[None]]) -> None:
-    """Run a background task that deletes, posts or sends something without a request. A broker with an
+    """Run a background task that deletes, produces or sends something without a request. A broker with an
     `IdleClock` runs no such task.
     """
     if not is_idle(clock):

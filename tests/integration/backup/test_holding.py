@@ -100,14 +100,14 @@ async def test_positions_are_read_again_if_a_hold_runs_out(shop, store, monkeypa
 async def test_what_a_later_transaction_schedules_is_left_out_with_it(shop, store, monkeypatch):
     find_cut = writing.find_cut
 
-    async def after_posting(*arguments):
+    async def after_producing(*arguments):
         async with shop.producer(transactional_id="billing") as producer, producer.transaction():
             await producer.schedule("invoices", b"reminder", delay=0)
         async with shop.consumer("invoices") as consumer:
             assert await consumer.poll(timeout=60)
         return await find_cut(*arguments)
 
-    monkeypatch.setattr(writing, "find_cut", after_posting)
+    monkeypatch.setattr(writing, "find_cut", after_producing)
     await back_up(shop, store)
     await restore_all(shop, store)
     assert await values(shop, "invoices") == []

@@ -23,7 +23,7 @@ def queue_with_a_dead_letter(cli: Cli) -> str:
                 settled = message.reject("no address") if message.value == b"bad" else message.release()
                 settled.result()
     while len(cli.json("queue", "peek", topic)) > 1:
-        pass  # the dead letter is posted a moment later, and then the message is gone from the topic
+        pass  # the dead letter is produced a moment later, and then the message is gone from the topic
     return topic
 
 
@@ -105,7 +105,7 @@ def test_trace_says_where_a_message_is(cli: Cli) -> None:
         pass  # it dies a moment later
     assert (found["id"], found["state"], found["value"]) == (f"{topic}-0-1", "replicated", "bad")
     while f"{topic}.dlq-0-0" not in (shown := cli.text("trace", f"{topic}-0-1")):
-        pass  # and its dead letter is posted another moment later
+        pass  # and its dead letter is produced another moment later
     assert "no address" in shown
     assert "no member" not in shown
     assert "PARTITION" in cli.refusal("trace", topic, "zero", "1", status=2)

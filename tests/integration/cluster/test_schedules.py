@@ -18,7 +18,7 @@ async def test_no_death_of_a_broker_loses_or_repeats_a_scheduled_message(
     three: LocalCluster, client: Client, topic: str
 ) -> None:
     """Rule S1: coordinators and leaders of the topic die while messages are scheduled, and while they are
-    posted.
+    produced.
     """
     found: Counter[bytes] = Counter()
 
@@ -41,7 +41,7 @@ async def test_no_death_of_a_broker_loses_or_repeats_a_scheduled_message(
         await writing
         await until(lambda: len(found) >= MESSAGES)
         reading.cancel()
-        while await client.admin.list_scheduled(topic):  # those that are being posted, too
+        while await client.admin.list_scheduled(topic):  # those that are being produced, too
             await asyncio.sleep(0.01)
         async with client.consumer(topic, stop="end") as consumer:
             assert Counter([record.value async for record in consumer]) == dict.fromkeys(found, 1)

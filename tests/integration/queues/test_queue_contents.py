@@ -43,7 +43,7 @@ async def worked_on(client: Client, topic: str, *, partitions: int = 2) -> str:
             await settlement
     async with asyncio.timeout(
         WAIT_SECONDS
-    ):  # dead letters are posted a moment later, and then gone from the topic
+    ):  # dead letters are produced a moment later, and then gone from the topic
         while len(await client.admin.peek(topic, group, state="dead")) < 2:
             await asyncio.sleep(0.05)
         while len(await client.admin.peek(topic, group)) > 3:

@@ -213,19 +213,19 @@ async def test_each_run_of_a_schedule_says_when_it_was_due(client, name):
 
 
 async def test_a_letter_that_is_redriven_before_its_message_is_settled_is_not_dead(tmp_path, monkeypatch):
-    post, posted = DeadLetters.post, asyncio.Event()
+    produce, produced = DeadLetters.produce, asyncio.Event()
 
     async def never_answered(*arguments):
-        await post(*arguments)
-        posted.set()
+        await produce(*arguments)
+        produced.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(DeadLetters, "post", never_answered)
+    monkeypatch.setattr(DeadLetters, "produce", never_answered)
     async with serving(tmp_path / "data") as served, millpond.connect(served.address) as client:
         await client.admin.create_topic("jobs", partitions=1)
         await send(client, "jobs", b"job")
         async with client.worker("jobs", group="g") as worker:
             await (await take(worker)).reject("no")
-        await until(posted.is_set)
+        await until(produced.is_set)
         assert await client.admin.redrive("jobs", "g") == 1
         assert (await client.admin.find_message("jobs", "g", key=b"job")).state == "ready"

@@ -151,7 +151,7 @@ async def test_a_tenant_has_names_of_its_own(cluster: Secured) -> None:
                 message.reject("no")
         async with asyncio.timeout(30):
             while not (letters := await shop.admin.peek("orders", "mailers", state="dead")):
-                await asyncio.sleep(0.05)  # it is posted once the outcome is known
+                await asyncio.sleep(0.05)  # it is produced once the outcome is known
         (letter,) = letters
         assert letter.id.startswith("orders-")
         assert [queue.group for queue in await shop.admin.list_queues()] == ["mailers"]

@@ -36,10 +36,10 @@ async def test_a_restarted_broker_fires_timers_without_a_command_and_protects_it
         await cluster.aio.restart(0)
         async with millpond.connect(cluster.bootstrap) as client:
 
-            async def is_posted():
+            async def is_produced():
                 return any((await client.admin.list_offsets("tasks.shop.queue-default", at="end")).values())
 
-            await until(is_posted)
+            await until(is_produced)
             with pytest.raises(Forbidden, match="taken over"):
                 await client.table("tasks.shop.state", lazy=True).set(b"job:later", b"{}")
 
@@ -145,7 +145,7 @@ def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, na
             ]
 
 
-async def test_a_job_whose_message_was_trimmed_expires_and_is_not_posted_again(name, millpond_cluster):
+async def test_a_job_whose_message_was_trimmed_expires_and_is_not_produced_again(name, millpond_cluster):
     """Rule J7."""
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
         job = await app.task(name="stuck")(lambda: None).using(id="stuck").aenqueue()

@@ -147,7 +147,7 @@ def workers_are_cut_off(run: Run) -> None:
 
 def answers_are_lost(run: Run) -> None:
     """A story in which many messages die, and the network is slow: some brokers die before it is stored that
-    they have posted a dead letter, and the next ones post it again.
+    they have produced a dead letter, and the next ones produce it again.
     """
     assert run.queue is not None, "it is asked for"
     queue = run.queue

@@ -15,7 +15,7 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import AttemptHistory
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import PendingChanges
-from millpond_broker.core.queues.progress import Posting
+from millpond_broker.core.queues.progress import LetterProducer
 from millpond_broker.queues import dead_letters
 from millpond_broker.queues.dispatcher import Dispatcher
 from tests.sim.cluster.mutants import Mutant
@@ -71,8 +71,8 @@ def _settles_one_more(self: Any, records: Any, **how: Any) -> None:
 _settle: Final[Callable[..., None]] = PendingChanges.settle
 
 
-def _has_a_new_sequence(letters: Any, group: str, _posting: Any, now_ms: int) -> Any:
-    return _letter_batch(letters, group, Posting(next(_producer_ids), 0), now_ms)
+def _has_a_new_sequence(letters: Any, group: str, _producer: Any, now_ms: int) -> Any:
+    return _letter_batch(letters, group, LetterProducer(next(_producer_ids), 0), now_ms)
 
 
 _producer_ids: Final = count(1 << 40)
@@ -81,15 +81,15 @@ _producer_ids: Final = count(1 << 40)
 _letter_batch: Final[Callable[..., Any]] = dead_letters.encode_dead_letters
 
 
-async def _settles_before_it_posts(self: Any, delivery: Any, found: Any) -> None:
-    posting = delivery.letters.posting
-    if posting is None:
+async def _settles_before_it_produces(self: Any, delivery: Any, found: Any) -> None:
+    producer = delivery.letters.producer
+    if producer is None:
         delivery.letters.set_producer_id(await self._letters.new_producer_id())
         return
-    delivery.letters.posted(found)
+    delivery.letters.produced(found)
     self._wake()
     with suppress(MillpondError, TimeoutError):
-        await self._letters.post(self._partition, self._group, found, posting)
+        await self._letters.produce(self._partition, self._group, found, producer)
 
 
 def _stops_for_newcomers(self: Any, subscription: Any) -> None:
@@ -161,7 +161,7 @@ MUTANTS: Final = (
         story=leaders_die,
     ),
     _mutant(
-        "dead letters are posted again under another producer id (rule Q9)",
+        "dead letters are produced again under another producer id (rule Q9)",
         dead_letters,
         "encode_dead_letters",
         _has_a_new_sequence,
@@ -169,10 +169,10 @@ MUTANTS: Final = (
         story=answers_are_lost,
     ),
     _mutant(
-        "a dead letter is settled before it is posted (rule Q9)",
+        "a dead letter is settled before it is produced (rule Q9)",
         dead_letters.DeadLetterWriter,
-        "_post",
-        _settles_before_it_posts,
+        "_produce",
+        _settles_before_it_produces,
         ("letter-lost",),
         found_by=8,
         story=leaders_die,

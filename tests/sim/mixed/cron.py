@@ -60,7 +60,7 @@ class Ticker(Program):
 
 
 def wrong_with_runs(model: Model) -> Iterator[Anomaly]:
-    """What no schedule would have posted. A restored topic repeats what followed its backup."""
+    """What no schedule would have produced. A restored topic repeats what followed its backup."""
     for write in (each for each in model.writes.values() if each.recurs_until):
         for log in (log for it in model.topics.values() if it.restored_from is None for log in it.logs):
             runs = [it for it in write.entries if it.log is log and it.at < write.recurs_until]

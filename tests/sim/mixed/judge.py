@@ -132,7 +132,7 @@ def _was_deleted(model: Model, write: Write) -> bool:
 
 
 def _wrong_with_scheduled(write: Write) -> Iterator[Anomaly]:
-    """A restore brings back what waited at the backup, and that may have been posted or cancelled, too."""
+    """A restore brings back what waited at the backup, and that may have been produced or cancelled, too."""
     visible = [entry for entry in write.entries if entry.is_visible]
     if visible and write.act.counts is False:
         yield Anomaly("schedule-undone", f"{visible}")

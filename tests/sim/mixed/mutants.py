@@ -198,7 +198,7 @@ TRANSACTIONS: Final = (
         story("transactions", seconds=1),
     ),
     Mutant(
-        "scheduled messages are posted again under another producer id (rule S1)",
+        "scheduled messages are produced again under another producer id (rule S1)",
         ("schedule-repeated",),
         (around(TargetWriter, "_send", _under_a_new_name),),
         story("schedules", seconds=6, faults=("kill", "delay"), writers=0, scheduler_rests=0.03),
@@ -668,10 +668,10 @@ SLOTS: Final = (
 # --- dead letters, pauses, priorities and cron ----------------------------------------------------------
 
 
-async def _posts_twice(original: Any, self: DeadLetters, *arguments: Any) -> None:
-    *others, posting = arguments
+async def _produces_twice(original: Any, self: DeadLetters, *arguments: Any) -> None:
+    *others, producer = arguments
     await original(self, *arguments)
-    await original(self, *others, posting._replace(producer_id=await self.new_producer_id(), sequence=0))
+    await original(self, *others, producer._replace(producer_id=await self.new_producer_id(), sequence=0))
 
 
 def _never_paused(original: Any, self: LeaseTable, settings: Any) -> None:
@@ -690,13 +690,13 @@ QUEUES: Final = (
     Mutant(
         "a dead message is settled without its letter (rule Q9)",
         ("job-lost",),
-        ((DeadLetters, "post", _nothing_awaited),),
+        ((DeadLetters, "produce", _nothing_awaited),),
         story("letters"),
     ),
     Mutant(
-        "a letter is posted again under another producer id (rule Q9)",
+        "a letter is produced again under another producer id (rule Q9)",
         ("letter-twice",),
-        (around(DeadLetters, "post", _posts_twice),),
+        (around(DeadLetters, "produce", _produces_twice),),
         story("letters"),
     ),
     Mutant(
@@ -712,7 +712,7 @@ QUEUES: Final = (
         story("queues", "priorities"),
     ),
     Mutant(
-        "a run is posted without the next one (rule S3)",
+        "a run is produced without the next one (rule S3)",
         ("cron-ended",),
         ((TargetWriter, "_next_runs", lambda *_: []),),
         story("cron", writers=0),

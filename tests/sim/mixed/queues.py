@@ -88,7 +88,7 @@ class PickyHand(Hand):
 
     async def _handle(self, message: Message[Any, Any]) -> None:
         if message.is_redriven and message.value is None:
-            return  # the message was removed while its letter was being posted
+            return  # the message was removed while its letter was being produced
         try:
             entry = self.model.entry(self.name, None, message) if message.is_redriven else self.given(message)
             self._pauses.begin(entry)

@@ -1,7 +1,7 @@
 """The owners of jobs in the simulation: the real machine, in three partitions, with every effect on its own.
 
-Effects take time, fail and lose their answers. A fail-over forgets which tokens were never posted, and leaves
-the old leader's effects under way. Commands arrive twice, and late.
+Effects take time, fail and lose their answers. A fail-over forgets which tokens were never produced, and
+leaves the old leader's effects under way. Commands arrive twice, and late.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 import zlib
 
 from millpond._core.tasks.owner.commands import CountJobs, Later
-from millpond._core.tasks.owner.effects import Post
+from millpond._core.tasks.owner.effects import Produce
 from millpond._core.tasks.owner.machine import Performed, Tick, Unsure, checks_for, decide, effects_for
 from millpond._core.tasks.owner.performing import perform
 from millpond._core.tasks.selection import Selection
@@ -28,6 +28,7 @@ def text_of(value):
     """Describe a value without the addresses of its raw parts, which differ between two runs of a seed."""
     text = re.sub(r" object at 0x\w+", "", repr(value))
     # The lines of a trace are long enough with short names.
+    text = text.replace("Produce(", "Post(").replace("Produced(", "Posted(")
     return text.replace("TaskCall(", "Call(").replace("ReportedOutcome(", "Outcome(")
 
 
@@ -109,16 +110,16 @@ class Owners(MemoryOwner):
 
     async def _do(self, name, effect):
         key, _, epoch = name
-        is_fresh = isinstance(effect, Post) and effect.message.key in self._fresh
+        is_fresh = isinstance(effect, Produce) and effect.message.key in self._fresh
         self._fresh.discard(effect.message.key if is_fresh else None)
         await self._delay()
-        if isinstance(effect, Post) and not (is_fresh and not self._strikes("lost posts")):
+        if isinstance(effect, Produce) and not (is_fresh and not self._strikes("lost posts")):
             outcome = Unsure()
         else:
             outcome = await perform(self, effect)
         await self._delay()
         if self._strikes("lost outcomes"):
-            outcome = Unsure() if isinstance(effect, Post) else Later()
+            outcome = Unsure() if isinstance(effect, Produce) else Later()
         self._under_way.discard(name)
         if epoch == self._epoch and not isinstance(outcome, Later):
             self.decide(Performed(key, effect, outcome))

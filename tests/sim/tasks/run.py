@@ -46,7 +46,7 @@ class Run:
     async def hand_out(self):
         world = self.world
         while True:
-            world.post_ticks()
+            world.produce_ticks()
             while (message := world.port.take()) is not None:
                 if able := [it for it in self.workers if it.is_awake and it.queue == message.sent.lane]:
                     self.judge.leased(lease := Lease(worker := self.random.choice(able), message))
@@ -120,7 +120,7 @@ class Run:
         periodic = ["sweep", *(it for it in EVERY if it in app_of(self.release).tasks)]
         if self.declares:
             self._now(judge.check_schedules(periodic, world.clock.now_ms - 20_000))
-        world.post_ticks = lambda: None
+        world.produce_ticks = lambda: None
         for worker in self.workers:
             worker.declares = False
         self._leap(1_800_000, 6)

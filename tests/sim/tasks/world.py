@@ -106,7 +106,7 @@ class World:
         for _, _, work, _ in self._due:
             work.close()
 
-    def post_ticks(self):
+    def produce_ticks(self):
         for message, due_ms in self.port.ticks():
             message.sent = message.sent._replace(key=f"{message.sent.key} {due_ms}")
             message.planned_ms = due_ms

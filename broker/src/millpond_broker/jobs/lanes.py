@@ -1,4 +1,4 @@
-"""The queues of one app, as the owners of its jobs reach them: posting, finding and withdrawing messages.
+"""The queues of one app, as the owners of its jobs reach them: producing, finding and withdrawing messages.
 
 A record names a lane, never a topic. The topic follows from the name of the app's state topic (rule J8).
 """
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.owner.commands import Sighting
-from millpond._core.tasks.owner.effects import Post
+from millpond._core.tasks.owner.effects import Produce
 from millpond._core.tasks.ownership import MessageName
 from millpond._core.tasks.port import Withdrawal
 from millpond._runtime.tasks import Tasks
@@ -30,7 +30,7 @@ from millpond_broker.jobs.requests import Append, Request, Search, Searched, dec
 from millpond_broker.system import Clock
 
 TURN_MS: Final = 20
-"""For this long, all owners post to the same partition of a lane, so that their messages share appends."""
+"""For this long, all owners produce to the same partition of a lane, so that their messages share appends."""
 BATCH_BYTES: Final = 256 << 10
 """A batch of messages takes no further one at this size."""
 DELETED_SECONDS: Final = 10.0
@@ -40,11 +40,11 @@ MISSED_MAX: Final = 1000
 _PLACE: Final = re.compile(r"(\d{1,9}) (\w+) (\d{1,18})")
 
 Action = Literal["find", "withdraw", "discard"]
-_Waiting = tuple[Post, asyncio.Future[str | MillpondError]]
+_Waiting = tuple[Produce, asyncio.Future[str | MillpondError]]
 
 
 class _Place(NamedTuple):
-    """Where a message was posted. `topic` is from `name_of_id`."""
+    """Where a message was produced. `topic` is from `name_of_id`."""
 
     partition: int
     topic: str
@@ -60,7 +60,7 @@ class _Place(NamedTuple):
 
 
 class Lanes:
-    """The queues of the app whose topics begin with `prefix`. `stop` ends its posts."""
+    """The queues of the app whose topics begin with `prefix`. `stop` ends its produce requests."""
 
     def __init__(
         self,
@@ -94,34 +94,34 @@ class Lanes:
             raise UnknownTopic(topic=main if main_id is None else name)
         return image.topics[found]
 
-    # --- posting ----------------------------------------------------------------------------------------
+    # --- producing --------------------------------------------------------------------------------------
 
-    async def post(self, post: Post) -> str:
-        """Append a message, and return its `_Place` as text. Posts of one turn share a batch."""
-        message, done = post.message, asyncio.get_running_loop().create_future()
-        if (key := (message.lane, message.priority, post.passes_depth)) not in self._waiting:
+    async def produce(self, request: Produce) -> str:
+        """Append a message, and return its `_Place` as text. Requests of one turn share a batch."""
+        message, done = request.message, asyncio.get_running_loop().create_future()
+        if (key := (message.lane, message.priority, request.passes_depth)) not in self._waiting:
             self._waiting[key] = []
-            self._tasks.start(self._post_waiting(key), "posts")
-        self._waiting[key].append((post, done))
+            self._tasks.start(self._produce_waiting(key), "produce")
+        self._waiting[key].append((request, done))
         if isinstance(place := await done, MillpondError):
             raise place
         return str(place)
 
-    async def _post_waiting(self, key: tuple[str, Priority, bool]) -> None:
+    async def _produce_waiting(self, key: tuple[str, Priority, bool]) -> None:
         await asyncio.sleep(0)
         batch, size_bytes = list[_Waiting](), 0
         for each in self._waiting.pop(key):
             if size_bytes >= BATCH_BYTES:
-                self._tasks.start(self._post_batch(batch), "posts")
+                self._tasks.start(self._produce_batch(batch), "produce")
                 batch, size_bytes = [], 0
             batch.append(each)
             size_bytes += len(each[0].message.value)
-        await self._post_batch(batch)
+        await self._produce_batch(batch)
 
-    async def _post_batch(self, batch: Sequence[_Waiting]) -> None:
+    async def _produce_batch(self, batch: Sequence[_Waiting]) -> None:
         outcomes: list[str | MillpondError] = []
         try:
-            outcomes += await self._append([post for post, _ in batch])
+            outcomes += await self._append([request for request, _ in batch])
         except MillpondError as error:
             is_refusal = error.outcome is Outcome.NOT_WRITTEN and not isinstance(
                 error, BrokerNotReady | UnknownTopic
@@ -132,15 +132,15 @@ class Lanes:
                 and (not error.retriable or (isinstance(error, QueueFull) and error.room))
             ):
                 for each in batch:  # some of them may be taken
-                    await self._post_batch([each])
+                    await self._produce_batch([each])
                 return
             outcomes = [error] * len(batch)
         for (_, done), outcome in zip(batch, outcomes, strict=True):
             if not done.done():
                 done.set_result(outcome)
 
-    async def _append(self, posts: Sequence[Post]) -> list[str]:
-        first, now_ms = posts[0], self._clock.now_ms()
+    async def _append(self, requests: Sequence[Produce]) -> list[str]:
+        first, now_ms = requests[0], self._clock.now_ms()
         try:
             topic = self.topic_of(first.message.lane, first.message.priority)
         except UnknownTopic as error:
@@ -154,11 +154,11 @@ class Lanes:
                 reason=f"topic {topic.name!r} takes no messages now", outcome=Outcome.NOT_WRITTEN
             )
         number = led[now_ms // TURN_MS % len(led)]
-        headers = [_headers_of(post) for post in posts]
+        headers = [_headers_of(request) for request in requests]
         batch = encode_batch(
-            [post.message.value for post in posts],
+            [request.message.value for request in requests],
             now_ms,
-            keys=[post.message.key.encode() for post in posts],
+            keys=[request.message.key.encode() for request in requests],
             headers=headers if any(headers) else None,
         )
         try:
@@ -173,7 +173,7 @@ class Lanes:
             reason = f"the leader of {topic.name!r} has not heard of it yet"
             raise BrokerNotReady(reason=reason, outcome=Outcome.NOT_WRITTEN) from None
         topic_name = name_of_id(topic.topic_id)
-        return [str(_Place(number, topic_name, int(first_offset) + at)) for at in range(len(posts))]
+        return [str(_Place(number, topic_name, int(first_offset) + at)) for at in range(len(requests))]
 
     # --- searching --------------------------------------------------------------------------------------
 
@@ -188,7 +188,7 @@ class Lanes:
         await self._search(message, "discard")
 
     async def _search(self, message: MessageName, action: Action) -> Searched:
-        """Ask the queue first: a dead letter is posted before its message is settled (rule Q9)."""
+        """Ask the queue first: a dead letter is produced before its message is settled (rule Q9)."""
         try:
             topic = self.topic_of(message.lane, message.priority)
         except UnknownTopic as error:
@@ -245,11 +245,11 @@ def name_of_id(topic_id: bytes) -> str:
     return f"{zlib.crc32(topic_id):08x}"
 
 
-def _headers_of(post: Post) -> Headers:
-    headers = headers_of(post.message.value) or {}
-    if post.trace is not None:
-        parent, state = post.trace
+def _headers_of(request: Produce) -> Headers:
+    headers = headers_of(request.message.value) or {}
+    if request.trace is not None:
+        parent, state = request.trace
         headers |= {TRACEPARENT: parent.encode()} | ({TRACESTATE: state.encode()} if state else {})
-    if post.baggage:
-        headers |= {BAGGAGE: post.baggage.encode()}
+    if request.baggage:
+        headers |= {BAGGAGE: request.baggage.encode()}
     return Headers.from_items(tuple(headers.items()))

@@ -39,8 +39,8 @@ class PartitionJobs:
         """`ask` sends a request to the leader of its partition."""
         self.keys: Final = keys
         self.lanes: Final = lanes
-        self.post, self.find, self.withdraw, self.discard = (
-            lanes.post,
+        self.produce, self.find, self.withdraw, self.discard = (
+            lanes.produce,
             lanes.find,
             lanes.withdraw,
             lanes.discard,

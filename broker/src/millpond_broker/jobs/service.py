@@ -16,7 +16,7 @@ from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
 from millpond.wire.jobs import JOBS_LEVEL
 from millpond.wire.ranges import Range
-from millpond_broker.coordinators.poster import Poster
+from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues.administration import State
 from millpond_broker.jobs.commands import overwrite
@@ -60,7 +60,7 @@ class JobOwners:
         keys: Keys,
         queues: WorkQueues,
         *,
-        poster: Poster,
+        internal_producer: InternalProducer,
         others: OtherBrokers,
         clock: Clock,
         broker_id: int,
@@ -70,7 +70,7 @@ class JobOwners:
         self._partitions = partitions
         self._keys = keys
         self._queues = queues
-        self._poster = poster
+        self._internal_producer = internal_producer
         self._others = others
         self._clock = clock
         self._broker_id = broker_id
@@ -188,7 +188,7 @@ class JobOwners:
         if not request.passes_depth:
             self._queues.backlogs.check_room(partition, request.batch, None)
         offset = log.log_end  # the append happens before anything else runs
-        await self._poster.append(request.topic_id, request.partition, request.batch)
+        await self._internal_producer.append(request.topic_id, request.partition, request.batch)
         return b"%d" % offset
 
     async def _search(self, request: Search) -> Searched:

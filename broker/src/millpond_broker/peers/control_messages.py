@@ -124,7 +124,9 @@ class Coordinate:
 
 @dataclass(frozen=True, slots=True)
 class PostBatch:
-    """Asks the leader of a partition to append a batch. Before feature level 4, the partition is always 0."""
+    """The internal producer's produce request: asks the leader of a partition to append a batch. Before
+    feature level 4, the partition is always 0.
+    """
 
     topic_id: bytes
     batch: bytes

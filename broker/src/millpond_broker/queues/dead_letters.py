@@ -2,7 +2,7 @@
 
 The topic is created on first use, and may be led by another broker. A dead letter has the key, value and
 headers of the message, plus headers with its origin and the reason for the failure. A `DeadLetterWriter`
-posts the dead letters of one queue in one partition.
+produces the dead letters of one queue in one partition.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists, UnknownTopic
 from millpond.wire.record import NO_HEADERS, Record
-from millpond_broker.coordinators.poster import POST_SECONDS_MAX, Poster
+from millpond_broker.coordinators.internal_producer import PRODUCE_SECONDS_MAX, InternalProducer
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.admin_requests import new_topic
@@ -24,7 +24,7 @@ from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS, TOGETHER_MAX, Letter
-from millpond_broker.core.queues.progress import Posting
+from millpond_broker.core.queues.progress import LetterProducer
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.partition import Partition
@@ -41,25 +41,27 @@ WRITE_BACKOFF: Final = Backoff.doubling(0.1, 5.0)
 
 
 class DeadLetters:
-    """Builds batches of dead letters and posts them, creating the dead-letter topic if necessary."""
+    """Builds batches of dead letters and produces them, creating the dead-letter topic if necessary."""
 
     def __init__(
         self,
         metadata: Metadata,
-        poster: Poster,
+        internal_producer: InternalProducer,
         clock: Clock,
         *,
         new_id: Callable[[], bytes],
         new_producer_id: Callable[[], Awaitable[int]],
     ) -> None:
         self._metadata = metadata
-        self._poster = poster
+        self._internal_producer = internal_producer
         self._clock = clock
         self._new_id = new_id
         self.new_producer_id: Final = new_producer_id
 
-    async def post(self, source: Partition, group: str, letters: Sequence[Letter], posting: Posting) -> None:
-        """Post dead letters. With the same `posting` they are stored once, however often this is called.
+    async def produce(
+        self, source: Partition, group: str, letters: Sequence[Letter], producer: LetterProducer
+    ) -> None:
+        """Produce dead letters. With the same `producer` they are stored once, however often this is called.
         Raises retriable errors, and OutOfOrderSequence if the topic expects another sequence.
         """
         await source.preloader.wait_for_each(offset for offset, _ in letters)
@@ -73,8 +75,10 @@ class DeadLetters:
             (messages.placeholder(offset) if message is None else message, redelivery)
             for (offset, _), (message, redelivery) in zip(letters, found, strict=True)
         ]
-        batch = encode_dead_letters(whole, group, posting, self._clock.now_ms())
-        await self._poster.post(await self._ensure_dead_letter_topic(source), 0, bytes(batch.data))
+        batch = encode_dead_letters(whole, group, producer, self._clock.now_ms())
+        await self._internal_producer.produce(
+            await self._ensure_dead_letter_topic(source), 0, bytes(batch.data)
+        )
 
     def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
         """Return how many of these dead letters fit in one batch, up to the first cold one."""
@@ -106,7 +110,7 @@ class DeadLetters:
             try:
                 await self._metadata.propose(owned_by(image, command, source.topic_id))
             except TopicExists:  # another broker was faster
-                async with asyncio.timeout(POST_SECONDS_MAX):
+                async with asyncio.timeout(PRODUCE_SECONDS_MAX):
                     await self._metadata.wait(lambda image: name in image.topic_ids)
         image = self._metadata.image
         if name not in image.topic_ids:
@@ -149,7 +153,7 @@ class _MessageReader:
 
 
 class DeadLetterWriter:
-    """Posts the dead letters of one queue in one partition, in order (rule Q9). `run` is its task."""
+    """Produces the dead letters of one queue in one partition, in order (rule Q9). `run` is its task."""
 
     def __init__(
         self,
@@ -171,11 +175,11 @@ class DeadLetterWriter:
         self._has_some = asyncio.Event()
 
     def call(self) -> None:
-        """Wake the writer: there are dead letters to post."""
+        """Wake the writer: there are dead letters to produce."""
         self._has_some.set()
 
     async def run(self, table: LeaseTable) -> None:
-        """Post until cancelled. Failures are retried, since the dead-letter topic may be about to open."""
+        """Produce until cancelled. Failures are retried, since the dead-letter topic may be about to open."""
         retries = 0
         while True:
             await self._has_some.wait()
@@ -184,7 +188,7 @@ class DeadLetterWriter:
             if not found:
                 continue
             try:
-                await self._post(table, found)
+                await self._produce(table, found)
             except (MillpondError, TimeoutError) as error:
                 log_name = str(self._partition.name)
                 pause_s = WRITE_BACKOFF.pause_s(retries)
@@ -198,22 +202,24 @@ class DeadLetterWriter:
                 retries = 0
             self._wake()
 
-    async def _post(self, table: LeaseTable, found: Sequence[Letter]) -> None:
-        letters, posting = table.letters, table.letters.posting
-        if posting is None or not await self._is_accepted(found, posting):
+    async def _produce(self, table: LeaseTable, found: Sequence[Letter]) -> None:
+        letters, producer = table.letters, table.letters.producer
+        if producer is None or not await self._is_accepted(found, producer):
             letters.set_producer_id(await self._letters.new_producer_id())
             return
         together = 0
         if self._may_join():
             behind = letters.after(found, TOGETHER_MAX)
             together = self._letters.count_fitting_in_batch(self._partition, behind)
-        letters.posted(found, together)
+        letters.produced(found, together)
 
-    async def _is_accepted(self, found: Sequence[Letter], posting: Posting) -> bool:
-        """Post letters. Return False if the topic lacks earlier batches, so that they need a new producer."""
+    async def _is_accepted(self, found: Sequence[Letter], producer: LetterProducer) -> bool:
+        """Produce letters. Return False if the topic lacks earlier batches, so that they need a new
+        producer.
+        """
         try:
-            await self._letters.post(self._partition, self._group, found, posting)
+            await self._letters.produce(self._partition, self._group, found, producer)
         except OutOfOrderSequence as error:
             # The topic is past this sequence if it has the batch as it was before a loss took a part of it.
-            return error.expected >= posting.sequence + len(found)
+            return error.expected >= producer.sequence + len(found)
         return True

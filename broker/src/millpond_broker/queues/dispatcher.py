@@ -300,7 +300,7 @@ class Dispatcher:
             or (pending.has_claims and table.parked.count)
         ):
             self.flush_timer.hurry(AWAITED_MS)
-        elif table.is_in_order or table.is_full or pending.leased_to or pending.posting is not None:
+        elif table.is_in_order or table.is_full or pending.leased_to or pending.letter_producer is not None:
             self.flush_timer.hurry(NEEDED_MS)
         elif table.settings.depth is not None:  # a stored outcome makes room for a send (rule Q13)
             self.flush_timer.hurry(UNHURRIED_MS)
@@ -411,7 +411,7 @@ class Dispatcher:
         async with asyncio.TaskGroup() as tasks:
             working = [
                 tasks.create_task(self._store_changes(table), name="store"),
-                tasks.create_task(self._letter_writer.run(table), name="post"),
+                tasks.create_task(self._letter_writer.run(table), name="dead letters"),
             ]
             idle_since, keeps_keys = self._clock.monotonic(), False
             while self._is_leading and self.partition.log is not None:
@@ -716,7 +716,7 @@ class Dispatchers:
 
     async def view(self, group: str, topic_id: bytes, number: int, end: int = 0) -> LeaseTable:
         """Return the lease table, for reading only. No dispatcher is started, unless there are dead letters
-        that the previous leader could not post, deferred messages, or a filter. Raises as `of`.
+        that the previous leader could not produce, deferred messages, or a filter. Raises as `of`.
 
         `end`: an offset that the caller knows to be committed. The table has all records before it.
         """

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet, Range
-from millpond_broker.coordinators.poster import Poster
+from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import (
     RECEIPTS_LEVEL,
@@ -116,7 +116,7 @@ class WorkQueues:
         new_id: Callable[[], bytes],
         new_producer_id: Callable[[], Awaitable[int]],
         groups: Groups,
-        poster: Poster,
+        internal_producer: InternalProducer,
         ask_transactions: Ask,
         webhook_networks: Sequence[Network] = (),
     ) -> None:
@@ -131,7 +131,9 @@ class WorkQueues:
         )
         self.registry = QueueRegistry(metadata, self._coordinators, clock)
         """The queue groups of all topics, and their settings."""
-        letters = DeadLetters(metadata, poster, clock, new_id=new_id, new_producer_id=new_producer_id)
+        letters = DeadLetters(
+            metadata, internal_producer, clock, new_id=new_id, new_producer_id=new_producer_id
+        )
         self._webhooks = Webhooks(metadata, clock, new_id=new_id, networks=webhook_networks)
         self._rates = Rates(lambda: metadata.image, broker_id, self._coordinators.ask, clock)
         self._dispatchers = Dispatchers(

@@ -181,7 +181,7 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
 
 def _scheduled_message(listed: Listed, *, has_value: bool) -> pb.ScheduledMessage:
     message = listed.message
-    headers = message.posted_headers if has_value else ()
+    headers = message.produced_headers if has_value else ()
     return pb.ScheduledMessage(
         id=listed.id,
         due_ms=message.due_ms,

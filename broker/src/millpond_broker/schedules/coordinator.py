@@ -21,7 +21,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.jobs import is_follow_up
 from millpond.wire.schedules import MadeId, made_id, partition_of
-from millpond_broker.coordinators.poster import Poster
+from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
@@ -36,7 +36,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of, instant, target_of
 from millpond_broker.core.schedules.events import CODEC, Cancelling
-from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
+from millpond_broker.core.schedules.machine import Produce, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
 from millpond_broker.core.schedules.requests import (
     NewMessage,
@@ -90,7 +90,7 @@ class ScheduledId(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """A scheduled message in a listing. `reason`: why it has not been posted although it is due."""
+    """A scheduled message in a listing. `reason`: why it has not been produced although it is due."""
 
     id: str
     message: Message
@@ -116,12 +116,14 @@ class ScheduleCoordinator:
         clock: Clock,
         *,
         has_lease: Callable[[], bool],
-        poster: Poster,
+        internal_producer: InternalProducer,
         new_producer_id: Callable[[], Awaitable[int]],
         throttle: BacklogThrottle,
-        posted: Counter[bytes] | None = None,
+        produced: Counter[bytes] | None = None,
     ) -> None:
-        """`throttle`: shared by this broker's coordinators. `posted`: counts posted messages, by topic id."""
+        """`throttle`: shared by this broker's coordinators. `produced`: counts produced messages, by topic
+        id.
+        """
         self._machine = ScheduleMachine()
         self.host: Final = ScheduledLog(
             partition,
@@ -130,8 +132,8 @@ class ScheduleCoordinator:
             has_lease=has_lease,
             feature_level=lambda: metadata.image.feature_level,
         )
-        if posted is not None:
-            self.host.posted = posted
+        if produced is not None:
+            self.host.produced = produced
         self._number = partition.name.partition
         self._released_to = 0
         self._metadata = metadata
@@ -140,7 +142,7 @@ class ScheduleCoordinator:
             self.host,
             clock=clock,
             image=lambda: metadata.image,
-            poster=poster,
+            internal_producer=internal_producer,
             new_producer_id=new_producer_id,
             throttle=throttle,
         )
@@ -151,7 +153,7 @@ class ScheduleCoordinator:
 
     async def _serve(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(chore(self._clock, self._dispatcher.run), name="posting")
+            tasks.create_task(chore(self._clock, self._dispatcher.run), name="producing")
             tasks.create_task(chore(self._clock, self._watch_clock), name="clock")
             delays = DelaysAhead(self.host, self._clock, self._dispatcher.wake_if_sooner)
             tasks.create_task(chore(self._clock, delays.run), name="delays")
@@ -352,7 +354,7 @@ class ScheduleCoordinator:
         return decode_message(self.host.records([entry.offset])[entry.offset])
 
     def _merge_declaration(self, message: Message, now_ms: int) -> Message:
-        """Merge a cron schedule with its earlier declaration, keeping a run that is due and not yet posted.
+        """Merge a cron schedule with its earlier declaration, keeping a run that is due and not yet produced.
         Programs declare their schedules when they start, which may be right after an outage.
         """
         entry = self._machine.find_by_id(message.topic_id, message.id)
@@ -365,7 +367,7 @@ class ScheduleCoordinator:
             message = message.after(before.last_run_ms)
         if before.due_ms <= now_ms:
             return message._replace(due_ms=before.due_ms)
-        # That run was posted while this was staged, or by a leader whose clock was ahead.
+        # That run was produced while this was staged, or by a leader whose clock was ahead.
         if message.due_ms <= before.last_run_ms:
             with suppress(InvalidRequest):  # this broker does not know the message's time zone
                 return message._replace(
@@ -388,7 +390,7 @@ class ScheduleCoordinator:
         made = made_id(message_id)
         name = topic_id + message_id.encode() if made is None else (made.due_ms, made.number)
         if repeated and self._machine.was_removed(name):
-            await self.host.ask(Post())  # the earlier removal may not be committed yet
+            await self.host.ask(Produce())  # the earlier removal may not be committed yet
             return True
         return False
 
@@ -419,7 +421,7 @@ class ScheduleCoordinator:
         await self._apply_committed_batches()
         self.host.check_serving()
         batches = self._machine.batches
-        if self._find_by_id(topic_id, message_id) is None:  # a batch that is being posted may have it
+        if self._find_by_id(topic_id, message_id) is None:  # a batch that is being produced may have it
             for place, batch in [each for each in batches.items() if each[1].may_have(topic_id, message_id)]:
                 while place in batches and batches[place].opened.numbers == batch.opened.numbers:
                     await self.host.wait_for_change()
@@ -440,7 +442,7 @@ class ScheduleCoordinator:
         await self.host.committed(self._released_to)
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
-        """Return a topic's first messages in order of due time, except those that are being posted."""
+        """Return a topic's first messages in order of due time, except those that are being produced."""
         await self._apply_committed_batches()
         self.host.check_serving()
         found = []
@@ -451,7 +453,7 @@ class ScheduleCoordinator:
         return found
 
     async def listed(self, entry: Entry) -> Listed | None:
-        """Read a message. None: it was posted or cancelled meanwhile, or is not durable yet."""
+        """Read a message. None: it was produced or cancelled meanwhile, or is not durable yet."""
         await self.host.partition.preloader.wait(entry.offset)
         self.host.check_serving()
         offset = self._machine.pending.find(entry.when, entry.number)
@@ -505,12 +507,12 @@ class Schedules:
         clock: Clock,
         *,
         broker_id: int,
-        poster: Poster,
+        internal_producer: InternalProducer,
         new_producer_id: Callable[[], Awaitable[int]],
     ) -> None:
         self._metadata = metadata
         self._clock = clock
-        self._posted: Counter[bytes] = Counter()
+        self._produced: Counter[bytes] = Counter()
         throttle = BacklogThrottle()
 
         def start(partition: Partition) -> ScheduleCoordinator:
@@ -519,10 +521,10 @@ class Schedules:
                 metadata,
                 clock,
                 has_lease=partitions.has_lease,
-                poster=poster,
+                internal_producer=internal_producer,
                 new_producer_id=new_producer_id,
                 throttle=throttle,
-                posted=self._posted,
+                produced=self._produced,
             )
 
         self._coordinators = Coordinators(SCHEDULED, partitions, metadata, start, broker_id)
@@ -603,7 +605,7 @@ class Schedules:
                 return found, False
 
     async def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
-        """Return one page of a partition's unposted messages by number, and the next page's offset (None
+        """Return one page of a partition's unproduced messages by number, and the next page's offset (None
         after the last). Raises as `ScheduledLog.waiting` and `Coordinators.at`.
         """
         coordinator = self._coordinator_at(partition)
@@ -612,7 +614,7 @@ class Schedules:
 
     def counts(self) -> dict[bytes, Counter[str]]:
         """Count the messages that this broker coordinates, by topic id."""
-        found: dict[bytes, Counter[str]] = {topic_id: Counter() for topic_id in self._posted}
+        found: dict[bytes, Counter[str]] = {topic_id: Counter() for topic_id in self._produced}
         for coordinator in self._coordinators.serving():
             coordinator.count(found, self._clock.now_ms())
         return found
@@ -622,13 +624,13 @@ class Schedules:
         for topic_id, counts in self.counts().items():
             topic = self._metadata.image.topics.get(topic_id)
             if topic is None:
-                del self._posted[topic_id]
+                del self._produced[topic_id]
                 continue
             labels = {"topic": topic.name}
             for name in ("pending", "due", "set_aside"):
                 yield f"scheduled_{name}", labels, counts[name]
             yield "scheduled_late_seconds", labels, counts["late_ms"] / 1000
-            yield "scheduled_posted_total", labels, self._posted[topic_id]
+            yield "scheduled_posted_total", labels, self._produced[topic_id]
 
     def _coordinator_at(self, partition: int) -> ScheduleCoordinator:
         if self._metadata.image.feature_level < SCHEDULES_LEVEL:

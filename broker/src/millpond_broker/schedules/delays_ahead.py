@@ -1,4 +1,4 @@
-"""Posts the delayed messages that a clock has stored while it was ahead, once they have waited (rule S5)."""
+"""Produces delayed messages that a clock has stored while it was ahead, once they have waited (rule S5)."""
 
 from __future__ import annotations
 
@@ -79,7 +79,9 @@ class DelaysAhead:
         self._searched_to_ms = waited_ms + SEARCH_MS
 
     async def _make_due(self, delayed: _Delayed) -> None:
-        """Replace a message by one that is due now, unless it was posted, cancelled or replaced meanwhile."""
+        """Replace a message by one that is due now, unless it was produced, cancelled or replaced
+        meanwhile.
+        """
         log = self._log
         find = partial(log.messages.find_by_number, delayed.topic_id, delayed.due_ms, delayed.number)
         if (entry := find()) is None:

@@ -1,4 +1,4 @@
-"""Finds the scheduled messages that are due, and starts the writers that post them.
+"""Finds the scheduled messages that are due, and starts the writers that produce them.
 
 Each target has its own `TargetWriter`, so that a target that cannot accept its messages blocks no other.
 """
@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from millpond_broker.coordinators.poster import Poster
+from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of, target_of
 from millpond_broker.core.schedules.machine import Batch, Target
@@ -20,7 +20,7 @@ from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import Clock
 
 TICK_MS: Final = 100
-"""Messages are posted at multiples of this, so that all coordinators send theirs together."""
+"""Messages are produced at multiples of this, so that all coordinators send theirs together."""
 POLL_SECONDS_MAX: Final = 1.0
 """The longest time between two readings of the clock, which may jump."""
 MARK_DUE_MESSAGES: Final = 2000
@@ -36,7 +36,7 @@ class Dispatcher:
         *,
         clock: Clock,
         image: Callable[[], MetadataImage],
-        poster: Poster,
+        internal_producer: InternalProducer,
         new_producer_id: Callable[[], Awaitable[int]],
         throttle: BacklogThrottle,
     ) -> None:
@@ -44,7 +44,7 @@ class Dispatcher:
         self._log = log
         self._clock = clock
         self._image = image
-        self._poster = poster
+        self._internal_producer = internal_producer
         self._new_producer_id = new_producer_id
         self._throttle = throttle
         throttle.join(log.messages.pending)
@@ -58,7 +58,7 @@ class Dispatcher:
             self._is_sooner.set()
 
     def reason(self, entry: Entry, message: Message) -> str:
-        """Return why a due message has not been posted; empty if it is not due or nothing is wrong."""
+        """Return why a due message has not been produced; empty if it is not due or nothing is wrong."""
         writer = self._writers.get(target_of(entry.when))
         is_due = due_ms_of(entry.when) <= self._clock.now_ms()
         return "" if writer is None or not is_due else writer.reason(entry, message)
@@ -110,7 +110,7 @@ class Dispatcher:
             number,
             clock=self._clock,
             image=self._image,
-            poster=self._poster,
+            internal_producer=self._internal_producer,
             new_producer_id=self._new_producer_id,
             throttle=self._throttle,
             wake=self.wake_if_sooner,

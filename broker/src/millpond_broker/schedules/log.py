@@ -1,7 +1,7 @@
 """The log of a coordinator of scheduled messages. It holds the messages, and is the only copy of them.
 
-The log is read once when this broker takes over; after that, a message is read when it is posted. To trim the
-start of the log, its live records are first appended again (rules H7 and S2).
+The log is read once when this broker takes over; after that, a message is read when it is produced. To trim
+the start of the log, its live records are first appended again (rules H7 and S2).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.schedules.events import LossAccepted
-from millpond_broker.core.schedules.machine import Post, Schedule, ScheduleMachine
+from millpond_broker.core.schedules.machine import Produce, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import (
     MESSAGE,
     NEW,
@@ -54,7 +54,7 @@ TRIM_POLL_SECONDS: Final = 1.0
 """The time between two checks of whether the log can be trimmed."""
 TRIM_DELAY_SECONDS_MAX: Final = 60.0
 """While more than BACKLOG_MESSAGES are due, trimming the log is put off for up to this long: most of the
-messages that it would rewrite are about to be posted.
+messages that it would rewrite are about to be produced.
 """
 SPREAD_SECONDS: Final = 0.5
 """The delay between trims of two partitions after such a backlog. All partitions finish their share of it at
@@ -84,11 +84,11 @@ class ScheduledLog(MachineHost):
     ) -> None:
         super().__init__(partition, machine, clock=clock, has_lease=has_lease, feature_level=feature_level)
         self.messages: Final = machine
-        self.posted: Counter[bytes] = Counter()
-        """Messages that were posted, by topic id."""
+        self.produced: Counter[bytes] = Counter()
+        """Messages that were produced, by topic id."""
         self.is_release_late = False
         """Whether committed batches have had to wait for the disk, and some are still staged. They may cancel
-        or replace messages, so none is chosen for posting meanwhile (rule S4).
+        or replace messages, so none is chosen to be produced meanwhile (rule S4).
         """
         self.latest_ms = 0
         """The latest timestamp of a batch that was written or read, or start of a delay."""
@@ -139,7 +139,7 @@ class ScheduledLog(MachineHost):
         batch = encode_batch(records, now_ms, producer=producer, codec=Codec.LZ4, is_transactional=True)
         appended = self.partition.produce(bytes(batch.data), Acks.ALL, None)
         self._track_staged_batch(batch.header._replace(base_offset=appended.base_offset), records)
-        await self.ask(Post())
+        await self.ask(Produce())
         return appended.base_offset
 
     def _track_staged_batch(self, header: BatchHeader, records: Sequence[bytes]) -> None:
@@ -192,7 +192,7 @@ class ScheduledLog(MachineHost):
         for seen in () if known is None or known.epoch != producer.epoch else known.batches:
             size = (seen.last_sequence - seen.first_sequence) % (1 << 31) + 1
             if seen.first_sequence == producer.base_sequence and size == count:
-                await self.ask(Post())
+                await self.ask(Produce())
                 try:
                     await self.partition.preloader.wait(seen.base_offset)
                 except MillpondError as error:
@@ -202,7 +202,7 @@ class ScheduledLog(MachineHost):
         return None
 
     def _look_up_offsets(self, offsets: range) -> list[StoredMessage]:
-        """Return what is known of the messages at these offsets, which may have been posted since."""
+        """Return what is known of the messages at these offsets, which may have been produced since."""
         log_start = self.partition.bounds().log_start
         there = self.records(offset for offset in offsets if offset >= log_start)
         dues = {offset: decode_head(data).due_ms for offset, data in there.items() if data[0] == MESSAGE}
@@ -258,7 +258,7 @@ class ScheduledLog(MachineHost):
         return (self.partition.read(offset, 1) or log.read(offset, 1, log.log_end))[0].batch
 
     async def waiting(self, offset: int | None) -> tuple[dict[int, Message], int | None]:
-        """Return the unposted messages in one chunk of the log, by number, and the offset of the next chunk
+        """Return the unproduced messages in one chunk of the log, by number, and the offset of the next chunk
         (None after the last). A message that is rewritten meanwhile may appear twice. Raises as
         `Partition.read`.
         """
@@ -278,8 +278,8 @@ class ScheduledLog(MachineHost):
         return found, offset if stored else None
 
     async def _preload_for_chunk(self, offset: int) -> None:
-        """As `Preloader.wait`, for a chunk of the log. A message in it that is being posted is rewritten with
-        the others of its batch, wherever they are.
+        """As `Preloader.wait`, for a chunk of the log. A message in it that is being produced is rewritten
+        with the others of its batch, wherever they are.
         """
         await self.partition.preloader.wait(offset, READ_BYTES)
         offset = max(offset, self.partition.bounds().log_start)

@@ -1,4 +1,4 @@
-"""Posts the scheduled messages for one target, each exactly once (rule S1).
+"""Produces the scheduled messages for one target, each exactly once (rule S1).
 
 A writer commits which messages form the next batches, sends the batches, and then commits their arrival
 together with the choice of the next ones. After a fail-over the new leader finds the open batches, and sends
@@ -28,13 +28,13 @@ from millpond.wire.errors import (
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Headers
 from millpond_broker.coordinators.host import Reply
-from millpond_broker.coordinators.poster import Poster
+from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of
 from millpond_broker.core.schedules.events import Opened
-from millpond_broker.core.schedules.machine import Batch, Place, Post, Remove, Target
+from millpond_broker.core.schedules.machine import Batch, Place, Produce, Remove, Target
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message
 from millpond_broker.core.schedules.runs import run_after
 from millpond_broker.observe.logs import event
@@ -72,7 +72,7 @@ NO_ROOM_BACKOFF: Final = Backoff.fixed(5.0)
 
 
 class DueMessage(NamedTuple):
-    """A message that is to be posted now. `size` is that of its record in the coordinator's log."""
+    """A message that is to be produced now. `size` is that of its record in the coordinator's log."""
 
     entry: Entry
     message: Message
@@ -87,7 +87,7 @@ def _partition_of(message: Message, topic: TopicImage) -> int | None:
 
 
 class TargetWriter:
-    """Posts the due messages of one target. `run` ends when nothing is due, and can be called again."""
+    """Produces the due messages of one target. `run` ends when nothing is due, and can be called again."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class TargetWriter:
         *,
         clock: Clock,
         image: Callable[[], MetadataImage],
-        poster: Poster,
+        internal_producer: InternalProducer,
         new_producer_id: Callable[[], Awaitable[int]],
         throttle: BacklogThrottle,
         wake: Callable[[int], None],
@@ -113,7 +113,7 @@ class TargetWriter:
         self._number = number
         self._clock = clock
         self._image = image
-        self._poster = poster
+        self._internal_producer = internal_producer
         self._new_producer_id = new_producer_id
         self._throttle = throttle
         # None if the next batches need a new producer id.
@@ -134,7 +134,7 @@ class TargetWriter:
         # Keys for which the topic's index had no room, and when they are tried again.
         self._without_room: set[bytes | None] = set()
         self._room_check_at = 0.0
-        # This many of the next messages are posted one by one, to find those for which there is no room.
+        # This many of the next messages are produced one by one, to find those for which there is no room.
         self._singles = 0
 
     def retry_keys_without_room(self) -> None:
@@ -145,17 +145,17 @@ class TargetWriter:
             self._log.messages.pending.retry_set_aside(self._number)
 
     def reason(self, entry: Entry, message: Message) -> str:
-        """Return why a due message has not been posted; empty if nothing is wrong."""
+        """Return why a due message has not been produced; empty if nothing is wrong."""
         if self._log.messages.pending.is_set_aside(entry):
-            return self._why_not_postable(message)
+            return self._why_not_producible(message)
         return self._reason
 
     def has_sent(self, place: Place) -> bool:
         """Whether the open batch for this partition is known to have arrived."""
         return place in self._sent
 
-    def _why_not_postable(self, message: Message) -> str:
-        """Return why a message cannot be posted as it is; empty if it can."""
+    def _why_not_producible(self, message: Message) -> str:
+        """Return why a message cannot be produced as it is; empty if it can."""
         if message.size_bytes > self._record_bytes_max:
             return f"it is larger than the {self._record_bytes_max} bytes that its topic allows"
         if self._needs_keys and message.key is None:
@@ -170,7 +170,7 @@ class TargetWriter:
         return ""
 
     async def run(self, *, is_idle: bool) -> None:
-        """Post all due messages. With `is_idle`, also commit that the last batches have arrived, which
+        """Produce all due messages. With `is_idle`, also commit that the last batches have arrived, which
         otherwise waits for the next batches.
         """
         failures, has_more = 0, True
@@ -183,7 +183,7 @@ class TargetWriter:
                         await asyncio.wait(self._sending.values(), timeout=POLL_SECONDS)
                         self._is_waiting = False
                     try:
-                        has_more, failures = await self._post_one_round(tasks, is_idle=is_idle), 0
+                        has_more, failures = await self._produce_one_round(tasks, is_idle=is_idle), 0
                     except (MillpondError, TimeoutError) as error:
                         # The change may or may not have been committed: the state machine knows.
                         self._producer_id = None
@@ -199,7 +199,7 @@ class TargetWriter:
         event(_log, logging.DEBUG, "not_posted", log=str(self._log.partition.name), error=self._reason)
         await asyncio.sleep(WRITE_BACKOFF.pause_s(failures))
 
-    async def _post_one_round(self, tasks: asyncio.TaskGroup, *, is_idle: bool) -> bool:
+    async def _produce_one_round(self, tasks: asyncio.TaskGroup, *, is_idle: bool) -> bool:
         """Send the open batches, and choose the next ones. Return whether there was anything to do."""
         messages = self._log.messages
         if self._producer_id is None:
@@ -308,14 +308,14 @@ class TargetWriter:
             gone = Remove([each.entry for each in due], [each.size for each in due])
             self._log.serve([CoordinatorCall(None, gone)])
         reply = Reply()
-        self._log.serve([CoordinatorCall(reply, Post(list(self._sent), opened, again))])
+        self._log.serve([CoordinatorCall(reply, Produce(list(self._sent), opened, again))])
         self._sent.clear()
         if again:
             self._wake(min(each.due_ms for each in again))
         return reply
 
     def _next_due_messages(self, topic: TopicImage | None) -> list[DueMessage]:
-        """Return the next messages to post. Messages that the topic does not accept are set aside."""
+        """Return the next messages to produce. Messages that the topic does not accept are set aside."""
         pending, limit, needs_keys = self._log.messages.pending, 0, False
         if topic is not None:
             limit, needs_keys = topic.config.record_bytes_max, topic.config.cleanup_policy != "delete"
@@ -340,7 +340,7 @@ class TargetWriter:
             ahead.pop(entry.offset, None)
             message = decode_message(data)
             is_plain = len(data) <= limit and not (message.cron or needs_keys)
-            if topic is not None and not is_plain and (why := self._why_not_postable(message)):
+            if topic is not None and not is_plain and (why := self._why_not_producible(message)):
                 pending.set_aside(entry)
                 aside, reason = aside + 1, why
             elif behind and topic is not None and _partition_of(message, topic) in behind:
@@ -408,11 +408,11 @@ class TargetWriter:
                     due_ms=tuple(due_ms_of(each.entry.when) for each in rows),
                     numbers=tuple(each.entry.number for each in rows),
                     sizes=tuple(each.size for each in rows),
-                    posted_to=topic.topic_id.hex(),
+                    produced_to=topic.topic_id.hex(),
                     partition=partition,
                     producer_id=self._producer_id,
                     sequence=sequence,
-                    posted_ms=self._clock.now_ms(),
+                    produced_ms=self._clock.now_ms(),
                 )
             )
         return opened
@@ -421,8 +421,8 @@ class TargetWriter:
 
     async def _send(self, batch: Batch) -> None:
         """Send a batch, retrying until it has arrived or its topic was deleted."""
-        topic_id, partition = bytes.fromhex(batch.opened.posted_to), batch.opened.partition
-        failures, is_known, latest_ms, is_refused = 0, True, batch.opened.posted_ms, False
+        topic_id, partition = bytes.fromhex(batch.opened.produced_to), batch.opened.partition
+        failures, is_known, latest_ms, is_refused = 0, True, batch.opened.produced_ms, False
         while (stored := self._log.messages.batches.get(batch.place)) is not None:
             batch = Batch(batch.opened, stored.offsets)  # its messages may have been rewritten meanwhile
             try:
@@ -436,12 +436,12 @@ class TargetWriter:
                     return
                 if not is_known:
                     batch, is_known = await self._reopen_with_new_producer_id(batch), True
-                if batch.opened.posted_ms > latest_ms:
-                    posted_ms = min(latest_ms, self._clock.now_ms())
-                    batch = await self._commit_reopened(batch.opened._replace(posted_ms=posted_ms))
+                if batch.opened.produced_ms > latest_ms:
+                    produced_ms = min(latest_ms, self._clock.now_ms())
+                    batch = await self._commit_reopened(batch.opened._replace(produced_ms=produced_ms))
                 async with self._throttled(len(batch.offsets)):
                     encoded = self._encode_batch(batch)
-                await self._poster.post(topic_id, partition, encoded)
+                await self._internal_producer.produce(topic_id, partition, encoded)
             except OutOfOrderSequence:
                 # The topic has lost earlier batches, or forgotten this producer: it does not have this batch.
                 is_known = False
@@ -459,7 +459,7 @@ class TargetWriter:
                 await self._back_off(error, failures)
                 failures += 1
             else:
-                self._log.posted[self._target.topic_id] += len(batch.offsets)
+                self._log.produced[self._target.topic_id] += len(batch.offsets)
                 return
 
     def _note_no_room(self, batch: Batch) -> None:
@@ -478,9 +478,9 @@ class TargetWriter:
         records = self._log.records(batch.offsets.values())
         messages = [decode_message(records[batch.offsets[number]]) for number in batch.opened.numbers]
         plain = [each._replace(number=NEW, id="", cron="", timezone="") for each in messages]
-        await self._log.ask(Post([batch.place], again=plain))
+        await self._log.ask(Produce([batch.place], again=plain))
         if (opened := batch.opened).producer_id == self._producer_id:  # the topic expects the same sequence
-            self._sequences[bytes.fromhex(opened.posted_to), opened.partition] = opened.sequence
+            self._sequences[bytes.fromhex(opened.produced_to), opened.partition] = opened.sequence
 
     async def _reopen_with_new_producer_id(self, batch: Batch) -> Batch:
         """Reopen the batch under a new producer id."""
@@ -489,7 +489,7 @@ class TargetWriter:
 
     async def _commit_reopened(self, opened: Opened) -> Batch:
         """Commit a changed version of an open batch, which must happen before it is sent, and return it."""
-        await self._log.ask(Post(opened=[opened]))
+        await self._log.ask(Produce(opened=[opened]))
         return self._log.messages.batches[Place(opened.topic_id, opened.priority, opened.partition)]
 
     def _encode_batch(self, batch: Batch) -> bytes:
@@ -502,10 +502,10 @@ class TargetWriter:
         keys = [message.key for message in messages]
         headers = None
         if any(message.headers or message.cron for message in messages):
-            headers = [Headers.from_items(message.posted_headers) for message in messages]
+            headers = [Headers.from_items(message.produced_headers) for message in messages]
         encoded = encode_batch(
             [message.value for message in messages],
-            opened.posted_ms,
+            opened.produced_ms,
             keys=None if set(keys) == {None} else keys,
             headers=headers,
             producer=Producer(opened.producer_id, 0, opened.sequence),

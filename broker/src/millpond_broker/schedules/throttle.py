@@ -1,4 +1,4 @@
-"""Limits how fast one broker posts a backlog of scheduled messages.
+"""Limits how fast one broker produces a backlog of scheduled messages.
 
 At full speed, a million messages would occupy the cores and disks of all brokers for ten seconds, and other
 queues would stall. Spreading the backlog over a longer time leaves room for them.
@@ -19,7 +19,7 @@ RATE_MIN: Final = 25_000
 
 
 class BacklogThrottle:
-    """The posting rate that a broker's coordinators share. Tasks hold `lock` for work on many
+    """The rate of producing that a broker's coordinators share. Tasks hold `lock` for work on many
     messages.
     """
 
@@ -34,7 +34,7 @@ class BacklogThrottle:
         self._pending.add(pending)
 
     def seconds(self, messages: int) -> float:
-        """Return how long posting this many messages should take."""
+        """Return how long producing this many messages should take."""
         backlog = sum(pending.backlog for pending in self._pending)
         self._most = max(self._most, backlog) if backlog else 0
         return messages / max(RATE_MIN, self._most / BACKLOG_SECONDS)

@@ -44,18 +44,18 @@ class Crossing:
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of a coroutine, or raise its error. Cancelling this cancels that."""
         call = _CrossingCall(work)
-        self._post(self._begin, call)
+        self._hand_to_loop(self._begin, call)
         try:
             result: T = await call.future
         except asyncio.CancelledError:
             with suppress(ClientClosed):
-                self._post(_cancel, call)
+                self._hand_to_loop(_cancel, call)
             raise
         finally:
             del call  # an error's traceback has this frame, and the call has that error
         return result
 
-    def _post(self, function: Callable[[_CrossingCall], None], call: _CrossingCall) -> None:
+    def _hand_to_loop(self, function: Callable[[_CrossingCall], None], call: _CrossingCall) -> None:
         self._inbox.append((function, call))
         if self._is_woken and not self._loop.is_closed():
             return

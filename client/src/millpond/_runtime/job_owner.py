@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 from millpond._core.tasks.owner.catalog import current_catalog
 from millpond._core.tasks.owner.change import Change, Cold, Partition, Rights, Write, allow_all
 from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Watched
-from millpond._core.tasks.owner.effects import Effect, Post
+from millpond._core.tasks.owner.effects import Effect, Produce
 from millpond._core.tasks.owner.machine import (
     Outcome,
     Performed,
@@ -128,7 +128,7 @@ class JobOwner:
         self._parked_count = 0
         self._due_keys: list[str] = []
         self._fresh: dict[str, str] = {}
-        """By key: the token that this owner has made and not tried to post (rule J3)."""
+        """By key: the token that this owner has made and not tried to produce (rule J3)."""
         self._next: dict[str, tuple[list[Effect], asyncio.Future[None]] | None] = {}
         """The keys whose effects are under way, each with those to do next and the commit that they await."""
         self._partition: Partition | None = None
@@ -271,7 +271,7 @@ class JobOwner:
     def _plan(
         self, key: str, effects: list[Effect], committed: asyncio.Future[None], token: str | None
     ) -> None:
-        if not any(isinstance(effect, Post) for effect in effects):
+        if not any(isinstance(effect, Produce) for effect in effects):
             self._fresh.pop(key, None)
         elif token is not None:
             self._fresh[key] = token
@@ -296,7 +296,7 @@ class JobOwner:
         """Do an effect, and store its outcome. Returns whether that has got its job on."""
         try:
             outcome = await (
-                self._post(key, effect) if isinstance(effect, Post) else perform(self._host, effect)
+                self._produce(key, effect) if isinstance(effect, Produce) else perform(self._host, effect)
             )
             if isinstance(outcome, Later):
                 return False
@@ -306,20 +306,20 @@ class JobOwner:
             return False
         return has_written or outcome == Watched("ended")
 
-    async def _post(self, key: str, post: Post) -> Outcome:
-        """Post a message, unless that may have happened before (rule J3)."""
-        if self._fresh.get(key) != post.message.key:
+    async def _produce(self, key: str, request: Produce) -> Outcome:
+        """Produce a message, unless that may have happened before (rule J3)."""
+        if self._fresh.get(key) != request.message.key:
             return Unsure()
         del self._fresh[key]
         try:
-            return await perform(self._host, post)
+            return await perform(self._host, request)
         except MillpondError as error:
             if error.outcome is not Written.NOT_WRITTEN:
                 await asyncio.sleep(AGAIN_MS / 1000)
                 return Unsure()
-            if not post.passes_depth and (isinstance(error, QueueFull) or not error.retriable):
+            if not request.passes_depth and (isinstance(error, QueueFull) or not error.retriable):
                 return Refused.of(error)
-            self._fresh.setdefault(key, post.message.key)
+            self._fresh.setdefault(key, request.message.key)
             if isinstance(error, UnknownTopic):
                 return Refused.of(error)
             raise

@@ -1,4 +1,4 @@
-"""The dead letters of an embedded queue: posts them (rule Q9), and deletes those that nobody needs.
+"""The dead letters of an embedded queue: produces them (rule Q9), and deletes those that nobody needs.
 
 All groups share one log. A group's progress at the place LETTERS says which of its letters are redriven, and
 which are finished: purged, cancelled or handled after all. The log is cut from its beginning. Behind a
@@ -36,7 +36,7 @@ from millpond_broker.core.queues.administration import State, locate
 from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import TOGETHER_MAX, Letter, Letters
-from millpond_broker.core.queues.progress import Posting, Redelivery
+from millpond_broker.core.queues.progress import LetterProducer, Redelivery
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import LogOptions
 
@@ -82,7 +82,7 @@ class DeadLetters:
         self._note_expiry = partial(note_letters_expire, files, path, settings)
         self._creating = threading.Lock()
         self.log: Partition | None = self._open() if exists(_TOPIC) else None
-        self.posting: Final = threading.Lock()
+        self.producing: Final = threading.Lock()
         """No letter is appended while somebody holds this."""
         self._staying: Final = threading.Lock()
         """No letter is deleted while somebody holds this. It also guards the attributes below."""
@@ -99,7 +99,7 @@ class DeadLetters:
 
     def _open(self) -> Partition:
         log = self._open_log()
-        log.waits_for_sync = True  # as `post` does with any `flush`, so the log can go on after a failure
+        log.waits_for_sync = True  # as `produce` does with any `flush`, so the log can go on after a failure
         return log
 
     def created(self) -> Partition:
@@ -109,50 +109,50 @@ class DeadLetters:
                 self.log = self._open()
             return self.log
 
-    # --- posting --------------------------------------------------------------------------------------
+    # --- producing --------------------------------------------------------------------------------------
 
     @property
     def is_damaged(self) -> bool:
         """Whether the log takes no more letters. The next scan for old ones reports it."""
         return self.log is not None and self.log.log.corruption is not None
 
-    def post(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
-        """Post the next batch of `letters` durably, unless the log has it already. Their messages are in
+    def produce(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
+        """Produce the next batch of `letters` durably, unless the log has it already. Their messages are in
         `source`, at `place`. Raises the errors of a read and of an append.
 
         Unlike a broker, this stores no batch size, at which earlier versions would fail. After a crash, the
         log itself tells which letters it has.
         """
-        assert letters.posting is not None, "the caller has stored a producer id"
+        assert letters.producer is not None, "the caller has stored a producer id"
         waiting, log = letters.after([], TOGETHER_MAX), self.created()
-        if (ids := self._posted_since(letters.posting)) is not None:
+        if (ids := self._produced_since(letters.producer)) is not None:
             topic, number = source.log.partition
             if found := [each for each in waiting if f"{topic}-{number}-{each[0]}" in ids]:
-                letters.posted(found)
+                letters.produced(found)
             else:  # retention has removed them or their messages, and their sequences are used up
                 letters.set_producer_id(new_producer_id())
             return
         if whole := list(_fitting(waiting, partial(_message_at, ahead, place))):
-            with self.posting:
+            with self.producing:
                 self._note_expiry(log.bounds()[1])
-                ticket = log.append([encode_dead_letters(whole, group, letters.posting, _now_ms())])
+                ticket = log.append([encode_dead_letters(whole, group, letters.producer, _now_ms())])
             for failure in self._commits.wait([ticket]).values():
                 raise failure
-        letters.posted(waiting[: len(whole) or 1])  # a message that was removed gets no letter
+        letters.produced(waiting[: len(whole) or 1])  # a message that was removed gets no letter
 
-    def _posted_since(self, posting: Posting) -> set[str] | None:
+    def _produced_since(self, producer: LetterProducer) -> set[str] | None:
         """The message ids of the letters that are durable from this sequence on; None if it is unused."""
         log = self.created()
         with log.lock:
-            state = log.log.producers.get(posting.producer_id)
-        if state is None or state.batches[-1].last_sequence < posting.sequence:
+            state = log.log.producers.get(producer.producer_id)
+        if state is None or state.batches[-1].last_sequence < producer.sequence:
             return None
         for failure in self._commits.wait([log.all_appended()]).values():
             raise failure
         return {
             _facts_of(record).id
             for batch in state.batches
-            if batch.last_sequence >= posting.sequence
+            if batch.last_sequence >= producer.sequence
             for record in self.read(batch.base_offset, 1)
             if record.offset <= batch.base_offset + batch.last_sequence - batch.first_sequence
         }
@@ -256,7 +256,7 @@ class DeadLetters:
                 if count and time.monotonic() >= until:
                     start, self._trim_due = record.offset, 0.0
                     break
-            if start > log.bounds()[0]:  # after a power loss, deleted letters would otherwise be posted again
+            if start > log.bounds()[0]:  # after a power loss, deleted letters would otherwise come back
                 progress.sync_with(log)
             with log.lock:
                 log.log.trim(min(start, log.log.durable_end))
@@ -317,7 +317,7 @@ class DeadLetters:
 
 
 def new_producer_id() -> int:
-    """Return an id under which a group posts the letters of one log."""
+    """Return an id under which a group produces the letters of one log."""
     return secrets.randbelow(KEYED_ID_MIN)
 
 
@@ -345,7 +345,7 @@ def _fitting(
 
 def _facts_of(record: RawRecord) -> DeadLetter:
     letter = dead_letter(record)
-    assert letter is not None, "only `post` writes to this log"
+    assert letter is not None, "only `produce` writes to this log"
     return letter
 
 

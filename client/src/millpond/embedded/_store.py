@@ -239,15 +239,15 @@ class Store:
                 self.path,
                 records=lambda: [*self.places.messages.values(), *self.work.logs()[1]],
                 positions=[*progress, *scheduled, self._offsets_log],
-                pause=self._posting_nothing(),
+                pause=self._producing_nothing(),
                 is_compacted=self.config.cleanup_policy != "delete",
             )
             back_up(self._files, source, to)
 
     @contextmanager
-    def _posting_nothing(self) -> Iterator[None]:
-        """A copy whose logs were ahead of its stored sequences would take new postings for repetitions."""
-        with self.intake.scheduler.turn, self.work.letters.posting:
+    def _producing_nothing(self) -> Iterator[None]:
+        """A copy whose logs were ahead of its stored sequences would take new batches for repetitions."""
+        with self.intake.scheduler.turn, self.work.letters.producing:
             yield
 
     def close(self) -> None:

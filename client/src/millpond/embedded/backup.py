@@ -37,7 +37,7 @@ _READ_BYTES: Final = 1 << 20
 class Source:
     """The logs to back up. `records` returns the logs of messages. `positions` are the logs with the progress
     of groups and workers, and with scheduled messages. Holding `pause` stops scheduled messages and dead
-    letters from being posted.
+    letters from being produced.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class _BackupWriter:
     def run(self, source: Source) -> None:
         """Append the queue's new records and positions to the copy, and trim what the queue has trimmed."""
         positions = [(each, self._open(each, source)) for each in source.positions]
-        with source.pause:  # each scheduled message is then either still waiting in the copy, or posted
+        with source.pause:  # each scheduled message is then either still waiting in the copy, or produced
             starts = {each: each.bounds()[0] for each in source.positions}
             read = [list(_batches_from(each, copy.log.log_end)) for each, copy in positions]
             ends = {each: each.bounds()[1] for each in source.records()}

@@ -164,7 +164,7 @@ class Queue:
         """
         when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
         if when.cron:  # a run that is due is not replaced
-            self._with_scheduler(Scheduler.post_due)
+            self._with_scheduler(Scheduler.produce_due)
         self._run(self._writer.produce_many, [(key, value)], later(when, id, priority, headers))
 
     def cancel(self, id: str) -> bool:  # noqa: A002 - as on a cluster
@@ -188,7 +188,7 @@ class Queue:
                 self._store.intake.take_in(waits=True)
                 try:
                     return function(self._store.intake.scheduler)
-                finally:  # it may have posted records
+                finally:  # it may have produced records
                     self._store.arrivals.notify()
 
         return self._run(call)

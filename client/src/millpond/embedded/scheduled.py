@@ -4,13 +4,13 @@ The log has four kinds of records, and the scheduler's whole state is read from 
 
     a message    with the header `due`. Its number is the offset at which it was first written.
     posting      the numbers of messages that go to one place next, and the producer id and sequence of their
-                 batch. These let the log recognise the batch if it is posted again after a crash.
+                 batch. These let the log recognise the batch if it is produced again after a crash.
     posted       that batch is durable. The next runs of its recurring messages follow in the same batch.
     removed      the numbers of messages that were cancelled.
 
 Of the messages with one id, that with the highest number counts. A recurring message keeps its number.
 
-There is no thread: whoever looks for records posts what is due (`Intake.poll`).
+There is no thread: whoever looks for records produces what is due (`Intake.poll`).
 """
 
 from __future__ import annotations
@@ -41,14 +41,15 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 
 MESSAGES_MAX: Final = 1_000
-"""The most messages that are posted, or moved, in one step. The rest follow at the next `Intake.poll`."""
+"""The most messages that are produced, or moved, in one step. The rest follow at the next `Intake.poll`."""
 SPARE_RECORDS: Final = 1_000
 """How many obsolete records may stay in the log, in addition to one for each waiting message."""
 PRODUCER_ID_BITS: Final = 62
 _NUMBER: Final = "number"
 """Header of a message that was moved to the end of the log."""
-_POSTING: Final = "posting"
-_POSTED: Final = "posted"
+_PRODUCING: Final = "posting"
+_PRODUCED: Final = "posted"
+"""The stored names of the records before and after a batch is produced."""
 _REMOVED: Final = "removed"
 _READ_BYTES: Final = 1 << 20
 
@@ -63,7 +64,7 @@ class _WaitingMessage(NamedTuple):
     name: bytes | None
 
 
-class _PostingIntent(NamedTuple):
+class _ProduceIntent(NamedTuple):
     """A stored intent to append these scheduled messages to one log, with this producer id and sequence."""
 
     place: int
@@ -79,7 +80,7 @@ class Scheduler:
         self._places = places
         self._commits = commits
         self.turn: Final = threading.Lock()
-        """While this lock is held, no message is posted."""
+        """While this lock is held, no message is produced."""
         self._is_failing = False
         self._reset_state()
 
@@ -102,19 +103,19 @@ class Scheduler:
         """Messages that were copied just as another replaced them. They would come back once the other is
         trimmed away, so their removal is stored first.
         """
-        self._posting: _PostingIntent | None = None
+        self._intent: _ProduceIntent | None = None
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
         self._sequences: dict[int, int] = {}
 
-    def post(self) -> bool:
-        """Post messages that are due, and return whether there were any. Errors are logged, since no caller
-        waits for the messages.
+    def produce(self) -> bool:
+        """Produce messages that are due, and return whether there were any. Errors are logged, since no
+        caller waits for the messages.
         """
         log = self._places.scheduled
         if log is None or not self.turn.acquire(blocking=False):
             return False
         try:
-            has_posted = self._post(log)
+            has_produced = self._produce(log)
         except (MillpondError, OSError) as error:
             if not self._is_failing:
                 _logger.error("scheduled messages have to wait: %s", error)  # noqa: TRY400 - a traceback would not help
@@ -124,12 +125,12 @@ class Scheduler:
         finally:
             self.turn.release()
         self._is_failing = False
-        return has_posted
+        return has_produced
 
-    def post_due(self) -> None:
-        """Post the messages that are due. Raises the errors of an append."""
+    def produce_due(self) -> None:
+        """Produce the messages that are due. Raises the errors of an append."""
         with self._own_turn() as log:
-            while log is not None and self._post(log):
+            while log is not None and self._produce(log):
                 pass
 
     def cancel(self, name: str) -> bool:
@@ -165,31 +166,31 @@ class Scheduler:
 
     @contextmanager
     def _own_turn(self) -> Iterator[Partition | None]:
-        """Yield the log, if there is one, while the state is current and no posting is under way."""
+        """Yield the log, if there is one, while the state is current and no batch is being produced."""
         with self.turn:
             try:
                 if (log := self._places.scheduled) is not None:
                     self._catch_up(log)
-                    if self._posting is not None:
-                        self._complete_posting(log, self._posting)
+                    if self._intent is not None:
+                        self._complete_intent(log, self._intent)
                 yield log
             except (MillpondError, OSError):
                 self._reset_state()  # the log may have been truncated
                 raise
 
-    def _post(self, log: Partition) -> bool:
+    def _produce(self, log: Partition) -> bool:
         self._catch_up(log)
-        if self._posting is not None:
-            self._complete_posting(log, self._posting)
+        if self._intent is not None:
+            self._complete_intent(log, self._intent)
             return True
         self._follow_clock_ahead(log)
         due = self._take_due()
         for place, numbers in due.items():
             sequence = self._sequences.get(place, 0)
             self._sequences[place] = (sequence + len(numbers)) % (1 << 31)
-            posting = _PostingIntent(place, self._producer_id, sequence, numbers)
-            self._write(log, [_marker_batch(_POSTING, json.dumps(posting).encode())])
-            self._complete_posting(log, posting)
+            intent = _ProduceIntent(place, self._producer_id, sequence, numbers)
+            self._write(log, [_marker_batch(_PRODUCING, json.dumps(intent).encode())])
+            self._complete_intent(log, intent)
         if due:
             self._trim_log(log)
         return bool(due)
@@ -246,12 +247,12 @@ class Scheduler:
         elif (removed := headers.get(_REMOVED)) is not None:
             for number in json.loads(removed):
                 self._remove(number)
-        elif (posting := headers.get(_POSTING)) is not None:
-            self._posting = _PostingIntent(*json.loads(posting))
-        elif self._posting is not None:
-            for number in self._posting.numbers:
+        elif (intent := headers.get(_PRODUCING)) is not None:
+            self._intent = _ProduceIntent(*json.loads(intent))
+        elif self._intent is not None:
+            for number in self._intent.numbers:
                 self._remove(number)
-            self._posting = None
+            self._intent = None
 
     def _add(self, number: int, message: _WaitingMessage) -> None:
         if message.name is not None:
@@ -259,7 +260,7 @@ class Scheduler:
             if other > number:
                 self._replaced.append(number)
                 return
-            if other < number and (self._posting is None or other not in self._posting.numbers):
+            if other < number and (self._intent is None or other not in self._intent.numbers):
                 self._remove(other)
             self._named[message.name] = number
         if (before := self._waiting.pop(number, None)) is None or before.due_ms != message.due_ms:
@@ -290,25 +291,25 @@ class Scheduler:
                 size_bytes += waiting.size_bytes
         return due
 
-    def _complete_posting(self, log: Partition, posting: _PostingIntent) -> None:
-        """Append a posting's batch, then mark it as posted. Both are synced, whatever the flush setting."""
-        found = {each: self._read_message(log, each) for each in posting.numbers if each in self._waiting}
+    def _complete_intent(self, log: Partition, intent: _ProduceIntent) -> None:
+        """Append an intent's batch, then mark it as produced. Both are synced, whatever the flush setting."""
+        found = {each: self._read_message(log, each) for each in intent.numbers if each in self._waiting}
         records = list(found.values())
         if records:  # unless files of the log were lost
             batch = encode_batch(
                 [record.value for record in records],
                 _now_ms(),
                 keys=[record.key for record in records],
-                headers=[_posted_headers(record) for record in records],
-                producer=Producer(posting.producer_id, 0, posting.sequence),
+                headers=[_produced_headers(record) for record in records],
+                producer=Producer(intent.producer_id, 0, intent.sequence),
             )
-            self._wait_durable(self._places.at(posting.place).append_once(batch))
+            self._wait_durable(self._places.at(intent.place).append_once(batch))
         runs = [(record, _next_run(record, each)) for each, record in found.items() if CRON in record.headers]
         marker = encode_batch(
             [None, *(record.value for record, _ in runs)],
             _now_ms(),
             keys=[None, *(record.key for record, _ in runs)],
-            headers=[Headers([(_POSTED, b"")]), *(headers for _, headers in runs)],
+            headers=[Headers([(_PRODUCED, b"")]), *(headers for _, headers in runs)],
         )
         self._write(log, [marker])
 
@@ -349,7 +350,7 @@ class Scheduler:
             raise error
 
 
-def _posted_headers(record: RawRecord) -> Headers:
+def _produced_headers(record: RawRecord) -> Headers:
     """Return the headers with which a scheduled message enters the queue."""
     stored = _headers_without(record, DUE, _NUMBER, ID, CRON, DELAYED_AT)
     items = [(name.removeprefix(GIVEN), value) for name, value in stored]
@@ -386,7 +387,7 @@ def _corrected_run(record: RawRecord, number: int, now_ms: int) -> Headers | Non
 def _described(record: RawRecord) -> ScheduledMessage:
     due_ms, priority = record.headers[DUE].decode().split()
     cron, timezone, _ = json.loads(record.headers.get(CRON, b'["", "", null]'))
-    headers = _posted_headers(record)
+    headers = _produced_headers(record)
     parts = (
         record.key or b"",
         record.value or b"",

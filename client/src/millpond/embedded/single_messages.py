@@ -36,9 +36,9 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed
 
 POLL_SECONDS: Final = 0.01
-"""The pause between two checks of whether a handler has stopped, or a dead letter is posted."""
-POSTING_SECONDS: Final = 10.0
-"""How long a change of dead letters waits for those that are about to be posted."""
+"""The pause between two checks of whether a handler has stopped, or a dead letter is produced."""
+DEAD_LETTER_SECONDS: Final = 10.0
+"""How long a change of dead letters waits for those that are about to be produced."""
 PAGE: Final = 1000
 """How many messages are listed at once."""
 
@@ -156,7 +156,7 @@ class SingleMessages:
                 return self._reopen(group, OffsetSet([(found.record.offset, found.record.offset + 1)]))
             if time.monotonic() >= deadline:
                 raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=ASK_SECONDS)
-            self._work.change(group, place, lambda _table: None)  # a running group posts its letters
+            self._work.change(group, place, lambda _table: None)  # a running group produces its letters
             time.sleep(POLL_SECONDS)
         return 0
 
@@ -189,12 +189,12 @@ class SingleMessages:
         """Return the offsets of the messages that match, by place."""
         if not self._work.knows(group):  # a change would create it, and retention would then wait for it
             raise UnknownGroup(group=group)
-        until = time.monotonic() + POSTING_SECONDS
+        until = time.monotonic() + DEAD_LETTER_SECONDS
         for place in self._work.sources() if "dead" in states else ():
             dying = self._work.read(group, place, _dying)
             while dying and time.monotonic() < until:
                 time.sleep(POLL_SECONDS)
-                dying &= self._work.change(group, place, _dying)  # a running group posts its letters
+                dying &= self._work.change(group, place, _dying)  # a running group produces its letters
         found: dict[int, OffsetSet] = {}
         for place, message in islice(self._matching(group, states, wanted, {}), wanted.limit):
             found.setdefault(place, OffsetSet()).add(message.record.offset, message.record.offset + 1)
@@ -222,12 +222,12 @@ class SingleMessages:
         )
 
     def _count_remaining_letters(self, group: str) -> int:
-        """Count the unfinished dead letters. One that is being posted may count twice."""
+        """Count the unfinished dead letters. One that is being produced may count twice."""
         dying = sum(len(self._work.read(group, place, _dying)) for place in self._work.sources())
-        posted = self._work.letters.offsets_of(group)
+        produced = self._work.letters.offsets_of(group)
         for part in self._work.read(group, LETTERS, lambda table: list(table.changes.progress.finished)):
-            posted.discard(*part)
-        return dying + posted.count
+            produced.discard(*part)
+        return dying + produced.count
 
     def peek(
         self, group: str, state: MessageState, wanted: Filter, after: Mapping[TopicPartition, int]

@@ -72,9 +72,9 @@ class Intake:
         Spooled records are left to a thread that is taking some in already, unless this one `waits`.
         """
         found = [spool.take_in(is_last=is_last, waits=waits) for spool in self._spools]
-        if has_posted := self.scheduler.post():
+        if has_produced := self.scheduler.produce():
             self._due = 0.0  # there may be more
-        if has_news := has_posted or any(found):
+        if has_news := has_produced or any(found):
             self._arrivals.notify()
         return has_news
 

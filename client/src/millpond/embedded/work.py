@@ -379,7 +379,7 @@ class Group:
         served = [it for it in self._workers if (it.is_idle or not is_wanted) and self._fill_worker(it, now)]
         # They go last, or one that releases what it cannot use would get it again and again.
         self._workers = sorted(self._workers, key=served.__contains__)
-        is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, served))
+        is_busy = any((self._store_progress(), self._produce_dead_letters(), has_news, served))
         self._tell_cancelled()
         for worker in served:
             worker.discount_step(time.monotonic())
@@ -642,22 +642,22 @@ class Group:
             worker.tell()
         return True
 
-    def _post_dead_letters(self) -> bool:
-        """Post the next batch of dead letters of each partition, and delete old ones."""
+    def _produce_dead_letters(self) -> bool:
+        """Produce the next batch of dead letters of each partition, and delete old ones."""
         home, is_busy = self._home, False
         # While their log is damaged, the letters stay in the progress, and other jobs go on.
         for number, table in () if home.letters.is_damaged else self._tables.items():
             if not table.letters.has_next or number in self._damaged:
                 continue
             is_busy = True
-            if table.letters.posting is None:
+            if table.letters.producer is None:
                 table.letters.set_producer_id(new_producer_id())
                 continue
             # If a power loss took back the batch's sequence, other letters would pass for its repetition.
             home.log.sync_with(source := home.log_at(number))
             home.letters.created().check_takes_appends()
             try:
-                home.letters.post(self._name, table.letters, source, number, self._ahead)
+                home.letters.produce(self._name, table.letters, source, number, self._ahead)
             except CorruptBatch as error:
                 self._mark_damaged(number, error)
         home.letters.trim_if_due(home.log)

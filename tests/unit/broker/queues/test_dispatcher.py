@@ -179,9 +179,9 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
         assert [each.caller for each in (await taken(session, NOTHING)).settled] == [7]
 
 
-@pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting", "depth"])
+@pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "letter_producer", "depth"])
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
-    pending = SimpleNamespace(moves=[], has_claims=False, redeliveries={}, leased_to=0, posting=None)
+    pending = SimpleNamespace(moves=[], has_claims=False, redeliveries={}, leased_to=0, letter_producer=None)
     state = SimpleNamespace(
         parked=SimpleNamespace(count=0), is_urgent=False, is_in_order=False, is_full=False
     )
@@ -350,8 +350,8 @@ async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     session.close()
 
 
-async def test_dead_letters_that_a_leader_could_not_post_do_not_wait_for_a_worker(broker):
-    """Rule Q9: whoever looks at the queue has them posted."""
+async def test_dead_letters_that_a_leader_could_not_produce_do_not_wait_for_a_worker(broker):
+    """Rule Q9: whoever looks at the queue has them produced."""
     key = ("g", TOPIC.hex(), 0)
     loaded = await broker.dispatchers._ask(LoadProgress(key, ((1, 0),), 10))
     assert await broker.dispatchers.view("g", TOPIC, 0) is not None

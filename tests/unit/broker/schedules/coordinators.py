@@ -32,14 +32,16 @@ AHEAD_MS_MAX = 3_600_000
 
 
 class Topics:
-    """A poster: it takes each batch once, and remembers `posted` values. `refusal`: what it says instead."""
+    """An internal producer: it takes each batch once, and remembers `produced` values. `refusal`: what it
+    says instead.
+    """
 
     def __init__(self):
-        self.posted, self.places = [], {}
+        self.produced, self.places = [], {}
         self.seen = set()
         self.refusal: Callable[[Producer], MillpondError | None] = lambda _producer: None
 
-    async def post(self, _topic_id, partition, data):
+    async def produce(self, _topic_id, partition, data):
         batch = parse_batch(data)
         header = batch.header
         if header.max_timestamp > SystemClock().now_ms() + AHEAD_MS_MAX:
@@ -50,7 +52,7 @@ class Topics:
             raise error
         if (partition, producer) not in self.seen:
             self.seen.add((partition, producer))
-            self.posted += decode_batch(batch).values
+            self.produced += decode_batch(batch).values
             self.places |= dict.fromkeys(decode_batch(batch).values, partition)
 
 
@@ -85,7 +87,7 @@ class Schedules:
             node,
             self.clock,
             has_lease=lambda: node.has_lease,
-            poster=self.topics,
+            internal_producer=self.topics,
             new_producer_id=new_producer_id,
             throttle=BacklogThrottle(),
         )
@@ -113,9 +115,9 @@ class Schedules:
         await self.cluster.led()
         assert self.cluster.leader() is not before
 
-    async def until_posted(self, *values):
-        await until(lambda: len(self.topics.posted) >= len(values))
-        assert sorted(self.topics.posted) == sorted(values)
+    async def until_produced(self, *values):
+        await until(lambda: len(self.topics.produced) >= len(values))
+        assert sorted(self.topics.produced) == sorted(values)
 
 
 @asynccontextmanager

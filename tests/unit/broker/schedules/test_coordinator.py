@@ -36,7 +36,7 @@ from millpond_broker.core.schedules.messages import decode_message
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.schedules import coordinator as coordinators
-from millpond_broker.schedules import dispatcher as posting
+from millpond_broker.schedules import dispatcher as schedule_dispatcher
 from millpond_broker.schedules import log as scheduled_log
 from millpond_broker.schedules import target_writer as lane
 from millpond_broker.schedules.coordinator import RefusedMessage
@@ -69,10 +69,10 @@ async def test_a_repeated_request_schedules_once_also_after_a_fail_over():
         assert await made.schedule(b"a", b"b", delay_ms=SOON_MS) == first
         assert len((await made.leading()).host.messages.pending) == 2
         made.clock.ahead_ms = 2 * SOON_MS
-        await made.until_posted(b"a", b"b")
+        await made.until_produced(b"a", b"b")
 
 
-async def test_the_next_leader_posts_an_open_batch_as_it_was():
+async def test_the_next_leader_produces_an_open_batch_as_it_was():
     """Rule S1."""
     async with schedules() as made:
         seen = []
@@ -84,7 +84,7 @@ async def test_the_next_leader_posts_an_open_batch_as_it_was():
         await until(lambda: len(seen) > before)
         assert len(set(seen)) == 1
         made.topics.refusal = lambda _producer: None
-        await made.until_posted(b"a", b"b")
+        await made.until_produced(b"a", b"b")
 
 
 async def test_a_batch_that_its_topic_does_not_take_is_late_until_it_does():
@@ -100,7 +100,7 @@ async def test_a_batch_that_its_topic_does_not_take_is_late_until_it_does():
         await until(lambda: refused)
         assert await late_ms() >= SOON_MS
         made.topics.refusal = lambda _producer: None
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         async with asyncio.timeout(10):
             while await late_ms():
                 await asyncio.sleep(0.01)
@@ -116,10 +116,10 @@ async def test_a_coordinator_that_failed_is_followed_by_one_that_knows_all_it_di
             raise RuntimeError("a fault")
 
         await made.schedule(b"a")
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         made.topics.refusal = fail
         await made.schedule(b"b", sequence=1)
-        await made.until_posted(b"a", b"b")
+        await made.until_produced(b"a", b"b")
 
 
 async def test_a_topic_that_has_forgotten_the_producer_gets_the_batch_under_a_new_id():
@@ -128,10 +128,10 @@ async def test_a_topic_that_has_forgotten_the_producer_gets_the_batch_under_a_ne
             OutOfOrderSequence(producer_id=1, sequence=0, expected=9) if producer.producer_id == 1 else None
         )
         await made.schedule(b"a")
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
 
 
-async def test_what_is_cancelled_is_never_posted_and_an_answer_that_was_lost_is_given_again():
+async def test_what_is_cancelled_is_never_produced_and_an_answer_that_was_lost_is_given_again():
     async with schedules() as made:
         (one,) = await made.schedule(b"a", delay_ms=SOON_MS)
         (two,) = await made.schedule(b"b", sequence=1, delay_ms=SOON_MS, id="two")
@@ -142,7 +142,7 @@ async def test_what_is_cancelled_is_never_posted_and_an_answer_that_was_lost_is_
             assert not await made.cancel(name + "0", repeated=True)
         made.clock.ahead_ms = 2 * SOON_MS
         await made.schedule(b"c", sequence=2)
-        await made.until_posted(b"c")
+        await made.until_produced(b"c")
         assert not await made.cancel(two.id)
 
 
@@ -153,8 +153,8 @@ async def test_keys_go_where_they_go_when_the_message_is_due():
             await made.schedule(b"%d" % number, sequence=number, key=b"%d" % number, delay_ms=SOON_MS)
         made.cluster.propose(AddPartitions(TARGET, 1, ((1, 2, 3),) * 3))
         made.clock.ahead_ms = 2 * SOON_MS
-        await made.until_posted(*(b"%d" % number for number in range(9)))
-        assert made.topics.places == {value: partition_for(value, 4) for value in made.topics.posted}
+        await made.until_produced(*(b"%d" % number for number in range(9)))
+        assert made.topics.places == {value: partition_for(value, 4) for value in made.topics.produced}
 
 
 async def test_a_clock_that_jumps_delays_messages_and_repeats_none():
@@ -162,10 +162,10 @@ async def test_a_clock_that_jumps_delays_messages_and_repeats_none():
     async with schedules() as made:
         await made.schedule(b"a", delay_ms=SOON_MS)
         made.clock.ahead_ms = 2 * SOON_MS
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         made.clock.ahead_ms = 0
         await made.schedule(b"b", sequence=1)
-        await made.until_posted(b"a", b"b")
+        await made.until_produced(b"a", b"b")
 
 
 @pytest.mark.usefixtures("own_clock")
@@ -176,14 +176,14 @@ async def test_a_clock_that_was_a_day_ahead_holds_up_nothing():
         seen = []
         made.topics.refusal = seen.append
         made.clock.ahead_ms = 24 * AHEAD_MS_MAX
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         made.clock.ahead_ms = 0
         await made.schedule(b"b", sequence=1)
-        await made.until_posted(b"a", b"b")
+        await made.until_produced(b"a", b"b")
         assert len(set(seen)) == 2
 
 
-async def test_many_messages_are_posted_in_the_order_in_which_they_are_due(monkeypatch):
+async def test_many_messages_are_produced_in_the_order_in_which_they_are_due(monkeypatch):
     """Not in that of the log, from which they are read together."""
     monkeypatch.setattr(lane, "MESSAGES_MAX", 10)
     monkeypatch.setattr(lane, "AHEAD_MESSAGES", 50)
@@ -196,8 +196,8 @@ async def test_many_messages_are_posted_in_the_order_in_which_they_are_due(monke
             messages = [NewMessage(b"v" * 16, value, at_ms=begin_ms + int(value)) for value in values]
             await (await made.leading()).schedule(Producer(number, 0, 0), messages)
         made.clock.ahead_ms = 2 * SOON_MS
-        await until(lambda: len(made.topics.posted) == 120)
-        assert made.topics.posted == sorted(made.topics.posted)
+        await until(lambda: len(made.topics.produced) == 120)
+        assert made.topics.produced == sorted(made.topics.produced)
 
 
 async def test_a_schedule_in_a_time_zone_that_this_broker_lacks_waits_alone(monkeypatch):
@@ -212,19 +212,19 @@ async def test_a_schedule_in_a_time_zone_that_this_broker_lacks_waits_alone(monk
         monkeypatch.setattr(runs, "next_run", next_run)
         made.clock.ahead_ms = 6 * 60_000
         await made.schedule(b"b", sequence=1)
-        await made.until_posted(b"b")
+        await made.until_produced(b"b")
         (listed,) = await (await made.leading()).list(TARGET, 10)
         assert "no time zone 'Europe/Berlin'" in listed.reason
         assert await made.cancel("tick")
 
 
-async def test_runs_that_were_missed_are_posted_once_and_the_next_one_is_stored_with_them():
+async def test_runs_that_were_missed_are_produced_once_and_the_next_one_is_stored_with_them():
     """Rule S3."""
     async with schedules() as made:
         cron = {"delay_ms": None, "cron": "*/5 * * * *", "timezone": "Europe/Berlin"}
         await made.schedule(b"a", id="tick", **cron)
         made.clock.ahead_ms = 17 * 60_000
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         await made.fail_over()
         host = (await made.leading()).host
         entry = host.messages.find_by_id(TARGET, "tick")
@@ -232,7 +232,7 @@ async def test_runs_that_were_missed_are_posted_once_and_the_next_one_is_stored_
         assert await made.cancel("tick")
         with pytest.raises(RefusedMessage, match="needs an id"):
             await made.schedule(b"a", sequence=1, **cron)
-    assert made.topics.posted == [b"a"]
+    assert made.topics.produced == [b"a"]
 
 
 async def test_a_schedule_that_is_declared_again_keeps_a_run_that_is_due(monkeypatch):
@@ -241,11 +241,11 @@ async def test_a_schedule_that_is_declared_again_keeps_a_run_that_is_due(monkeyp
         cron = {"delay_ms": None, "cron": "*/5 * * * *", "timezone": "UTC", "id": "tick"}
         await made.schedule(b"a", **cron)
         with monkeypatch.context() as nothing_is_due:
-            nothing_is_due.setattr(posting, "TOGETHER_MESSAGES", 0)
+            nothing_is_due.setattr(schedule_dispatcher, "TOGETHER_MESSAGES", 0)
             made.clock.ahead_ms = 17 * 60_000
             (again,) = await made.schedule(b"b", sequence=1, **cron)
             assert again.replaced
-        await made.until_posted(b"b")
+        await made.until_produced(b"b")
         due_ms = due_ms_of((await made.leading()).host.messages.find_by_id(TARGET, "tick").when)
         (later,) = await made.schedule(b"c", sequence=2, **cron)
         assert later.due_ms == due_ms > made.clock.now_ms()
@@ -253,7 +253,7 @@ async def test_a_schedule_that_is_declared_again_keeps_a_run_that_is_due(monkeyp
 
 @pytest.mark.usefixtures("own_clock")
 async def test_a_clock_that_was_days_ahead_leaves_no_schedule_behind(monkeypatch):
-    """Whichever broker leads when it is right again. Runs that were posted early do not come again."""
+    """Whichever broker leads when it is right again. Runs that were produced early do not come again."""
     monkeypatch.setattr(coordinators, "CLOCK_POLL_SECONDS", 0.01)
     day_ms = 24 * 3_600_000
     async with schedules() as made:
@@ -262,7 +262,7 @@ async def test_a_clock_that_was_days_ahead_leaves_no_schedule_behind(monkeypatch
             await made.schedule(b"%d" % hour, producer_id=hour, **cron)
         for fails_over in (False, True):
             made.clock.ahead_ms = 9 * day_ms
-            await until(lambda: len(made.topics.posted) == 2)
+            await until(lambda: len(made.topics.produced) == 2)
             if fails_over:
                 await made.fail_over()
             made.clock.ahead_ms = 0
@@ -274,7 +274,7 @@ async def test_a_clock_that_was_days_ahead_leaves_no_schedule_behind(monkeypatch
                 )
             )
             assert len(messages.recurring_entries()) == 2
-            made.topics.posted.clear()
+            made.topics.produced.clear()
 
 
 @pytest.mark.usefixtures("own_clock")
@@ -284,7 +284,7 @@ async def test_a_clock_that_is_hours_behind_repeats_no_run():
         cron = {"delay_ms": None, "cron": "0 12 * * *", "timezone": "UTC", "id": "tick"}
         await made.schedule(b"a", **cron)
         made.clock.ahead_ms = 24 * 3_600_000
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         coordinator = await made.leading()
         (entry,) = coordinator.host.messages.recurring_entries()
         last_run_ms = due_ms_of(entry.when) - 24 * 3_600_000
@@ -299,7 +299,7 @@ async def test_a_clock_that_is_hours_behind_repeats_no_run():
 
 
 async def test_messages_without_a_key_are_set_aside_once_their_topic_is_compacted():
-    """Also if they were being posted."""
+    """Also if they were being produced."""
     async with schedules() as made:
         made.topics.refusal = lambda _producer: InvalidRecord(reason="it has no key", keyless_in="u")
         await made.schedule(b"a")
@@ -312,7 +312,7 @@ async def test_messages_without_a_key_are_set_aside_once_their_topic_is_compacte
         pending = (await made.leading()).host.messages.pending
         await until(lambda: pending.backlog_of(0).aside == 1)
         made.topics.refusal = lambda _producer: None
-        await made.until_posted(b"b")
+        await made.until_produced(b"b")
         (listed,) = await (await made.leading()).list(TARGET, 10)
         assert "no key" in listed.reason
 
@@ -326,7 +326,7 @@ async def test_messages_of_a_deleted_topic_are_dropped_and_hold_up_no_others():
         made.clock.ahead_ms = 2 * SOON_MS
         host = (await made.leading()).host
         await until(lambda: not len(host.messages.pending))
-        assert made.topics.posted == []
+        assert made.topics.produced == []
 
 
 async def test_a_message_that_its_topic_does_not_take_any_more_waits_alone_and_says_why():
@@ -334,11 +334,11 @@ async def test_a_message_that_its_topic_does_not_take_any_more_waits_alone_and_s
         await made.schedule(bytes(2000), b"a", delay_ms=SOON_MS)
         made.cluster.propose(SetTopicConfig(TARGET, (("record_bytes_max", "1000"),), ()))
         made.clock.ahead_ms = 2 * SOON_MS
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
         (listed,) = await (await made.leading()).list(TARGET, 10)
         assert "1000 bytes" in listed.reason
         made.cluster.propose(SetTopicConfig(TARGET, (), ("record_bytes_max",)))
-        await made.until_posted(b"a", bytes(2000))
+        await made.until_produced(b"a", bytes(2000))
 
 
 async def test_messages_that_no_batch_can_have_are_refused_alone():
@@ -350,7 +350,7 @@ async def test_messages_that_no_batch_can_have_are_refused_alone():
             await made.schedule(b"a", id="1-2-1798312000000")
         assert isinstance(refused.value.error, InvalidRequest)
         await made.schedule(b"a")
-        await made.until_posted(b"a")
+        await made.until_produced(b"a")
 
 
 @pytest.mark.virtual_time(enabled=False)  # with so few DEAD_BYTES, the log is trimmed without a pause
@@ -368,7 +368,7 @@ async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch
             await made.schedule(*far, producer_id=number + 1, delay_ms=YEAR_MS)
             await made.schedule(*[random.randbytes(size) for _ in range(90)], producer_id=number + 2)
         log = made.cluster.leader().log()
-        await until(lambda: len(made.topics.posted) == 1800)
+        await until(lambda: len(made.topics.produced) == 1800)
         await until(lambda: log.size_bytes < 2 * size * len(kept))
         await made.fail_over()
         host = (await made.leading()).host
@@ -398,18 +398,18 @@ async def test_a_partition_that_takes_nothing_holds_up_only_its_own_messages_and
     keys = {partition_for(key, 2): key for key in (b"%d" % number for number in range(20))}
     async with schedules() as made:
         made.cluster.propose(AddPartitions(TARGET, 1, ((1, 2, 3),)))
-        post = made.topics.post
+        produce = made.topics.produce
 
         async def only_to_the_second(topic_id, partition, data):
             if partition == 0:
                 raise NotLeader(topic="u", partition=0)
-            await post(topic_id, partition, data)
+            await produce(topic_id, partition, data)
 
-        made.topics.post, stuck = only_to_the_second, []
+        made.topics.produce, stuck = only_to_the_second, []
         for number in range(4):
             stuck += await made.schedule(b"stuck %d" % number, key=keys[0], sequence=2 * number)
             await made.schedule(b"free", key=keys[1] if number < 2 else None, sequence=2 * number + 1)
-            await made.until_posted(*[b"free"] * (number + 1))
+            await made.until_produced(*[b"free"] * (number + 1))
             if fails_over and number == 1:
                 await made.fail_over()
         counts = {}
@@ -422,9 +422,9 @@ async def test_a_partition_that_takes_nothing_holds_up_only_its_own_messages_and
             False,
             False,
         ]
-        made.topics.post = post
-        await until(lambda: len(made.topics.posted) == 7)
-        assert made.topics.posted[4:] == [b"stuck 0", b"stuck 1", b"stuck 3"]
+        made.topics.produce = produce
+        await until(lambda: len(made.topics.produced) == 7)
+        assert made.topics.produced[4:] == [b"stuck 0", b"stuck 1", b"stuck 3"]
 
 
 async def test_a_schedule_of_each_second_misses_none():
@@ -443,16 +443,16 @@ async def test_a_schedule_of_each_second_misses_none():
         for _ in range(600):
             await asyncio.sleep(0.1)
             made.clock.ahead_ms += 1  # a real timer is a little late
-        assert len(made.topics.posted) >= 60
+        assert len(made.topics.produced) >= 60
 
 
 @pytest.mark.usefixtures("own_clock")
-async def test_a_posted_message_leaves_all_replicas_within_a_week_although_another_waits():
+async def test_a_produced_message_leaves_all_replicas_within_a_week_although_another_waits():
     """Rule S2."""
     async with schedules() as made:
         await made.schedule(b"distant", delay_ms=YEAR_MS)
-        await made.schedule(b"posted", producer_id=77)
-        await made.until_posted(b"posted")
+        await made.schedule(b"produced", producer_id=77)
+        await made.until_produced(b"produced")
         machine = (await made.leading()).host.messages
         await until(lambda: not machine.batches)
         end = made.cluster.leader().log().log_end

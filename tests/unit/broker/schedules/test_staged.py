@@ -64,22 +64,22 @@ async def waiting(made):
     return [each.message.value for each in await (await made.leading()).list(TARGET, 1000)]
 
 
-async def test_only_what_is_committed_is_posted_and_once_whoever_leads(monkeypatch):
+async def test_only_what_is_committed_is_produced_and_once_whoever_leads(monkeypatch):
     async with upgraded(monkeypatch) as made:
         first = await stage(made, FIRST, b"committed")
         await stage(made, OTHER, b"aborted")
         await made.fail_over()
         assert await stage(made, FIRST, b"committed") == first
         await made.schedule(b"outside")
-        await until(lambda: made.topics.posted == [b"outside"])
+        await until(lambda: made.topics.produced == [b"outside"])
         await end(made, OTHER, is_committed=False)
         await end(made, FIRST)
-        await until(lambda: len(made.topics.posted) == 2)
+        await until(lambda: len(made.topics.produced) == 2)
         with pytest.raises(ProducerFenced):
             await stage(made, FIRST, b"late", sequence=1)
         await made.schedule(b"last", sequence=1)
-        await until(lambda: len(made.topics.posted) == 3)
-        assert made.topics.posted == [b"outside", b"committed", b"last"]
+        await until(lambda: len(made.topics.produced) == 3)
+        assert made.topics.produced == [b"outside", b"committed", b"last"]
 
 
 async def test_a_commit_that_the_leader_did_not_get_to_is_released_by_the_next_one(monkeypatch):
@@ -113,13 +113,13 @@ async def test_replacing_and_cancelling_count_at_the_commit_in_the_order_of_the_
         assert await waiting(made) == []
 
 
-async def test_a_run_that_was_posted_while_its_schedule_was_staged_is_not_posted_again(monkeypatch):
+async def test_a_run_that_was_produced_while_its_schedule_was_staged_is_not_produced_again(monkeypatch):
     async with upgraded(monkeypatch) as made:
         cron = {"id": "x", "cron": "*/10 * * * *", "timezone": "UTC"}
         await made.schedule(b"old", **cron)
         staged = await stage(made, FIRST, b"new", **cron)
         made.clock.ahead_ms = staged.due_ms - made.clock.now_ms() + 1
-        await until(lambda: b"old" in made.topics.posted)
+        await until(lambda: b"old" in made.topics.produced)
         await end(made, FIRST)
         (found,) = await (await made.leading()).list(TARGET, 10)
         assert (found.message.value, found.message.due_ms) == (b"new", staged.due_ms + 600_000)

@@ -1,4 +1,4 @@
-"""How fast scheduled messages are posted of which many are due."""
+"""How fast scheduled messages are produced of which many are due."""
 
 from __future__ import annotations
 

@@ -291,7 +291,7 @@ def test_a_crash_at_any_operation_loses_and_repeats_nothing_of_others(*, is_powe
 
 
 @pytest.mark.parametrize("flush", ["commit", "interval"])
-def test_a_crash_at_any_operation_of_posting_or_purging_loses_and_doubles_no_dead_letter(flush) -> None:
+def test_a_crash_at_any_operation_of_producing_or_purging_loses_and_doubles_no_dead_letter(flush) -> None:
     keys = [b"%d" % number for number in range(6)]
 
     def open_on(files: SimFiles | WatchedFiles) -> embedded.Queue:
@@ -316,7 +316,7 @@ def test_a_crash_at_any_operation_of_posting_or_purging_loses_and_doubles_no_dea
     with open_on(files) as queue:
         files.hook = remember
         reject_all(queue, 1)
-        assert queue.redrive("g", dry_run=True) == len(keys)  # it waits until all are posted
+        assert queue.redrive("g", dry_run=True) == len(keys)  # it waits until all are produced
         for count, before, after in ((2, keys, keys[2:]), (4, keys[2:], [])):
             allowed = [before, after]
             assert queue.purge("g", state="dead", limit=count) == count

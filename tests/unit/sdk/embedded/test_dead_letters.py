@@ -69,7 +69,7 @@ def test_many_letters_share_their_syncs_and_a_purge_frees_their_space(directory)
         queue.produce_many([(key, b"v") for key in keys])
         with queue.worker("g") as worker:
             messages = taken(worker, len(keys))
-            # In the group's thread, so that all are dead before it posts the first.
+            # In the group's thread, so that all are dead before it produces the first.
             queue._store.work.change("g", 0, lambda _table: [each.reject("no") for each in messages])
         block_until(lambda: letters(queue) == keys)
         assert sum(path.match("queue.dlq-*/*.log") for path in synced) in (3, 4), "500, 500, 200; creation"
@@ -80,12 +80,12 @@ def test_many_letters_share_their_syncs_and_a_purge_frees_their_space(directory)
 @pytest.mark.parametrize("removed", [0, 3, 6])
 def test_a_kill_after_a_batch_doubles_and_loses_nothing_even_if_its_messages_go(directory, removed):
     files, keys = WatchedFiles(syncs_really=False), [b"%d" % n for n in range(6)]
-    killed, postings = directory.with_name("killed"), []
+    killed, producers = directory.with_name("killed"), []
 
     def copy(operation, path):
         if operation == "sync" and path.match("queue.dlq-*/*.log"):
             shutil.copytree(directory, killed, dirs_exist_ok=True)
-            postings.append(queue._store.work._groups["g"]._tables[0].letters.posting)
+            producers.append(queue._store.work._groups["g"]._tables[0].letters.producer)
 
     with opened(directory, files=files) as queue, queue.worker("g") as worker:
         queue.produce_many([(key, b"v") for key in keys])
@@ -93,7 +93,7 @@ def test_a_kill_after_a_batch_doubles_and_loses_nothing_even_if_its_messages_go(
         queue._store.work.change("g", 0, lambda _table: [each.reject("no") for each in messages])
         block_until(lambda: letters(queue) == keys)
         files.hook = lambda _operation, _path: None
-    assert {each.together for each in postings} == {0}, "released versions fail at a stored batch size"
+    assert {each.together for each in producers} == {0}, "released versions fail at a stored batch size"
     with opened(killed) as queue:
         queue._store.data[0].log.trim(removed)
         fail(queue, b"next")
@@ -409,12 +409,12 @@ def test_a_backup_after_a_purge_takes_no_new_letter_for_a_purged_one(directory, 
         assert (letters(queue), queue.describe("g").dead) == ([b"c"], 1)
 
 
-def test_no_letter_is_posted_while_a_backup_reads_the_progress(directory):
+def test_no_letter_is_produced_while_a_backup_reads_the_progress(directory):
     files, pauses = WatchedFiles(syncs_really=False), set()
 
     def watch(operation, path):
         if operation == "read" and path.is_relative_to(directory) and path.match("__queues-*/*.log"):
-            pauses.add(queue._store.work.letters.posting.locked())
+            pauses.add(queue._store.work.letters.producing.locked())
 
     with opened(directory, files=files) as queue:
         fail(queue, b"k")

@@ -37,7 +37,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 def entered(directory: Path, flush="commit") -> list[bytes]:
-    """What has entered a queue that is not open. Opening it posts what is due."""
+    """What has entered a queue that is not open. Opening it produces what is due."""
     with embedded.open(directory, flush=flush) as queue:
         return sorted(record.value for record in queue.consume("all", timeout=0))
 
@@ -66,7 +66,7 @@ def test_a_waiting_consumer_gets_messages_in_the_order_of_their_times(directory:
         assert [(each.value, dict(each.headers)) for each in found] == [(b"1", {}), (b"2", {}), (b"3", {})]
 
 
-def test_a_kill_at_any_step_of_posting_neither_loses_nor_repeats(
+def test_a_kill_at_any_step_of_producing_neither_loses_nor_repeats(
     directory: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with embedded.open(directory) as queue, embedded.producer(directory) as producer:

@@ -111,7 +111,7 @@ def test_a_new_dead_letter_is_not_taken_for_a_lost_one_that_was_purged():
         queue.produce(key, b"v")
         with queue.worker("workers") as worker:
             taken(worker, 1)[0].reject(key.decode()).result(30)
-        queue.redrive("workers", dry_run=True)  # it waits until the letter is posted
+        queue.redrive("workers", dry_run=True)  # it waits until the letter is produced
 
     files = SimFiles(Random(0))
     with opened(files, "commit") as queue:

@@ -22,7 +22,7 @@ def clock(monkeypatch):
     return now
 
 
-def posted(path):
+def produced(path):
     with embedded.open(path) as queue:
         return list(queue.consume("all", timeout=0))
 
@@ -39,7 +39,7 @@ def test_an_id_replaces_and_cancels_also_after_a_restart_and_for_other_processes
         found = queue.find_scheduled("a")
         assert (found.value, found.headers) == (b"new", {"due": b"mine"})
     clock[0] += 60_000
-    assert [(each.value, dict(each.headers)) for each in posted(path)] == [(b"new", {"due": b"mine"})]
+    assert [(each.value, dict(each.headers)) for each in produced(path)] == [(b"new", {"due": b"mine"})]
 
 
 def test_a_schedule_repeats_makes_up_for_missed_runs_once_and_ends_when_cancelled(tmp_path, clock):
@@ -55,12 +55,12 @@ def test_a_schedule_repeats_makes_up_for_missed_runs_once_and_ends_when_cancelle
     clock[0] += 5 * HOUR_MS
     runs = [
         (each.value, *(int(each.headers[f"millpond-{name}"]) - start for name in ("due", "expires")))
-        for each in posted(path)
+        for each in produced(path)
     ]
     assert runs == [(b"tick", HOUR_MS, HOUR_MS + 60_000), (b"tock", 2 * HOUR_MS, 2 * HOUR_MS + 60_000)]
 
 
-def test_a_schedule_that_is_replaced_while_it_is_posted_does_not_come_back(tmp_path, clock, monkeypatch):
+def test_a_schedule_that_is_replaced_while_it_is_produced_does_not_come_back(tmp_path, clock, monkeypatch):
     path, next_run = tmp_path / "queue", scheduled._next_run
     monkeypatch.setattr(scheduled, "SPARE_RECORDS", 0)
     with embedded.open(path, partitions=1) as queue:
@@ -75,7 +75,7 @@ def test_a_schedule_that_is_replaced_while_it_is_posted_does_not_come_back(tmp_p
         queue._store.intake.take_in()
         clock[0] += 1000
     clock[0] += HOUR_MS
-    assert [each.value for each in posted(path)] == [b"tick", b"once"]
+    assert [each.value for each in produced(path)] == [b"tick", b"once"]
 
 
 def test_headers_are_stored_and_wrong_options_are_refused(tmp_path):

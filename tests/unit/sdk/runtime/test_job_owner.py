@@ -1,4 +1,4 @@
-"""The owner of jobs on an event loop, in memory, with commits that wait and posts that fail."""
+"""The owner of jobs on an event loop, in memory, with commits that wait and produce requests that fail."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Host(MemoryOwner):
         super().__init__(self.port)
         self.keys, self.new_id = MemoryKeys(self.port), self.port.new_id
         self.commit = asyncio.get_running_loop().create_future()
-        self.posts, self.errors = [], {}
+        self.produced, self.errors = [], {}
         self.owner = JobOwner(self)
 
     def now_ms(self):
@@ -40,11 +40,11 @@ class Host(MemoryOwner):
             self.keys.write(write)
         return self.commit
 
-    async def post(self, post):
-        self.posts.append(post.message.key)
-        if (error := self.errors.pop(post.message.lane, None)) is not None:
+    async def produce(self, request):
+        self.produced.append(request.message.key)
+        if (error := self.errors.pop(request.message.lane, None)) is not None:
             raise error
-        return await super().post(post)
+        return await super().produce(request)
 
     def enqueue(self, job, queue="default"):
         call = call_of(TaskInfo(name="task", queue=queue, keep=60), b"{}", Options(), job, self.now_ms())
@@ -61,26 +61,26 @@ async def host(monkeypatch):
     await made.owner.stop(BrokerNotReady(reason="the test is over"))
 
 
-async def test_nothing_is_posted_or_answered_before_the_commit(host):
+async def test_nothing_is_produced_or_answered_before_the_commit(host):
     """Rule J2."""
     asking = host.enqueue("job")
     await until(lambda: host.status("job"))
-    assert (host.posts, asking.done()) == ([], False)
+    assert (host.produced, asking.done()) == ([], False)
     host.commit.set_result(None)
     assert await asking == [Accepted("job", is_new=True)]
-    assert host.posts == [host.status("job").call.token]
+    assert host.produced == [host.status("job").call.token]
 
 
-async def test_a_post_whose_outcome_is_unknown_is_repeated_with_a_new_token(host):
+async def test_a_produce_request_whose_outcome_is_unknown_is_repeated_with_a_new_token(host):
     """Rule J3."""
     host.commit.set_result(None)
     host.errors["default"] = BrokerNotReady(reason="no answer", outcome=Outcome.UNKNOWN)
     await host.enqueue("job")
-    first, second = host.posts
+    first, second = host.produced
     assert first != second == host.status("job").call.token
 
 
-async def test_the_next_owner_posts_a_new_token_without_a_command(host):
+async def test_the_next_owner_produces_a_new_token_without_a_command(host):
     """Rules J2 and J3."""
     asking = host.enqueue("job")
     token = (await until(lambda: host.status("job"))).owned.token
@@ -91,7 +91,7 @@ async def test_the_next_owner_posts_a_new_token_without_a_command(host):
     host.owner = JobOwner(host)
     host.owner.start_timers()
     await until(lambda: host.status("job").phase == "open")
-    assert [token] != host.posts == [host.status("job").call.token]
+    assert [token] != host.produced == [host.status("job").call.token]
 
 
 async def test_a_full_queue_refuses_its_own_new_job_and_leaves_no_record(host):
@@ -116,8 +116,8 @@ async def test_jobs_beyond_the_bound_of_effects_stay_due(host, monkeypatch):
     host.commit.set_result(None)
     host.owner.start_timers()
     await asyncio.gather(*map(host.enqueue, "abcde"))
-    await until(lambda: len(host.posts) == 5)
-    assert sorted(host.posts) == sorted(host.status(job).call.token for job in "abcde")
+    await until(lambda: len(host.produced) == 5)
+    assert sorted(host.produced) == sorted(host.status(job).call.token for job in "abcde")
 
 
 async def test_checks_start_over_while_new_jobs_keep_coming(host, monkeypatch):
@@ -149,17 +149,17 @@ async def test_a_fault_with_one_command_holds_up_no_other(host, caplog):
 
 async def test_an_effect_is_repeated_although_the_clock_is_set_back(host):
     host.commit.set_result(None)
-    post, now_ms = host.post, host.now_ms
+    produce, now_ms = host.produce, host.now_ms
 
     async def fails_twice(message):
-        if len(host.posts) < 2:  # the second try is one of the timer, which has postponed the record
+        if len(host.produced) < 2:  # the second try is one of the timer, which has postponed the record
             host.errors["default"] = BrokerNotReady(reason="no leader", outcome=Outcome.NOT_WRITTEN)
-            host.now_ms = (lambda: now_ms() - 3_600_000) if host.posts else now_ms
-        return await post(message)
+            host.now_ms = (lambda: now_ms() - 3_600_000) if host.produced else now_ms
+        return await produce(message)
 
-    host.post, asking = fails_twice, host.enqueue("job")
+    host.produce, asking = fails_twice, host.enqueue("job")
     host.owner.start_timers()
-    await until(lambda: len(host.posts) == 3)
+    await until(lambda: len(host.produced) == 3)
     assert await asking == [Accepted("job", is_new=True)]
 
 

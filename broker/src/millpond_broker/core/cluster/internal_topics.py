@@ -54,7 +54,7 @@ SCHEDULED: Final = InternalTopic(
     # topic.
     (("record_bytes_max", str(BODY_BYTES_MAX // 2)), ("segment_bytes", str(1 << 20))),
 )
-"""Scheduled messages, until they are posted."""
+"""Scheduled messages, until they are produced."""
 
 SCHEMAS: Final = InternalTopic(
     b"millpond-schemas", SCHEMAS_TOPIC, "_schemas", 1, (("record_bytes_max", str(BODY_BYTES_MAX // 2)),)

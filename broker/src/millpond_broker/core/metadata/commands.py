@@ -96,7 +96,9 @@ COMPACTION_GUARDS_LEVEL: Final = 7
 that they have grown, and the time until a record is compacted can be bounded (rule 34).
 """
 STAGED_SCHEDULES_LEVEL: Final = 7
-"""The feature level from which transactions can schedule messages: older brokers would post aborted ones."""
+"""The feature level from which transactions can schedule messages: older brokers would produce aborted
+ones.
+"""
 INTERVALS_LEVEL: Final = 7
 """The feature level from which schedules can have intervals, a time to live for each run, and dates as ids.
 """

@@ -30,7 +30,7 @@ the `LeaseTable`:
 | parked   | `parked`                   | waiting, once the coordinator grants it a slot (`slots`)          |
 | doubtful | `doubtful`                 | an earlier leader may have leased it: leased if a worker reclaims |
 |          |                            | it in time, otherwise waiting (rule Q3)                           |
-| dead     | `letters`                  | posted to `<topic>.dlq`, then settled (rule Q9)                   |
+| dead     | `letters`                  | produced to `<topic>.dlq`, then settled (rule Q9)                 |
 | settled  | `Progress.head`, `passed`  | final, unless an administrator reopens it (rule Q10)              |
 | reopened | `Progress.reopened`        | waiting, once it has a new ticket                                 |
 

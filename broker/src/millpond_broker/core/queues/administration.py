@@ -38,9 +38,9 @@ class State(Enum):
     WAITING = auto()
     """Waiting for its next attempt."""
     DEAD = auto()
-    """Waiting to be posted as a dead letter. In a dead-letter topic: neither reopened nor finished."""
+    """Waiting to be produced as a dead letter. In a dead-letter topic: neither reopened nor finished."""
     SETTLED = auto()
-    """Done, expired, purged or posted as a dead letter. Such records are found, but not listed."""
+    """Done, expired, purged or produced as a dead letter. Such records are found, but not listed."""
 
 
 class ConnectedWorker(NamedTuple):
@@ -73,8 +73,8 @@ class Description(NamedTuple):
     has_begun: bool = False
     """Whether the group has ever had a worker in this partition."""
     dead_here: int = 0
-    """The letters that wait to be posted; in a dead-letter topic, those of any group that are still there and
-    that this group has not finished."""
+    """The letters that wait to be produced; in a dead-letter topic, those of any group that are still there
+    and that this group has not finished."""
     is_trimmed: bool = False
     unjudged: int = 0
     """How many of the `ready` and `waiting` records the queue's filter may still reject (rule Q21)."""
@@ -286,7 +286,7 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     if table.is_closed:
         return _finish_dead_letters(table, records)
     records.discard(0, progress.head)
-    for offset in table.letters.offsets():  # they may have been posted, without an answer
+    for offset in table.letters.offsets():  # they may have been produced, without an answer
         records.discard(offset, offset + 1)
     found = OffsetSet(part for each in records for part in progress.cover_unsettled(*each))
     count_rejected = table.hidden_counter(_no_hidden_offsets)

@@ -7,7 +7,7 @@ from typing import Final
 
 from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.record import Headers, Record
-from millpond_broker.core.queues.progress import Posting, Redelivery
+from millpond_broker.core.queues.progress import LetterProducer, Redelivery
 
 REASON_CHARACTERS_MAX: Final = 1000
 
@@ -15,16 +15,16 @@ Message = Record[bytes | None, bytes | None]
 
 
 def encode_dead_letters(
-    letters: Sequence[tuple[Message, Redelivery]], group: str, posting: Posting, now_ms: int
+    letters: Sequence[tuple[Message, Redelivery]], group: str, producer: LetterProducer, now_ms: int
 ) -> Batch:
-    """Return dead letters as one batch. With the same `posting`, a log detects a repeated batch."""
+    """Return dead letters as one batch. With the same `producer`, a log detects a repeated batch."""
     keys = [message.key for message, _ in letters]
     return encode_batch(
         [message.value for message, _ in letters],
         now_ms,
         keys=None if all(key is None for key in keys) else keys,
         headers=[_dead_letter_headers(message, group, redelivery) for message, redelivery in letters],
-        producer=Producer(posting.producer_id, 0, posting.sequence),
+        producer=Producer(producer.producer_id, 0, producer.sequence),
     )
 
 

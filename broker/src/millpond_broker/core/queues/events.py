@@ -53,7 +53,7 @@ class ProgressChanged(NamedTuple):
     deaths: tuple[int, ...] = ()
     reasons: tuple[str, ...] = ()
     are_dead: tuple[bool, ...] = ()
-    posting: tuple[int, ...] = ()
+    letter_producer: tuple[int, ...] = ()
     """The producer id for dead letters and the next sequence, if they have changed. From `LETTERS_LEVEL` on,
     a third item is the size of the next batch, if it has several letters.
     """

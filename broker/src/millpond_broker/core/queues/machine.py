@@ -23,13 +23,13 @@ from millpond_broker.core.queues.deferred.store import Piece
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD
-from millpond_broker.core.queues.pending_dead_letters import posting_after_load
+from millpond_broker.core.queues.pending_dead_letters import letter_producer_after_load
 from millpond_broker.core.queues.progress import (
     AT_ONCE_MS,
     Change,
+    LetterProducer,
     Limit,
     Move,
-    Posting,
     Progress,
     Redelivery,
 )
@@ -200,9 +200,11 @@ class QueueMachine:
         if is_ahead(stored.clock_ms, self._now_ms):
             events.append(e.ClockRead(*request.key, self._now_ms))
             progress.set_clock_back(stored.clock_ms, self._now_ms)
-        progress.posting = posting_after_load(stored.progress, progress, load * TICKETS_OF_LOAD)
-        if progress.posting != stored.progress.posting:
-            events += changed(request.key, 0, Change(posting=progress.posting))
+        progress.letter_producer = letter_producer_after_load(
+            stored.progress, progress, load * TICKETS_OF_LOAD
+        )
+        if progress.letter_producer != stored.progress.letter_producer:
+            events += changed(request.key, 0, Change(letter_producer=progress.letter_producer))
         holders = tuple(sorted(stored.holders))
         return Decision(
             events, reply=Loaded(load, progress, holders, truncations if request.wants_truncations else ())
@@ -463,9 +465,9 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
     )
     starts = tuple(part.start for part in change.settled)
     ends = tuple(part.end for part in change.settled)
-    posting = tuple(change.posting or ())
-    if change.posting is not None and not change.posting.together:
-        posting = posting[:2]  # the form that older brokers know
+    letter_producer = tuple(change.letter_producer or ())
+    if change.letter_producer is not None and not change.letter_producer.together:
+        letter_producer = letter_producer[:2]  # the form that older brokers know
     event = e.ProgressChanged(*key, step, change.leased_to, starts, ends, offsets, *columns)
     rest = e.ProgressExtended(
         *key,
@@ -485,7 +487,7 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
     is_extended = rest != e.ProgressExtended(*key)
     return [
         *([_moved(key, change.moves)] if change.moves else []),
-        event._replace(posting=posting),
+        event._replace(letter_producer=letter_producer),
         *([rest] if is_extended else []),
         *_marks(key, change.redeliveries),
         *(e.PageStored._make(key + piece) for piece in change.pages),
@@ -557,8 +559,8 @@ def change_of(
     if marks is not None:
         redeliveries.update(_with_marks(redeliveries, marks))
     settled = map(Range, event.settled_starts, event.settled_ends)
-    posting = Posting(*event.posting) if event.posting else None
-    change = Change(tuple(settled), tuple(redeliveries.items()), event.leased_to, posting)
+    letter_producer = LetterProducer(*event.letter_producer) if event.letter_producer else None
+    change = Change(tuple(settled), tuple(redeliveries.items()), event.leased_to, letter_producer)
     return change if rest is None else _with_extended_fields(change, rest)
 
 

@@ -179,7 +179,7 @@ class Outcomes:
         )
 
     def _has_dead_letter_right(self, tried: AttemptHistory) -> bool:
-        """Whether the holder may fail a record for good. It needs a right only to post a dead letter."""
+        """Whether the holder may fail a record for good. It needs a right only to produce a dead letter."""
         return tried.may_dead_letter or self._changes.progress.is_closed or not self.settings.dead_letter
 
     @property
@@ -202,7 +202,7 @@ class Outcomes:
             changes.settle(records)
             changes.count_dead(records, reason)
         else:
-            for offset in range(*records):  # each gets its own ticket, which sets the order of posting
+            for offset in range(*records):  # each gets its own ticket, which sets the order of the letters
                 entry = Redelivery(changes.new_ticket(), 0, failures, deaths, reason, is_dead=True)
                 changes.set_redelivery(Range(offset, offset + 1), entry)
 

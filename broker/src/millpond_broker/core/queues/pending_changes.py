@@ -20,8 +20,8 @@ from millpond_broker.core.queues.deferred.page import REASON_CHARACTERS_MAX as C
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.progress import (
     Change,
+    LetterProducer,
     Move,
-    Posting,
     Progress,
     Redelivery,
     redelivery_of,
@@ -61,7 +61,7 @@ class Step:
     redeliveries: dict[int, Redelivery] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
     leased_to: int = 0
-    posting: Posting | None = None
+    letter_producer: LetterProducer | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
     finished: list[Range] = field(default_factory=list)
     expired: int = 0
@@ -84,7 +84,7 @@ class Step:
             or self.redeliveries
             or self.answers
             or self.leased_to
-            or self.posting
+            or self.letter_producer
             or self.reopened
         )
 
@@ -120,7 +120,7 @@ class Step:
             tuple(self.settled),
             tuple(self.redeliveries.items()),
             self.leased_to,
-            self.posting,
+            self.letter_producer,
             tuple(self.reopened),
             tuple(self.finished),
             self.expired,
@@ -177,7 +177,7 @@ class PendingChanges:
             entry = entry._replace(first_ms=known.first_ms)  # it lasts for as long as the count of failures
         redeliveries = self.pending.redeliveries
         for offset in range(*records):
-            redeliveries.pop(offset, None)  # keeps the order of tickets, in which letters are posted (Q9)
+            redeliveries.pop(offset, None)  # keeps the order of tickets, in which letters are produced (Q9)
             if not self.cancelled.count or offset not in self.cancelled:
                 redeliveries[offset] = entry
             elif entry.is_out:

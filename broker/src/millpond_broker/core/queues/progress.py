@@ -47,7 +47,7 @@ class Redelivery(NamedTuple):
     reason: str = ""
     """The reason of the latest failure."""
     is_dead: bool = False
-    """Whether the record is to be posted as a dead letter instead of being leased again."""
+    """Whether the record is to be produced as a dead letter instead of being leased again."""
     is_out: bool = False
     """Until `due_ms`, the record belongs to the holder of this ticket, which was handed out as a receipt."""
     transaction: tuple[int, int] | None = None
@@ -89,9 +89,9 @@ NEVER_LEASED: Final = Redelivery(0, is_fresh=True)
 """Stands for the history of a record that has no `Redelivery`."""
 
 
-class Posting(NamedTuple):
-    """The producer id and sequence for posting dead letters. With them, the log detects letters that are
-    posted again after a fail-over (rule Q9).
+class LetterProducer(NamedTuple):
+    """The producer id and sequence for producing dead letters. With them, the log detects letters that are
+    produced again after a fail-over (rule Q9).
     """
 
     producer_id: int
@@ -126,8 +126,8 @@ class Change(NamedTuple):
     """Redeliveries, as (offset, entry)."""
     leased_to: int = 0
     """Records from this offset on were never leased. It is stored before any below it is leased."""
-    posting: Posting | None = None
-    """How the next dead letter is posted; None: as before."""
+    letter_producer: LetterProducer | None = None
+    """How the next dead letter is produced; None: as before."""
     reopened: Sequence[Range] = ()
     """Settled records to be leased again (rule Q10). This and later fields need `RECEIPTS_LEVEL`."""
     finished: Sequence[Range] = ()
@@ -158,7 +158,7 @@ class Progress:
     passed: OffsetSet = field(default_factory=OffsetSet)
     """The records from `head` on that are settled or deferred. Only open ones lie between its ranges."""
     redeliveries: dict[int, Redelivery] = field(default_factory=dict)
-    posting: Posting | None = None
+    letter_producer: LetterProducer | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
     """Records that were reopened, and have not been given a ticket since."""
     finished: OffsetSet = field(default_factory=OffsetSet)
@@ -181,7 +181,7 @@ class Progress:
         for move in change.moves:
             self.move(move)
         self.leased_to = max(self.leased_to, change.leased_to)
-        self.posting = change.posting or self.posting
+        self.letter_producer = change.letter_producer or self.letter_producer
         for offset, entry in change.redeliveries:
             if self.is_open(offset):
                 self.redeliveries[offset] = entry
@@ -350,7 +350,7 @@ class Progress:
             settled,
             tuple(self.redeliveries.items()),
             self.leased_to,
-            self.posting,
+            self.letter_producer,
             reopened=[*self.reopened],
             finished=[*self.finished],
             expired=self.expired,

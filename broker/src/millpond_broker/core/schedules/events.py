@@ -20,7 +20,7 @@ class Scheduled(NamedTuple):
 
 
 class Removed(NamedTuple):
-    """Messages that will not be posted: they were cancelled, or their topic was deleted."""
+    """Messages that will not be produced: they were cancelled, or their topic was deleted."""
 
     topic_id: str
     priority: int
@@ -40,12 +40,12 @@ class Opened(NamedTuple):
     due_ms: tuple[int, ...]
     numbers: tuple[int, ...]
     sizes: tuple[int, ...]
-    posted_to: str
+    produced_to: str
     """The topic that holds messages of this priority."""
     partition: int
     producer_id: int
     sequence: int
-    posted_ms: int
+    produced_ms: int
     """The timestamp of the batch."""
 
 

@@ -50,7 +50,7 @@ class Target(NamedTuple):
 
 
 class Place(NamedTuple):
-    """One partition of a destination topic. At most one batch is being posted to it at a time."""
+    """One partition of a destination topic. At most one batch is being produced to it at a time."""
 
     topic_id: str
     priority: int
@@ -84,7 +84,7 @@ class Replace(NamedTuple):
     message: Message
 
 
-class Post(NamedTuple):
+class Produce(NamedTuple):
     """Close the batches that have reached their topics, and open new ones. `again`: messages to schedule
     anew, such as the next runs of recurring ones.
     """
@@ -165,7 +165,7 @@ class ScheduleMachine:
         self.live_bytes = 0
         """The size of the records of pending messages."""
         self._target_numbers: dict[tuple[bytes, int], int] = {}
-        self._posting: dict[int, Batch] = {}
+        self._producing: dict[int, Batch] = {}
         # Messages with user-chosen ids, by topic id and id; and the reverse mapping, from their numbers.
         self._named: dict[bytes, _NamedMessage] = {}
         self._names: dict[int, bytes] = {}
@@ -203,7 +203,7 @@ class ScheduleMachine:
         self.unaccepted_gaps.add(end)
 
     def snapshot(self) -> Iterator[Event]:
-        """Return only the batches that are being posted, because the log holds the messages."""
+        """Return only the batches that are being produced, because the log holds the messages."""
         return iter([batch.opened for batch in self.batches.values()])
 
     # --- reading --------------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ class ScheduleMachine:
         """Return the request that copies the live records among `values`, which begin at `offset`, to the
         log's end.
 
-        These are the messages that are still to be posted and have no later copy.
+        These are the messages that are still to be produced and have no later copy.
         """
         needed: list[tuple[int, bytes]] = []
         batches: dict[Place, Sequence[tuple[int, bytes]]] = {}
@@ -260,7 +260,7 @@ class ScheduleMachine:
                 continue
             head = decode_head(data)
             number = at if head.number == NEW else head.number
-            if (batch := self._posting.get(number)) is not None:
+            if (batch := self._producing.get(number)) is not None:
                 if batch.offsets.get(number) == at and batch.place not in batches:
                     batches[batch.place] = list(read(batch.offsets.values()).items())
                 continue
@@ -303,7 +303,7 @@ class ScheduleMachine:
         removal = Remove([], []) if request.message.id else Remove([request.entry], [request.size])
         return Decision([*self._decide_remove(removal).events, e.Scheduled(encode_message(request.message))])
 
-    def _decide_post(self, request: Post) -> Decision:
+    def _decide_produce(self, request: Produce) -> Decision:
         closed = [e.Closed(*place) for place in request.closed]
         again = [e.Scheduled(encode_message(message)) for message in request.again]
         return Decision([*closed, *request.opened, *again])
@@ -320,7 +320,7 @@ class ScheduleMachine:
                 message = decode_message(data)
                 number = offset if message.number == NEW else message.number
                 # Drop the id, which may belong to another message by now.
-                message = message._replace(headers=message.posted_headers)
+                message = message._replace(headers=message.produced_headers)
                 plain = encode_message(message._replace(number=number, id="", cron="", timezone=""))
                 events.append(e.Scheduled(plain))
                 sizes[number] = len(plain)
@@ -332,7 +332,7 @@ class ScheduleMachine:
         Schedule: _decide_schedule,
         Remove: _decide_remove,
         Replace: _decide_replace,
-        Post: _decide_post,
+        Produce: _decide_produce,
         Release: _decide_release,
         Rewrite: _decide_rewrite,
     }
@@ -345,7 +345,7 @@ class ScheduleMachine:
         target = self._register_target(
             head
         )  # also for an open batch: its first records may have been trimmed away
-        if (batch := self._posting.get(number)) is not None:
+        if (batch := self._producing.get(number)) is not None:
             batch.offsets[number] = offset
             return
         when = instant(head.due_ms, target)
@@ -429,16 +429,16 @@ class ScheduleMachine:
             numbers, due_ms, sizes = zip(*rows, strict=True)
             event = event._replace(numbers=numbers, due_ms=due_ms, sizes=sizes)
             batch = Batch(event, {number: known[number] for number in numbers})
-        elif before is not None:  # the batch was rewritten, or is posted under another producer id
+        elif before is not None:  # the batch was rewritten, or is produced under another producer id
             assert before.opened.numbers == event.numbers, "one batch is open for each partition"
             batch = Batch(event, offsets | before.offsets, before.names)
         self.batches[batch.place] = batch
-        self._posting |= dict.fromkeys(event.numbers, batch)
+        self._producing |= dict.fromkeys(event.numbers, batch)
 
     def _apply_closed(self, event: e.Closed) -> None:
         if (batch := self.batches.pop(Place(*event), None)) is not None:
             for number in batch.opened.numbers:
-                del self._posting[number]
+                del self._producing[number]
 
     def _apply_released(self, event: e.Released) -> None:
         transaction = Transaction(event.producer_id, event.epoch)

@@ -35,7 +35,9 @@ NORMAL: Final = PRIORITIES.index("normal")
 NEW: Final = -1
 TIME_DIGITS_MAX: Final = 16
 RUN_TTL: Final = "millpond-run-ttl"
-"""A header of a stored cron schedule: each run's time to live, in ms. A posted run has `EXPIRES` instead."""
+"""A header of a stored cron schedule: each run's time to live, in ms. A produced run has `EXPIRES`
+instead.
+"""
 _DELAYED_AT: Final = b"\xff"
 """The name under which `delayed_at_ms` is stored as the first header. It is no UTF-8, so no user's has it."""
 _DELAY_HEAD: Final = _LONG.pack(len(_DELAYED_AT)) + _DELAYED_AT + _LONG.pack(_NUMBER.size)
@@ -65,9 +67,9 @@ class Message(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the key, value and headers as they will be posted."""
+        """The size of the key, value and headers as they will be produced."""
         size = len(self.key or b"") + len(self.value or b"")
-        for name, value in self.posted_headers:
+        for name, value in self.produced_headers:
             size += len(name.encode()) + len(value)
         return size
 
@@ -89,8 +91,8 @@ class Message(NamedTuple):
         return tuple(header for header in self.headers if header[0] != RUN_TTL) if self.cron else self.headers
 
     @property
-    def posted_headers(self) -> tuple[tuple[str, bytes], ...]:
-        """The headers with which the message is posted."""
+    def produced_headers(self) -> tuple[tuple[str, bytes], ...]:
+        """The headers with which the message is produced."""
         if not self.cron:
             return self.headers
         headers = (*self.given_headers, (DUE, str(self.due_ms).encode()))

@@ -1,4 +1,4 @@
-"""When a cron schedule runs next, although a wrong clock may have posted its last run (rule S3)."""
+"""When a cron schedule runs next, although a wrong clock may have produced its last run (rule S3)."""
 
 from __future__ import annotations
 

@@ -158,7 +158,7 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_owned(self) -> bool:
-        """Whether an owner has posted this message."""
+        """Whether an owner has produced this message."""
         return self.claim is not None and self.claim.version == OWNED_VERSION
 
     @property
@@ -255,12 +255,12 @@ def decode_call(value: bytes) -> TaskCall:
 
 
 def message_of(call: TaskCall, token: str) -> bytes:
-    """Encode the message that an owner posts under this key."""
+    """Encode the message that an owner produces under this key."""
     return encode(replace(call, token=_OWNED + token, claim=Claim(OWNED_VERSION)))
 
 
 def check_call(call: TaskCall) -> None:
-    """Raise ValueError unless an owner can post a client's call, and store it with its errors."""
+    """Raise ValueError unless an owner can produce a client's call, and store it with its errors."""
     if call.kind != "job":
         raise ValueError(f"its call is a {call.kind}, and not a job")
     if not _LANE.fullmatch(call.lane):

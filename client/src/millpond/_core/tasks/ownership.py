@@ -78,7 +78,7 @@ class Application(Struct, frozen=True, omit_defaults=True):
 
 
 class MessageName(Struct, frozen=True, omit_defaults=True):
-    """Names a message. `place` says where it was posted, if that is known, which makes a search cheaper."""
+    """Names a message. `place` says where it was produced, if that is known, which makes a search cheaper."""
 
     lane: str
     key: str
@@ -99,16 +99,16 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """The owner's part of a status. What the owner still has to send follows from it (rule J2)."""
 
     stage: Literal["applying", "asleep", "posting", "sent"] = "sent"
-    """An unfinished job asks for its key, waits without a message, has a message that is still to be posted,
-    or has one in its queue.
+    """An unfinished job asks for its key, waits without a message, has a message that is still to be
+    produced, or has one in its queue. "posting" is the stored name of the third stage.
     """
     request: str = ""
     """The id of the request that has made the job, or has last retried it."""
     token: str = ""
-    """The key of the latest message that the owner has made. Each is posted at most once (rule J3)."""
+    """The key of the latest message that the owner has made. Each is produced at most once (rule J3)."""
     place: str = ""
     home: str = ""
-    """Names the state topic in which the job was made, or has last had a message posted."""
+    """Names the state topic in which the job was made, or has last had a message produced."""
     is_refusable: bool = False
     """Whether the caller still waits for the first message, and a refusal of that removes the job."""
     wake_ms: int | None = None

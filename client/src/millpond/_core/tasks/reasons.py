@@ -10,7 +10,7 @@ from millpond._core.tasks.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond._core.wording import counted, duration
 
 LATE_MS: Final = 5000
-"""Posting a job that has become due may take this long."""
+"""Producing a job that has become due may take this long."""
 HANDOVER_MS: Final = 2000
 """For this long, a job at the head of its queue is taken to be on its way to a free worker."""
 ERROR_CHARACTERS_MAX: Final = 200

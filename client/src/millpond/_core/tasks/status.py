@@ -141,7 +141,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_owned_message(self) -> bool:
-        """Whether the owner has posted that message. Then no worker begins it without asking."""
+        """Whether the owner has produced that message. Then no worker begins it without asking."""
         return self.owned is not None and bool(self.owned.token) and self.owned.token == self.call.token
 
     @property

@@ -34,7 +34,7 @@ from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import Record, TopicPartition
 
-POSTING_SECONDS: Final = 0.02
+DEAD_LETTER_SECONDS: Final = 0.02
 """The pause between two checks of whether a dead letter has reached its topic."""
 DOUBT_SECONDS: Final = 0.2
 """The pause between two questions while it is not known who holds a message (rule Q3)."""
@@ -55,7 +55,7 @@ async def find(
 ) -> MessageStatus | None:
     """Return the newest message with this key, in any priority or among the dead letters.
 
-    The dead letters are asked last, because a message is settled only after its letter is posted (rule Q9).
+    The dead letters are asked last, because a message is settled only after its letter is produced (rule Q9).
     """
     await connection.topic(topic, deadline)
     names: list[str] = []
@@ -103,9 +103,9 @@ async def redrive(
             return 1
         if letter.topic not in tiers(topic, connection.view.topics):
             return await change_seen(connection, group, [Seen.of(letter)], deadline, reopen=True)
-        if connection.left_s(deadline) <= POSTING_SECONDS:
+        if connection.left_s(deadline) <= DEAD_LETTER_SECONDS:
             raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=deadline.timeout)
-        await asyncio.sleep(POSTING_SECONDS)
+        await asyncio.sleep(DEAD_LETTER_SECONDS)
     return 0
 
 

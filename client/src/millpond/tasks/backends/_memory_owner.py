@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from millpond._core.tasks.owner.change import Change, KeyValue, LogSlice, Write
 from millpond._core.tasks.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
-from millpond._core.tasks.owner.effects import Effect, Post
+from millpond._core.tasks.owner.effects import Effect, Produce
 from millpond._core.tasks.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
 from millpond._core.tasks.owner.performing import perform, sighting_of
 from millpond._core.tasks.ownership import MessageName
@@ -177,8 +177,8 @@ class MemoryOwner:
 
     # --- effects ----------------------------------------------------------------------------------------
 
-    async def post(self, post: Post) -> str:
-        await self._port.append([post.message])
+    async def produce(self, request: Produce) -> str:
+        await self._port.append([request.message])
         return ""
 
     async def find(self, message: MessageName) -> Sighting | None:

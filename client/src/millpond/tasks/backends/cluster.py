@@ -245,7 +245,7 @@ class ClusterPort(RealPort):
     async def find(self, lane: str, key: str) -> Found | None:
         admin, topic = self._client.admin, self._topic(lane)
         with suppress(UnknownTopic):
-            # Most messages were never scheduled. One that is posted meanwhile is found by the third call.
+            # Most messages were never scheduled. One that is produced meanwhile is found by the third call.
             message = await admin.find_message(topic, topic, key=key.encode())
             if message is None:
                 if (scheduled := await admin.find_scheduled(topic, key)) is not None:
@@ -261,7 +261,7 @@ class ClusterPort(RealPort):
 
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
         admin, topic = self._client.admin, self._topic(lane)
-        await self.find(lane, key)  # which waits for a scheduled message that is being posted
+        await self.find(lane, key)  # which waits for a scheduled message that is being produced
         done = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
         return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
 

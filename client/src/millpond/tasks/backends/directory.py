@@ -26,7 +26,7 @@ from millpond._core.tasks.owner.commands import (
     Sighting,
     decode_client_command,
 )
-from millpond._core.tasks.owner.effects import Post
+from millpond._core.tasks.owner.effects import Produce
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import MessageName
 from millpond._core.tasks.port import Found, Outgoing, Place, Put, Repeated, Stored, Withdrawal
@@ -145,9 +145,9 @@ class DirectoryPort(RealPort):
     async def append(self, messages: list[Outgoing]) -> None:
         need: Need = "follow-ups" if any(is_follow_up(each.value) for each in messages) else "new work"
         self._reserve.check(sum(len(each.value) for each in messages), need)
-        await self.post(messages)
+        await self.produce(messages)
 
-    async def post(self, messages: list[Outgoing]) -> None:
+    async def produce(self, messages: list[Outgoing]) -> None:
         """Append messages that may use the disk's reserve."""
         groups: dict[tuple[str, Priority], list[Outgoing]] = {}
         for each in messages:
@@ -198,7 +198,7 @@ class DirectoryPort(RealPort):
 
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
         queue = self._queue(lane)
-        await self.find(lane, key)  # which waits for a scheduled message that is being posted
+        await self.find(lane, key)  # which waits for a scheduled message that is being produced
         done = await self._in_thread(
             lambda: queue.cancel_message(GROUP, key=key.encode(), wait=CANCEL_SECONDS)
         )
@@ -372,8 +372,8 @@ class _OwnerHost(RealPort):
     ) -> None:
         self._port = port
         self._apply = apply
-        self._posts: list[Outgoing] = []
-        self._posted: asyncio.Future[MillpondError | None] | None = None
+        self._to_produce: list[Outgoing] = []
+        self._produced: asyncio.Future[MillpondError | None] | None = None
 
     async def apply(self, change: Callable[[Partition], Sequence[Write]]) -> asyncio.Future[None]:
         await self._apply(change)
@@ -383,20 +383,20 @@ class _OwnerHost(RealPort):
     async def preload(self, _version: int, _size_bytes: int) -> None:
         pass  # its threads may wait for the disk
 
-    async def post(self, post: Post) -> str:
-        """The first post of a turn appends the messages of all, so that they share a batch."""
-        self._posts.append(post.message)
-        if (posted := self._posted) is None:
-            posted = self._posted = asyncio.get_running_loop().create_future()
+    async def produce(self, request: Produce) -> str:
+        """The first request of a turn appends the messages of all, so that they share a batch."""
+        self._to_produce.append(request.message)
+        if (produced := self._produced) is None:
+            produced = self._produced = asyncio.get_running_loop().create_future()
             await asyncio.sleep(0)
-            messages, self._posts, self._posted = self._posts, [], None
+            messages, self._to_produce, self._produced = self._to_produce, [], None
             try:
-                await self._port.post(messages)
-                posted.set_result(None)
+                await self._port.produce(messages)
+                produced.set_result(None)
             except MillpondError as error:
                 error.outcome = error.outcome if len(messages) == 1 else Outcome.UNKNOWN
-                posted.set_result(error)
-        if (failure := await posted) is not None:
+                produced.set_result(error)
+        if (failure := await produced) is not None:
             raise failure
         return ""
 

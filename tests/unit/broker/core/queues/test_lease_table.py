@@ -131,11 +131,11 @@ def test_a_dead_letter_never_has_the_sequence_of_one_that_retention_removed():
     queue.table.letters.set_producer_id(7)
     queue.store()
     first = queue.table.letters.next()
-    queue.table.advance(1, 100)  # while the first one is being posted
-    queue.table.letters.posted(first)
+    queue.table.advance(1, 100)  # while the first one is being produced
+    queue.table.letters.produced(first)
     queue.store()
     assert [offset for offset, _ in queue.table.letters.next()] == [1]
-    assert queue.table.letters.posting.producer_id != 7
+    assert queue.table.letters.producer.producer_id != 7
 
 
 def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
@@ -149,15 +149,15 @@ def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
     letters.refused(letters.next())
     assert letters.next() == [], "the new order is not stored yet"
     queue.store()
-    producer_id = letters.posting.producer_id
+    producer_id = letters.producer.producer_id
     assert producer_id != 7, "a state that has lost this step gives that sequence to the refused letter"
-    letters.posted(letters.next())
+    letters.produced(letters.next())
     queue.store()
     assert [offset for offset, _ in letters.next()] == [0]
-    assert letters.posting == (producer_id, 1, 0)
+    assert letters.producer == (producer_id, 1, 0)
 
 
-def test_several_dead_letters_go_together_and_the_next_leader_posts_the_same_ones():
+def test_several_dead_letters_go_together_and_the_next_leader_produces_the_same_ones():
     """Rule Q9: otherwise the log does not recognise them."""
     queue = Queue()
     queue.connect()
@@ -166,18 +166,18 @@ def test_several_dead_letters_go_together_and_the_next_leader_posts_the_same_one
     letters = queue.table.letters
     letters.set_producer_id(7)
     queue.store()
-    letters.posted(letters.next(), together=3)
+    letters.produced(letters.next(), together=3)
     queue.store()
     queue.settle(queue.take()[0], Verdict.REJECT)
-    queue.table.advance(4, 100)  # retention removes some of them before it is known that they are posted
+    queue.table.advance(4, 100)  # retention removes some of them before it is known that they are produced
     queue.store()
     following = Letters(PendingChanges(queue.progress.copy(), load=2))
     assert [offset for offset, _ in following.next()] == [1, 2, 3]
-    assert following.posting == (7, 1, 3)
-    letters.posted(letters.next())
+    assert following.producer == (7, 1, 3)
+    letters.produced(letters.next())
     queue.store()
     assert letters.offsets() == [4, 5]
-    assert letters.posting == (7, 4, 0)
+    assert letters.producer == (7, 4, 0)
 
 
 def test_letters_that_wait_for_their_topic_do_not_keep_what_retention_has_removed():
@@ -187,13 +187,13 @@ def test_letters_that_wait_for_their_topic_do_not_keep_what_retention_has_remove
         queue.settle(lease, Verdict.REJECT)
     queue.table.letters.set_producer_id(7)
     queue.store()
-    queue.table.letters.posted(queue.table.letters.next(), together=2)
+    queue.table.letters.produced(queue.table.letters.next(), together=2)
     queue.settle(queue.take()[0], Verdict.NACK)
     queue.table.advance(50, 100)
     queue.store()
     assert queue.table.next_offset == 50
     assert queue.table.letters.offsets() == [1, 2]
-    queue.table.letters.posted(queue.table.letters.next())
+    queue.table.letters.produced(queue.table.letters.next())
     queue.store()
     assert queue.progress.head == 50
 
@@ -206,7 +206,7 @@ def test_of_letters_that_are_refused_together_fewer_are_tried():
     letters = queue.table.letters
     letters.set_producer_id(7)
     queue.store()
-    letters.posted(letters.next(), together=5)
+    letters.produced(letters.next(), together=5)
     tried = []
     for _ in range(3):
         queue.store()

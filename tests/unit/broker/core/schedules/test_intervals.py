@@ -26,6 +26,6 @@ def test_an_interval_out_of_bounds_is_refused(expression: str) -> None:
 
 def test_a_backup_has_the_time_to_live_of_runs() -> None:
     stored = Message(5000, b"t" * 16, b"", headers=((RUN_TTL, b"70"), ("a", b"b")), id="x", cron="@every 5s")
-    assert stored.posted_headers == (("a", b"b"), ("millpond-due", b"5000"), ("millpond-expires", b"5070"))
+    assert stored.produced_headers == (("a", b"b"), ("millpond-due", b"5000"), ("millpond-expires", b"5070"))
     restored = _new_message(_message_to_schedule(stored), is_staged=False)
     assert (restored.cron, restored.ttl_ms, restored.headers) == ("@every 5s", 70, (("a", b"b"),))

@@ -33,8 +33,8 @@ from millpond._core.tasks.owner.records import (
     load,
     owned_of,
     planned,
-    posting,
     save,
+    to_be_produced,
     with_owned,
     without_message,
     woken,
@@ -203,4 +203,4 @@ def member_missing(change: Change, status: Status, watch: Watch, *, was_sent: bo
 def _expire(change: Change, status: Status, reason: str) -> None:
     """End a continuation that waits in vain. It still gets a message, so that a worker reports this."""
     status = status.with_error(Failure(0, BATCH_INCOMPLETE, reason, "", change.now_ms))
-    save(change, posting(change, end(change, status.ended("expired", change.now_ms))))
+    save(change, to_be_produced(change, end(change, status.ended("expired", change.now_ms))))

@@ -105,7 +105,7 @@ class Change:
         self.size_bytes = 0
         """About how much was read and written, which bounds a batch and the time to decide it."""
         self.tokens: dict[str, str] = {}
-        """The tokens that were made, by the key of their job. No earlier leader can have posted them."""
+        """The tokens that were made, by the key of their job. No earlier leader can have produced them."""
         self._undo: list[tuple[str, Write | None]] = []
 
     def read(self, key: str) -> KeyValue | None:

@@ -48,7 +48,7 @@ class Sighting(Struct, frozen=True, omit_defaults=True):
     failures: int = 0
     reason: str = ""
     topic: Literal["same", "missing", "another"] = "same"
-    """Whether the topic of its name is the one to which it was posted. If not, it counts as settled."""
+    """Whether the topic of its name is the one to which it was produced. If not, it counts as settled."""
 
 
 class _Command(Struct, frozen=True, omit_defaults=True, tag_field="command", tag=str.lower):

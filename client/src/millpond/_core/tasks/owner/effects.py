@@ -26,7 +26,7 @@ EDIT_PAUSE_MS: Final = 1000
 """How long an ended job stays before a debounced call with its id replaces it, so that its result is seen."""
 
 
-class Post(NamedTuple):
+class Produce(NamedTuple):
     """Append a message to its queue."""
 
     message: Outgoing
@@ -63,7 +63,7 @@ class Send(NamedTuple):
     """For a check of a member: whether it had to exist when the check began."""
 
 
-Effect: TypeAlias = Post | Withdraw | Discard | Find | Send
+Effect: TypeAlias = Produce | Withdraw | Discard | Find | Send
 
 
 class Edit(Struct, frozen=True):
@@ -133,7 +133,7 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
     elif owned.stage == "posting":
         message = Outgoing(call.lane, owned.token, message_of(call, owned.token), call.priority)
         effects.append(
-            Post(message, passes_depth=not owned.is_refusable, trace=owned.trace, baggage=owned.baggage)
+            Produce(message, passes_depth=not owned.is_refusable, trace=owned.trace, baggage=owned.baggage)
         )
     if owned.uncancelled:
         children = owned.uncancelled[0]

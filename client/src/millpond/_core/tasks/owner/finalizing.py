@@ -25,9 +25,9 @@ from millpond._core.tasks.owner.records import (
     is_restored,
     load,
     owned_of,
-    posting,
     resumed,
     save,
+    to_be_produced,
     with_owned,
     without_message,
     woken,
@@ -164,7 +164,7 @@ def with_last_pass(change: Change, status: Status, *, discards: bool) -> Status:
     status = with_owned(status, undoing="resumed")
     status = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0, unfit_since_ms=None)
     call = replace(resumed(status.call, change.now_ms), failures=0)
-    return posting(change, without_message(status, call, discards=discards))
+    return to_be_produced(change, without_message(status, call, discards=discards))
 
 
 def _cancelling(change: Change, status: Status, *, withdraws: bool) -> Status:
@@ -212,7 +212,7 @@ def reconciled(change: Change, status: Status, sighting: Sighting | None) -> Sta
     is_lost = sighting is None and status.has_owned_message
     if is_lost and status.phase == "open" and status.cancel_ms is None:
         again = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0)
-        return save(change, posting(change, without_message(again, status.call, discards=False)))
+        return save(change, to_be_produced(change, without_message(again, status.call, discards=False)))
     found = None if sighting is None else Found(sighting.place, b"", sighting.failures, sighting.reason)
     final = concluded(status, found, change.now_ms)
     return status if final is None else end(change, final)

@@ -18,7 +18,7 @@ from millpond._core.tasks.owner.effects import (
     Discard,
     Effect,
     Find,
-    Post,
+    Produce,
     Send,
     Withdraw,
     counts_for,
@@ -28,14 +28,14 @@ from millpond._core.tasks.owner.effects import (
 )
 from millpond._core.tasks.owner.records import (
     HEAD,
+    as_produced,
     is_restored,
     load,
     may_be_scheduled,
     owned_of,
-    posted,
-    posting,
     resumed,
     save,
+    to_be_produced,
     with_owned,
     without_message,
     woken,
@@ -52,7 +52,7 @@ LOCAL_BYTES_MAX: Final = 1 << 20
 """Commands for the same partition are decided within the change that makes them, up to these bounds."""
 
 
-class Posted(NamedTuple):
+class Produced(NamedTuple):
     """The queue has a message."""
 
     place: str
@@ -69,7 +69,7 @@ class Searched(NamedTuple):
     withdrawal: Withdrawal | None = None
 
 
-Outcome: TypeAlias = Answer | Posted | Unsure | Searched
+Outcome: TypeAlias = Answer | Produced | Unsure | Searched
 
 
 class Performed(NamedTuple):
@@ -212,7 +212,7 @@ def _tick(change: Change, tick: Tick) -> None:
     if status.has_message:
         finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
     else:
-        save(change, woken(change, status) if status.is_suspended else posting(change, status))
+        save(change, woken(change, status) if status.is_suspended else to_be_produced(change, status))
 
 
 def wait_begun_ahead_ms(change: Change, key: str) -> int | None:
@@ -240,7 +240,7 @@ def _end_wait_begun_ahead(change: Change, status: Status) -> None:
     if status.is_suspended:  # its pass ends the waits that have lasted their time
         call = replace(resumed(status.call, change.now_ms), waited_ms=waited_ms)
         status = without_message(status, call, discards=True)
-    save(change, posting(change, replace(status, finished_ms=None)))
+    save(change, to_be_produced(change, replace(status, finished_ms=None)))
 
 
 def _performed(change: Change, performed: Performed) -> None:
@@ -250,9 +250,9 @@ def _performed(change: Change, performed: Performed) -> None:
         return
     owned = owned_of(status)
     match effect:
-        case Post() if owned.stage == "posting" and owned.token == effect.message.key:
-            _after_post(change, status, outcome)
-        case Post() if isinstance(outcome, Posted) and _lacks_place(status, effect, outcome):
+        case Produce() if owned.stage == "posting" and owned.token == effect.message.key:
+            _after_produce(change, status, outcome)
+        case Produce() if isinstance(outcome, Produced) and _lacks_place(status, effect, outcome):
             save(change, with_owned(status, place=outcome.place))
         case Discard() if effect.message in owned.stale:
             save(change, with_owned(status, stale=tuple(it for it in owned.stale if it != effect.message)))
@@ -260,19 +260,19 @@ def _performed(change: Change, performed: Performed) -> None:
             _after_withdrawal(change, status, effect, outcome)
         case Find() if isinstance(outcome, Searched):
             _after_search(change, status, effect, outcome.sighting)
-        case Send() if not isinstance(outcome, Posted | Unsure | Searched):
+        case Send() if not isinstance(outcome, Produced | Unsure | Searched):
             _after_send(change, status, effect, outcome)
 
 
-def _lacks_place(status: Status, post: Post, outcome: Posted) -> bool:
+def _lacks_place(status: Status, request: Produce, outcome: Produced) -> bool:
     """Whether a worker has begun a job before its queue's answer said where the message is."""
     owned = owned_of(status)
-    return owned.token == post.message.key and owned.place != outcome.place and not status.is_final
+    return owned.token == request.message.key and owned.place != outcome.place and not status.is_final
 
 
-def _after_post(change: Change, status: Status, outcome: Outcome) -> None:
-    if isinstance(outcome, Posted):
-        save(change, posted(change, status, outcome.place))
+def _after_produce(change: Change, status: Status, outcome: Outcome) -> None:
+    if isinstance(outcome, Produced):
+        save(change, as_produced(change, status, outcome.place))
     elif isinstance(outcome, Refused) and owned_of(status).is_refusable:
         starting.refuse(change, status, outcome)
     elif isinstance(outcome, Refused):  # the topic of its queue is missing
@@ -281,7 +281,7 @@ def _after_post(change: Change, status: Status, outcome: Outcome) -> None:
         elif not is_restored(change, status):
             finalizing.end(change, status.ended("expired", change.now_ms))
     else:  # the message may have arrived, so the next one must not have the same key
-        save(change, posting(change, status))
+        save(change, to_be_produced(change, status))
 
 
 def _after_search(change: Change, status: Status, effect: Find, sighting: Sighting | None) -> None:
@@ -297,8 +297,8 @@ def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome:
     if status.is_final or status.call.message_key != effect.message.key or withdrawal is None:
         return
     if withdrawal.is_cancelled or sighting is None or sighting.place == "settled":
-        is_unposted = not withdrawal.is_cancelled and sighting is None and may_be_scheduled(status)
-        may_have_run = withdrawal.may_have_run and not is_unposted
+        is_unproduced = not withdrawal.is_cancelled and sighting is None and may_be_scheduled(status)
+        may_have_run = withdrawal.may_have_run and not is_unproduced
         finalizing.withdrawn(change, c.Withdrawn(status.call.id, effect.message.key, may_have_run))
     elif sighting.place == "dead" and status.stamp == effect.stamp:
         finalizing.reconciled(change, status, sighting)

@@ -28,7 +28,7 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
         return Overtaken()
     written = decode_status(command.value)
     if _has_missed_message(stored, written):
-        # After a refusal, the reader would report an expiry, although a lost message is posted again.
+        # After a refusal, the reader would report an expiry, although a lost message is produced again.
         if not owned_of(stored).is_doubted:
             save(change, with_owned(stored, is_doubted=True))
         return Later()
@@ -92,7 +92,9 @@ def _starts_continuation(stored: Status, written: Status) -> bool:
 
 
 def _is_about_released_message(stored: Status, written: Status) -> bool:
-    """Whether an unfinished job has a message that no owner has posted, and the write keeps that message."""
+    """Whether an unfinished job has a message that no owner has produced, and the write keeps that
+    message.
+    """
     if stored.is_final or not stored.has_released_message:
         return False
     return written.has_message and written.call.token == stored.call.token

@@ -22,8 +22,8 @@ from millpond._core.tasks.owner.commands import (
     Unchecked,
     Watch,
 )
-from millpond._core.tasks.owner.effects import Discard, Effect, Find, Post, Send, Withdraw
-from millpond._core.tasks.owner.machine import Outcome, Posted, Searched
+from millpond._core.tasks.owner.effects import Discard, Effect, Find, Produce, Send, Withdraw
+from millpond._core.tasks.owner.machine import Outcome, Produced, Searched
 from millpond._core.tasks.ownership import MessageName
 from millpond._core.tasks.port import Found, Withdrawal
 
@@ -33,10 +33,10 @@ OFFERS_MAX: Final = 4
 
 class EffectBackend(Protocol):
     """What an owner reaches outside its partition. A method that raises has decided nothing, except that
-    `post` may have posted unless its error says otherwise.
+    `produce` may have stored its message unless its error says otherwise.
     """
 
-    async def post(self, post: Post) -> str:
+    async def produce(self, request: Produce) -> str:
         """Append a message once, and return its place."""
 
     async def find(self, message: MessageName) -> Sighting | None:
@@ -60,8 +60,8 @@ def sighting_of(found: Found | None) -> Sighting | None:
 async def perform(backend: EffectBackend, effect: Effect) -> Outcome:
     """Do one effect. Later means that it has to be done again. Raises the errors of the backend."""
     match effect:
-        case Post():
-            return Posted(await backend.post(effect))
+        case Produce():
+            return Produced(await backend.produce(effect))
         case Find():
             return Searched(await backend.find(effect.message))
         case Withdraw():

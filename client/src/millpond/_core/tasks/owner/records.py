@@ -116,13 +116,13 @@ def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status
     return replace(status, call=call, phase="held", holder=None, has_begun=False)
 
 
-def posting(change: Change, status: Status) -> Status:
-    """Give a job without a message a new token, under which the owner then posts one."""
+def to_be_produced(change: Change, status: Status) -> Status:
+    """Give a job without a message a new token, under which the owner then produces one."""
     token = change.tokens[JOB + status.call.id] = change.new_id()
     return with_owned(status, stage="posting", token=token, wake_ms=None)
 
 
-def posted(change: Change, status: Status, place: str) -> Status:
+def as_produced(change: Change, status: Status, place: str) -> Status:
     """Note that a job's message is in its queue."""
     status = with_owned(status, stage="sent", place=place, home=change.partition.home, is_refusable=False)
     call = replace(status.call, token=owned_of(status).token)
@@ -130,10 +130,10 @@ def posted(change: Change, status: Status, place: str) -> Status:
 
 
 def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
-    """Let a job without a message sleep until this time, or post its message at once."""
+    """Let a job without a message sleep until this time, or produce its message at once."""
     if wake_ms is not None and wake_ms > change.now_ms:
         return with_owned(status, stage="asleep", wake_ms=wake_ms, is_refusable=False)
-    return posting(change, status)
+    return to_be_produced(change, status)
 
 
 def resumed(call: TaskCall, due_ms: int | None) -> TaskCall:
@@ -147,7 +147,7 @@ def woken(change: Change, status: Status) -> Status:
     """Give a job that waits in a step its next pass. Any other job stays as it is."""
     if not status.is_suspended:
         return status
-    return posting(change, without_message(status, resumed(status.call, change.now_ms), discards=True))
+    return to_be_produced(change, without_message(status, resumed(status.call, change.now_ms), discards=True))
 
 
 def may_be_scheduled(status: Status) -> bool:

@@ -50,14 +50,14 @@ from millpond._core.tasks.owner.finalizing import (
     with_uncancelled,
 )
 from millpond._core.tasks.owner.records import (
+    as_produced,
     described,
     load,
     owned_of,
     planned,
-    posted,
-    posting,
     resumed,
     save,
+    to_be_produced,
     with_owned,
     without_message,
     without_values,
@@ -83,7 +83,7 @@ def _status_for(change: Change, delivery: Delivery) -> tuple[Status | None, Stat
         return None, Status(call)
     owned = stored.owned
     if owned is not None and owned.stage == "posting" and owned.token == call.token:
-        return stored, posted(change, stored, "")  # the worker is quicker than the queue's answer
+        return stored, as_produced(change, stored, "")  # the worker is quicker than the queue's answer
     is_current = stored.call.token == call.token and stored.phase != "held"
     return stored, stored if is_current else None
 
@@ -292,9 +292,9 @@ def suspend(change: Change, command: Suspend) -> Answer:
     has_threads = status.call.has_threads or pause.has_threads
     status = replace(status, call=replace(status.call, has_threads=has_threads, failures=pause.failures))
     if owned_of(status).undoing == "asked":
-        status = posting(change, with_owned(status, undoing="resumed"))
+        status = to_be_produced(change, with_owned(status, undoing="resumed"))
     elif head.wakes > pause.seen or (wake_ms is not None and wake_ms <= change.now_ms):
-        status = posting(change, status)
+        status = to_be_produced(change, status)
     else:
         status = replace(status, call=replace(status.call, pause=pause))
         status = steps.moved_into(status if wake_ms is None else planned(change, status, wake_ms))

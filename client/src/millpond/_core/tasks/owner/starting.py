@@ -39,8 +39,8 @@ from millpond._core.tasks.owner.records import (
     may_be_scheduled,
     owned_of,
     planned,
-    posting,
     save,
+    to_be_produced,
     with_owned,
     with_watcher,
     without_message,
@@ -474,4 +474,4 @@ def _start_again(
         save(change, waiting_again(change, without_message(status, ended.call, discards=False)))
         return
     call = replace(call, due_ms=None, pause=None, former_due_ms=call.former_due_ms or call.last_due_ms)
-    save(change, posting(change, without_message(status, call, discards=False)))
+    save(change, to_be_produced(change, without_message(status, call, discards=False)))

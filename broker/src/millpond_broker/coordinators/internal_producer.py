@@ -1,4 +1,4 @@
-"""Posts the messages of state machines to topics (rule S1).
+"""The broker's internal producer: it produces the messages of state machines to topics (rule S1).
 
 A batch carries the machine's own producer id and sequence. So it can be resent until it is acknowledged, and
 is stored only once.
@@ -23,11 +23,11 @@ from millpond_broker.peers.control_messages import Coordinated, PostBatch, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.replica_manager import ReplicaManager
 
-POST_SECONDS_MAX: Final = 3.0
+PRODUCE_SECONDS_MAX: Final = 3.0
 """The timeout of one attempt, until all in-sync replicas have the batch."""
 
 
-class Poster:
+class InternalProducer:
     """Appends a batch to a partition, locally or through the broker that leads it."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Poster:
         self._others = others
         self._broker_id = broker_id
 
-    async def post(self, topic_id: bytes, partition: int, batch: bytes) -> None:
+    async def produce(self, topic_id: bytes, partition: int, batch: bytes) -> None:
         """Append a batch to a partition, whichever broker leads it. Returns once it is committed. Raises
         UnknownTopic and UnknownPartition, the leader's errors, and BrokerNotReady or TimeoutError, after
         which the outcome is unknown.
@@ -62,12 +62,12 @@ class Poster:
             await self.append(question.topic_id, question.partition, question.batch)
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
-        except TimeoutError:  # the other broker posts it again
+        except TimeoutError:  # the other broker produces it again
             return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
         return Coordinated(b"")
 
     async def append(self, topic_id: bytes, partition: int, batch: bytes) -> None:
-        """As `post`, for a partition that this broker leads."""
+        """As `produce`, for a partition that this broker leads."""
         done: asyncio.Future[MillpondError | None] = asyncio.get_running_loop().create_future()
         replica = self._partitions.find(topic_id, partition)
         try:
@@ -83,7 +83,7 @@ class Poster:
 
 
 async def _wait_for_commit(done: asyncio.Future[MillpondError | None]) -> None:
-    async with asyncio.timeout(POST_SECONDS_MAX):
+    async with asyncio.timeout(PRODUCE_SECONDS_MAX):
         error = await done
     if error is not None:
         raise error
