@@ -133,7 +133,9 @@ async def test_a_topic_is_restored_beside_itself_under_another_name(old, store):
     assert versions[0].id == versions[1].id
     assert (await old.admin.schema_settings("sales-value")).compatibility == "FULL"
     await old.admin.delete_topic("mail")
-    assert "mail.low" not in [topic.name for topic in await old.admin.list_topics()], "it was a companion"
+    assert "mail.low" not in [topic.name for topic in await old.admin.list_topics()], (
+        "it was a priority topic"
+    )
     with pytest.raises(InvalidTopicName):
         await restore(old, store, topics=["orders"], as_name="no spaces", dry_run=True)
     with pytest.raises(InvalidRequest, match="exactly one"):

@@ -74,7 +74,7 @@ def own_cluster() -> Iterator[LocalCluster]:
 async def test_a_transaction_is_whole_in_a_backup_during_which_one_of_its_topics_is_created(
     own_cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_all: bool
 ) -> None:
-    """A backup of some topics gets their new companions."""
+    """A backup of some topics gets their new priority topics."""
     topic, find_cut = "payments", writing.find_cut
     async with own_cluster.client() as client:
         await client.admin.create_topic(topic, partitions=1)

@@ -118,8 +118,8 @@ class DeadLetters:
         topic = image.topics[image.topic_ids[name]]
         if topic.config.cleanup_policy != "delete":
             raise InvalidRequest(reason=f"{name} is compacted, and would lose dead letters: delete it")
-        is_companion = companion_id(topic.topic_id, source.topic_id) == topic.topic_id
-        if not is_companion and is_tenant(image.access.rights, source.name.topic):
+        belongs_to_source = companion_id(topic.topic_id, source.topic_id) == topic.topic_id
+        if not belongs_to_source and is_tenant(image.access.rights, source.name.topic):
             raise InvalidRequest(reason=f"{name} belongs to the tenant {source.name.topic}")
         return topic.topic_id
 

@@ -356,7 +356,7 @@ class TargetWriter:
         return found
 
     def _destination_topic(self) -> TopicImage | None:
-        """Return the destination: the companion topic for the target's priority if there is one, else the
+        """Return the destination: the target's priority topic if there is one, else the
         named topic. None if the topic was deleted.
         """
         image = self._image()

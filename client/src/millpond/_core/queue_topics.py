@@ -59,7 +59,7 @@ def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> li
     return [name for topic in topics if (name := topic + DEAD_LETTERS) in known]
 
 
-def check_companion(name: str, owner: str, known: Mapping[str, TopicView]) -> None:
+def check_priority_topic(name: str, owner: str, known: Mapping[str, TopicView]) -> None:
     """Raise InvalidRequest if an unrelated topic has the name of a priority topic of `owner` (rule Q8)."""
     if name in known and owner in known and not _is_companion_of(name, owner, known):
         raise InvalidRequest(

@@ -232,7 +232,7 @@ class Link:
         if timeout <= 0:
             raise OperationTimeout(what=method, timeout=timeout)
         multicallable = self._callable(service, method, "unary_unary")
-        under_way = self._keeping_channel(self._companion_of_call(timeout))
+        under_way = self._keeping_channel(self._keepalive_for_call(timeout))
         try:
             return await self._start_call(multicallable, request, timeout=_on_grpc_clock(timeout))
         except grpc.aio.AioRpcError as error:
@@ -247,7 +247,7 @@ class Link:
         finally:
             under_way.cancel()
 
-    def _companion_of_call(self, timeout: float) -> asyncio.Future[None]:
+    def _keepalive_for_call(self, timeout: float) -> asyncio.Future[None]:
         """Return what lasts as long as a call that begins now. The caller cancels it."""
         speaks_itself = self.is_tunnelled or not isinstance(self._channel, CoreChannels)
         if timeout <= LONG_CALL_SECONDS or speaks_itself:

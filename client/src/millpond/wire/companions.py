@@ -1,7 +1,8 @@
 """Names that producers, workers and brokers agree on: companion topics, and the headers of messages.
 
-A companion is a plain topic beside its topic: `emails.low` has the messages of `emails` that may wait, and
-`emails.dlq` those that no worker could handle.
+A companion topic is a plain topic that belongs to another. It is either a priority topic, such as
+`emails.low` with the messages of `emails` that may wait, or the dead-letter topic `emails.dlq`, with those
+that no worker could handle.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ REQUEST_ERROR: Final = "millpond-request-error"
 
 
 def companion(topic: str, priority: str) -> str:
-    """Return the name of the topic that has the messages of `topic` with this priority.
+    """Return the name of the priority topic that has the messages of `topic` with this priority.
 
     Raises ValueError for a priority that does not exist.
     """

@@ -17,7 +17,7 @@ from millpond._core.producer.accumulator import (
 )
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
-from millpond._core.queue_topics import check_companion
+from millpond._core.queue_topics import check_priority_topic
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds
@@ -71,8 +71,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._key_context = SerdeContext(name, "key")
         self._value_context = SerdeContext(name, "value")
         self._seen: ClusterView | None = None
-        self.companion_of: str | None = None
-        """The main topic, if this is a priority topic, which is created when it is first needed."""
+        self.main_topic: str | None = None
+        """If this is a priority topic, the topic that it belongs to. It is created when first needed."""
         self._checked_id = _UNKNOWN_ID
         """The topic id that was last verified to belong to the main topic."""
         self._creating = asyncio.Lock()
@@ -110,10 +110,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
 
     def belong_to(self, owner: str) -> None:
         """Mark this as a priority topic of `owner`. Raises InvalidRequest if another topic has its name."""
-        self.companion_of = owner
+        self.main_topic = owner
         known = self.pipeline.connection.view.topics
         if (topic := known.get(self.name)) is not None and topic.topic_id != self._checked_id:
-            check_companion(self.name, owner, known)
+            check_priority_topic(self.name, owner, known)
             self._checked_id = topic.topic_id
 
     def require(self) -> None:
@@ -127,14 +127,14 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         if not self.view.topic_id:
             connection = self.pipeline.connection
             try:
-                if self.companion_of is None:
+                if self.main_topic is None:
                     await connection.topic(self.name, deadline)
                 else:
-                    owner = await connection.topic(self.companion_of, deadline)
+                    owner = await connection.topic(self.main_topic, deadline)
                     async with asyncio.timeout_at(deadline.at), self._creating:
                         if self.name not in connection.view.topics:
                             await create_companion(connection, owner, self.name, deadline)
-                    self.belong_to(self.companion_of)
+                    self.belong_to(self.main_topic)
             except (ClusterUnavailable, TimeoutError) as error:
                 late = DeliveryTimeout(timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)
                 raise caused(late, error if isinstance(error, MillpondError) else None) from error

@@ -108,8 +108,8 @@ class QueueEnd:
 async def queue_end(
     connection: Connection, group: str, topics: Sequence[str], prefetcher: Prefetcher, *, stops: bool
 ) -> QueueEnd:
-    """Ask the leaders where the topics and their companions end now. A worker that `stops` there waits for
-    open transactions.
+    """Ask the leaders where the topics and their priority topics end now. A worker that `stops` there waits
+    for open transactions.
     """
 
     def ask() -> Questions:
