@@ -162,7 +162,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     """
     refuse_new_inside_another(OsFiles(), config.broker.data_dir.resolve(), role=ROLE)
     metrics = BrokerMetrics()
-    syncs, disk = DiskThread("syncs", SYNC_THREADS), DiskThread("disk")
+    syncs = DiskThread("syncs", SYNC_THREADS)
+    disk = DiskThread("disk")
     logs = DiskThread("logs", LOGS_AT_ONCE)
     files = WatchedFiles(OsFiles(), _descriptors_max())
     tls = _tls_setup(config)
@@ -283,7 +284,8 @@ def _tls_setup(config: Config) -> TlsSetup | None:
 
 def _warn_if_exposed(config: Config) -> None:
     """Log once if other machines can reach a port that is not protected."""
-    tls, found = config.tls, []
+    tls = config.tls
+    found = []
     if not Address.parse(config.broker.listen).is_local:
         if not config.security.required and tls.client_ca is None:
             found.append(f"whoever reaches {config.broker.listen} can read, change and delete everything")
@@ -371,7 +373,8 @@ def _routes(broker: Broker, metrics: BrokerMetrics, rollout: Rollout) -> Routes:
     def readyz(*, in_sync: bool = False) -> tuple[int, str, bytes]:
         is_ready, how = broker.readiness()
         if in_sync and is_ready and (why_wait := rollout.why_wait(broker.metadata())) is not None:
-            is_ready, how = False, why_wait
+            is_ready = False
+            how = why_wait
         lines = (how, *(problem.text for problem in broker.health_monitor.current))
         return 200 if is_ready else 503, "text/plain", "".join(f"{line}\n" for line in lines).encode()
 
@@ -418,7 +421,8 @@ def _stop_with_stdin(stopping: asyncio.Event) -> bool:
     """
     if sys.stdin is None or not can_signal_end(sys.stdin.fileno()):
         return False
-    loop, stdin = asyncio.get_running_loop(), sys.stdin.fileno()
+    loop = asyncio.get_running_loop()
+    stdin = sys.stdin.fileno()
 
     def read() -> None:
         try:

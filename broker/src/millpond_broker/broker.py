@@ -179,8 +179,10 @@ class Broker:
             is_required=options.security_required,
             administrators=options.administrators,
         )
-        self._syncs, self._sync_threads = syncs, sync_threads
-        self._disk, self._logs = disk, logs
+        self._syncs = syncs
+        self._sync_threads = sync_threads
+        self._disk = disk
+        self._logs = logs
         self._cleaning = cleaning
         self._new_id = new_id
         self._boot_id = boot_id
@@ -191,7 +193,8 @@ class Broker:
         self._streams: dict[Stream, None] = {}  # in the order in which they were opened, and are ended
         self._stream_ended = asyncio.Event()
         self._watching = 0
-        self._backlog, self.fetch_memory = Backlog(options.produce), FetchMemory(options.fetch.bytes_max)
+        self._backlog = Backlog(options.produce)
+        self.fetch_memory = FetchMemory(options.fetch.bytes_max)
         # The fields below are None until `run` sets them.
         self._partitions: ReplicaManager | None = None
         self._confirmations: Confirmations | None = None
@@ -229,7 +232,8 @@ class Broker:
     async def _run_in_directory(
         self, directory: DataDirectory, address: str, ready: Callable[[], None], stopping: asyncio.Event
     ) -> None:
-        options, streams = self.options, self._peers
+        options = self.options
+        streams = self._peers
         incarnation = new_incarnation(self._boot_id, self._new_id())
         me = Peer(options.broker_id, directory.directory_id, incarnation, b"")
         peer_requests = PeerRequests(me, self._answer_bootstrap, self._voter_role, self.tunnel_ends)
@@ -272,7 +276,8 @@ class Broker:
         self, parts: _Parts, registration: RegisterBroker, ready: Callable[[], None], stopping: asyncio.Event
     ) -> None:
         """Recover the logs, join the cluster, serve until stopped, and close the logs."""
-        partitions, member = parts.partitions, parts.membership
+        partitions = parts.partitions
+        member = parts.membership
         recovered = await partitions.recover()  # before any other broker learns of this one
         registration = replace(registration, previous_epoch=recovered.previous_epoch, cuts=recovered.cuts)
         async with asyncio.TaskGroup() as tasks:
@@ -323,15 +328,20 @@ class Broker:
         incarnation: bytes,
         peer_requests: PeerRequests,
     ) -> _Parts:
-        options, streams, clock = self.options, self._peers, self._clock
-        broker_id, is_alone = options.broker_id, streams is None
-        lease, digests = Lease(clock, is_alone=is_alone), Digests(clock)
+        options = self.options
+        streams = self._peers
+        clock = self._clock
+        broker_id = options.broker_id
+        is_alone = streams is None
+        lease = Lease(clock, is_alone=is_alone)
+        digests = Digests(clock)
         host = ControllerHost(
             metadata=metadata, broker_id=broker_id, incarnation=incarnation, clock=clock, streams=streams
         )
         controller = Controller(host, digests)
         partitions = self._make_replicas(directory, group_commit, metadata, incarnation, lease)
-        logs, unreached = partitions.log_reports, partitions.unreached
+        logs = partitions.log_reports
+        unreached = partitions.unreached
         disks = self._make_slow_disks(host, partitions, directory)
         heartbeats = Heartbeats(
             host,
@@ -351,9 +361,11 @@ class Broker:
         feed = Feed(metadata.image)
         metadata.subscribe(feed.publish)
         end_following = metadata.subscribe(partitions.follow)
-        self._partitions, self._feed = partitions, feed
+        self._partitions = partitions
+        self._feed = feed
         self._confirmations = Confirmations(partitions, metadata)
-        self._controller, self._heartbeats = controller, heartbeats
+        self._controller = controller
+        self._heartbeats = heartbeats
         self._topics = Topics(
             metadata,
             partitions,

@@ -50,7 +50,8 @@ class ClusterSetup:
         descriptors_max: int = 0,
     ) -> None:
         """Create the peer port and the bootstrap. Raises InvalidConfig if the secret cannot be read."""
-        cluster, broker_id = config.cluster, config.broker.id
+        cluster = config.cluster
+        broker_id = config.broker.id
         address = cluster.peer_address(broker_id)
         # With port 0, the address is known only once the port is bound, which then advertises it.
         self._advertise = address if Address.parse(address).port else ""
@@ -90,7 +91,9 @@ class ClusterSetup:
         """Create, join or take over a cluster if needed, and open its metadata log. Waits without limit until
         there is a cluster.
         """
-        files, disk, loop = self._files, self._disk, asyncio.get_running_loop()
+        files = self._files
+        disk = self._disk
+        loop = asyncio.get_running_loop()
         if self._alone is None:
             await on_disk(disk, directory, lambda: end_takeover(files, directory))
         else:
@@ -159,7 +162,8 @@ class _Admission:
         A voter whose log is behind may still know its peer, possibly the leader, by a lost directory; such a
         peer is admitted (rule 46). A peer that has taken the cluster over ends this broker (rule 47).
         """
-        refusal, log = self._voter.admit(peer), self._log()
+        refusal = self._voter.admit(peer)
+        log = self._log()
         if refusal is None or log is None or (cluster_id := log.image.cluster_id) is None:
             return refusal
         if supersedes(peer.cluster_id, cluster_id):

@@ -49,13 +49,15 @@ def _decoders_by_name(kinds: Any) -> dict[str, Callable[[Any], Any]]:
 @cache
 def decoder(hint: Any) -> Callable[[Any], Any]:
     """Return the function that makes a value of this type from parsed JSON."""
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if _is_scalar(hint):
         return lambda value: value
     if hint in (bytes, Path):
         return a2b_base64 if hint is bytes else Path
     if origin in (Collection, Sequence) or ... in arguments:
-        container, item = frozenset if origin is Collection else tuple, decoder(arguments[0])
+        container = frozenset if origin is Collection else tuple
+        item = decoder(arguments[0])
         return container if _is_scalar(arguments[0]) else lambda values: container(map(item, values))
     assert origin in (None, tuple), f"{hint} is not supported"
     hints: dict[Any, Any] = dict(enumerate(arguments)) if origin else get_type_hints(hint)

@@ -150,7 +150,8 @@ def _keep_brokers_out(path: Path) -> Iterator[None]:
 async def _copy_directory(path: Path, copy: Path, disk: DiskThread, say: Callable[[str], None]) -> None:
     """Copy one file after another, so that an interrupt need not wait for all of them."""
     found = await disk.run(lambda: dict(_walk_directory(path, Path())))
-    size_bytes, free_bytes = sum(size or 0 for size in found.values()), shutil.disk_usage(copy).free
+    size_bytes = sum(size or 0 for size in found.values())
+    free_bytes = shutil.disk_usage(copy).free
     if size_bytes + SPARE_BYTES > free_bytes:
         raise InvalidRequest(
             reason=f"a copy of {path} needs {size_bytes + SPARE_BYTES:,} bytes, but {copy.parent} has only"
@@ -202,7 +203,8 @@ def _absent_and_doubtful(
     image: MetadataImage, me: int, logs: Logs, losses: list[Gap]
 ) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
     """Return the user partitions that the copy lacks, and warnings about other data that may be missing."""
-    absent, doubts = [], []
+    absent = []
+    doubts = []
     for gap in (*gaps(image, me, logs), *losses):
         topic_id, number = gap.place
         topic = "" if not topic_id or is_internal(topic_id) else image.topics[topic_id].name

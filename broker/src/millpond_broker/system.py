@@ -116,7 +116,8 @@ class ClusterClock:
         """Return the range of times that the machine's clock has shown while it was behind, since the last
         call. Files that were written then seem older than they are.
         """
-        behind, self._behind = self._behind, None
+        behind = self._behind
+        self._behind = None
         self.report()
         return None if behind is None else range(behind[0] - SKEW_MS_MAX, behind[1] + SKEW_MS_MAX)
 
@@ -184,7 +185,8 @@ class DiskThread:
         return made
 
     def _add_thread(self) -> None:
-        inbox, name = _Inbox(), f"{self._name}_{len(self._threads)}"
+        inbox = _Inbox()
+        name = f"{self._name}_{len(self._threads)}"
         thread = threading.Thread(target=self._work, args=(inbox,), name=name, daemon=True)
         thread.start()
         self._threads[thread] = inbox
@@ -350,7 +352,8 @@ async def until_stopped(stopping: asyncio.Event, waiting: Awaitable[T]) -> T | N
         return await waiting
 
     # This function owns the two tasks: both have ended when it returns.
-    task, stop = asyncio.Task(wait()), asyncio.Task(stopping.wait())
+    task = asyncio.Task(wait())
+    stop = asyncio.Task(stopping.wait())
     try:
         await asyncio.wait((task, stop), return_when=asyncio.FIRST_COMPLETED)
     finally:

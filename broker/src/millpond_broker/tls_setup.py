@@ -21,7 +21,8 @@ class TlsSetup:
     def __init__(self, tls: TlsConfig, host: str | None = None, peer_host: str | None = None) -> None:
         """The hosts are those that the broker advertises to clients and to other brokers."""
         assert tls.certificate is not None, "it is not called without one"
-        certificate, key = tls.certificate, tls.key or tls.certificate
+        certificate = tls.certificate
+        key = tls.key or tls.certificate
         for_clients = CertificateFiles(
             TlsFiles(
                 certificate=certificate,

@@ -73,7 +73,8 @@ if sys.platform != "win32" and hasattr(time, "clock_gettime"):
         return time.clock_gettime(_WALL_CLOCK)
 
 else:
-    monotonic, wall_clock = _real_clock("monotonic"), _real_clock("time")
+    monotonic = _real_clock("monotonic")
+    wall_clock = _real_clock("time")
 
 
 # --- signals and forks --------------------------------------------------------------------------------------
@@ -368,9 +369,11 @@ def _quotas_in_cores(root: Path) -> Iterator[float]:
     for membership in memberships:
         _, controllers, path = membership.split(":", 2)
         if not controllers:
-            mount, files = root / "sys/fs/cgroup", ["cpu.max"]
+            mount = root / "sys/fs/cgroup"
+            files = ["cpu.max"]
         elif "cpu" in controllers.split(","):
-            mount, files = root / "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            mount = root / "sys/fs/cgroup/cpu"
+            files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
         else:
             continue
         # A container may see the host's path here, while its own group is mounted as the top one.

@@ -155,7 +155,8 @@ class TableReader(Consumer[Any, Any]):
         cursors = [self._fetcher.cursors[key] for key in keys if key in self._fetcher.cursors]
         questions = []
         for cursor in cursors:
-            number, epoch = cursor.key.partition, cursor.fetched_epoch
+            number = cursor.key.partition
+            epoch = cursor.fetched_epoch
             if epoch is not None and epoch < epochs[number]:  # a leader loses nothing within its epoch
                 asked = OffsetQuestion(self._topic, number, uncommitted=True)
                 questions.append(asked._replace(next_offset=cursor.fetch_offset, leader_epoch=epoch))
@@ -173,7 +174,8 @@ class TableReader(Consumer[Any, Any]):
     def is_loaded(self) -> bool:
         """Whether the steps so far make a complete table. From then on, it waits out any outage."""
         if all(self.has_shown(key, end) for key, end in self._load_to.items()):
-            self._is_loading, self._trouble_timeout = False, math.inf
+            self._is_loading = False
+            self._trouble_timeout = math.inf
             if self._watching_ends is not None:
                 self._watching_ends.cancel()
         return not self._is_loading
@@ -221,7 +223,8 @@ class TableReader(Consumer[Any, Any]):
             if isinstance(item, FetchedGap) and item.is_lost:
                 self._on_records_skipped(item)  # the empty batch follows
             elif isinstance(item, FetchedGap):
-                item.cursor.next_offset, self._has_news = item.resumed_at, True
+                item.cursor.next_offset = item.resumed_at
+                self._has_news = True
                 self.note_log_start(item.cursor.key.partition, item.resumed_at)
                 self._held.moved()
             elif not self._is_held(item, now):
@@ -235,11 +238,13 @@ class TableReader(Consumer[Any, Any]):
             key, offset = self._fetcher.trimmed.popitem()
             self.note_log_start(key.partition, offset)
         self._since_yield += sum(1 + each.batch.header.record_count for each in batches)
-        has_news, self._has_news = self._has_news, False
+        has_news = self._has_news
+        self._has_news = False
         return (batches,) if batches or has_news else None
 
     def _is_held(self, item: FetchedBatch, now: float) -> bool:
-        cursor, header = item.cursor, item.batch.header
+        cursor = item.cursor
+        header = item.batch.header
         if self._is_loading:
             first = self._first_compacted_to.setdefault(cursor.key, cursor.compacted_to)
             self.has_met_compaction |= cursor.compacted_to > first
@@ -284,7 +289,8 @@ class TableReader(Consumer[Any, Any]):
         self._ready.set()
 
     def _end_round(self, now: float) -> list[FetchedBatch]:
-        result, self._round_result = self._round_result, None
+        result = self._round_result
+        self._round_result = None
         if result is None:
             return []
         self._is_in_round = False

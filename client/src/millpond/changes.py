@@ -97,7 +97,8 @@ class Changes(HasPart[Buffer]):
 
     def _with_trace_context(self, headers: HeadersLike | None) -> Headers:
         """Return the headers with the caller's trace context added, since another task may write them."""
-        had, tracer = headers_of(headers), self._part.producer.connection.telemetry.tracer
+        had = headers_of(headers)
+        tracer = self._part.producer.connection.telemetry.tracer
         around = None if tracer is None or context_in(had) else tracer.around.current()
         return had if around is None else with_context(had, around)
 

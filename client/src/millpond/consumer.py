@@ -641,10 +641,12 @@ class Consumer(Openable, Generic[K, V]):
         if at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_at = loop.call_at(at, self._on_timer), at
+            self._timer = loop.call_at(at, self._on_timer)
+            self._timer_at = at
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
         self._ready.set()
 
     def _report_lasting_errors(self, now: float) -> None:

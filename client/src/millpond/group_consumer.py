@@ -164,7 +164,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._create_components(is_auto=commit == "auto" and producer is None)
 
     def _create_components(self, *, is_auto: bool) -> None:
-        connection, opens = self._connection, self._connection.transactional_opens
+        connection = self._connection
+        opens = self._connection.transactional_opens
         had_producer = any(each.transactional for each in parts_in(connection, ProducerPart))
         had_producer |= any(each.transactional for each in parts_in(connection, ConsumerPart))
         self._share = Share(self._member, self._fetcher, self._hand, self._interrupt)
@@ -337,7 +338,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     def _begin_postponed(self) -> None:
         if self._postponed and not self._share.has_dropped_in_hand:
-            begins, self._postponed = self._postponed, []
+            begins = self._postponed
+            self._postponed = []
             for begin in begins:
                 self._begins |= dict.fromkeys(begin.offsets, begin)
                 self._tasks.start(self._begin_reading(begin), "group-begin")
@@ -353,7 +355,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             goes_on = self._binding.is_auto and partition in begin.unmoved
             if goes_on and finished is not None and finished.next_offset != position.next_offset:
                 # Otherwise a record that blocks the event loop for a session would be read for ever.
-                position, is_floating, is_known = finished, False, True
+                position = finished
+                is_floating = False
+                is_known = True
             if key in self._fetcher.cursors:
                 self._fetcher.remove(key)  # the cursor of a topic that was deleted and created again
             stop_at = self._group_end.stops.get(partition, position.next_offset)

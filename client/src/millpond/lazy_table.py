@@ -199,7 +199,8 @@ class LazyTable(Openable, Generic[K, V]):
         topic = await self._topic(deadline)
         if lost is not None and lost.topic_id != topic.topic_id:
             lost = None  # its topic was deleted
-        bytes_max, partition_of = topic.record_bytes_max, topic.partition_for
+        bytes_max = topic.record_bytes_max
+        partition_of = topic.partition_for
         calls = [
             RoutedCall(each.key, None, each)
             for each in [self._coding.write(write, bytes_max) for write in writes]

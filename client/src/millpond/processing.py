@@ -110,7 +110,8 @@ async def process_records(
     if (source := find_part(consumer, ConsumerPart)) is None:
         raise InvalidConfig(key="source", reason="must be a worker, or a consumer with group=")
     await wait(partial(_bind_consumer, producer, source))
-    failures, assignments = 0, -1
+    failures = 0
+    assignments = -1
     while not source.is_over():
         try:
             records = await poll()
@@ -118,7 +119,8 @@ async def process_records(
             return
         if not records:
             continue
-        transaction, is_handling = _new_transaction(producer), False
+        transaction = _new_transaction(producer)
+        is_handling = False
         steps = steps_of(transaction)
         try:
             steps.enter()
@@ -155,7 +157,8 @@ async def process_messages(producer: AnyProducer, worker: AnyWorker, handler: Ha
     """Run a worker whose messages are acknowledged by transactions."""
     await part_of(producer).open()
     await _catch_up_tables(_new_transaction(producer))
-    jobs, loop = _JobCommitter(producer, worker, handler), asyncio.get_running_loop()
+    jobs = _JobCommitter(producer, worker, handler)
+    loop = asyncio.get_running_loop()
     in_thread = blocking(lambda work: asyncio.run_coroutine_threadsafe(work(), loop).result())
 
     async def in_task(message: Message[Any, Any]) -> object:
@@ -199,7 +202,8 @@ class _Job:
 
     def wake_transaction(self) -> bool:
         """Wake the transaction that waits for the handler, and return whether there was one."""
-        has_run, self.has_run = self.has_run, None
+        has_run = self.has_run
+        self.has_run = None
         if has_run is None or has_run.done():
             return False
         has_run.set_result(None)
@@ -238,7 +242,8 @@ class _JobCommitter:
 
     async def do(self, message: Message[Any, Any], wait: Wait) -> object:
         """Handle a message, and wait for its commit. Return what the handler has returned."""
-        job, below = _Job(message), None
+        job = _Job(message)
+        below = None
         try:
             while True:
                 changes = Changes(self._producer, None if below is None else steps_of(below).draft)
@@ -347,7 +352,8 @@ class _JobCommitter:
             return
         else:
             for job in reversed(jobs):
-                job.changes, job.is_alone = None, True
+                job.changes = None
+                job.is_alone = True
                 self._ready.appendleft(job)
             return
         for job in jobs:

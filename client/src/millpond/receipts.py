@@ -263,7 +263,8 @@ def _shuffled_partitions(
 
 def _to_received_message(each: LeasedMessage) -> Received:
     message: Received = tuple.__new__(Received, (*each.record[:6], mark_steering(each.record.headers)))
-    message.receipt, message.attempt = str(each.receipt), each.failures + 1
+    message.receipt = str(each.receipt)
+    message.attempt = each.failures + 1
     message.is_last_attempt = each.is_last
     return message
 

@@ -85,7 +85,8 @@ class ScheduleAdmin:
         A step takes up to `each` from each broker, and at most 1,000. Raises UnsupportedFormat until all
         brokers have been upgraded.
         """
-        connection, position = self._connection, () if after is None else after.position
+        connection = self._connection
+        position = () if after is None else after.position
         deadline = connection.deadline(timeout)
         if after is None:
             await catch_up(connection, deadline)  # the first scheduled message creates a topic

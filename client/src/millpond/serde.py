@@ -223,7 +223,8 @@ class Avro(_SchemaSerde[T]):
     def encode(self, value: T, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
         version = self._writer_schema(ctx)
-        schema, output = self._parsed[version.id], io.BytesIO()
+        schema = self._parsed[version.id]
+        output = io.BytesIO()
         plain = value if self._model is None else json.loads(self._model.encode(value, ctx))
         try:
             # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
@@ -342,7 +343,8 @@ def subject_owner(connection: Connection, topic: str) -> str:
     if suffix == "normal" or suffix not in PRIORITIES:
         return topic
     topics = connection.view.topics
-    own, owner = topics.get(topic), topics.get(name)
+    own = topics.get(topic)
+    owner = topics.get(name)
     if owner is None or (own is not None and companion_id(own.topic_id, owner.topic_id) != own.topic_id):
         return topic  # an ordinary topic that is only named like a priority topic
     return name

@@ -74,13 +74,15 @@ class _Outbox(Outbox):
 
     def is_in(self, engine: sa.Engine) -> bool:
         """Whether an engine is for this database, with whichever driver and user."""
-        own, other = self._engine.url, engine.url
+        own = self._engine.url
+        other = engine.url
         return all(
             getattr(own, part) == getattr(other, part) for part in ("host", "port", "database", "query")
         )
 
     def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
-        table, column = self.table, self.table.c
+        table = self.table
+        column = self.table.c
         due = (
             sa.select(column.id, column.job, column.failures)
             .where(column.app == self.app.name, column.due_ms <= now_ms)

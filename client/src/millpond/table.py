@@ -283,7 +283,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         if self._error is not None:
             raise self._error
         deadline = self._connection.deadline(timeout)
-        where, older = self._partition_of(key), self._superseded_of(key) if value is None else ()
+        where = self._partition_of(key)
+        older = self._superseded_of(key) if value is None else ()
         send = partial(self._producer.send, self.topic, value, key=key)
         ack = await send(partition=where, timeout=deadline.timeout)
         try:
@@ -421,7 +422,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         items = await reader.step()
         decoded = [part for item in items for part in self._decode(item)]
         shown_to = {(number := item.cursor.key.partition): reader.shown_to(number) for item in items}
-        applied, changes = [], list[Iterable[tuple[Any, Any]]]()
+        applied = []
+        changes = list[Iterable[tuple[Any, Any]]]()
         with self._changing:
             for read, is_readable in decoded:
                 applied.append(batch := values.without_superseded(read))
@@ -451,7 +453,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
 
     def _key_of(self, record: Any) -> Any:
         """Return the key of a record that could not be deserialized, or None."""
-        deserializer, key = self._deserializers["key_deserializer"], getattr(record, "key", None)
+        deserializer = self._deserializers["key_deserializer"]
+        key = getattr(record, "key", None)
         if key is None or deserializer is None:
             return key
         try:
@@ -475,7 +478,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
 
     async def _reload(self) -> None:
         """Read the topic again, and show the old values until that is done (rule 63)."""
-        found, self._own_meanwhile = None, {}
+        found = None
+        self._own_meanwhile = {}
         while found is None:
             try:
                 found = await self._read_all()
@@ -484,8 +488,10 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                     raise
                 _log.warning("table %s is out of date until it can be read again: %s", self.topic, error)
                 await asyncio.sleep(RETRY_SECONDS)
-        before, old = self._consumer, self._values
-        own, self._own_meanwhile = self._own_meanwhile, None
+        before = self._consumer
+        old = self._values
+        own = self._own_meanwhile
+        self._own_meanwhile = None
         with self._changing:
             self._reader, self._values = found
             self._values.version += old.version + 1

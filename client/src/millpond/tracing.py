@@ -105,7 +105,8 @@ class Tracing:
             return given
         if given is not None:
             return cls() if given else None
-        found, text = cls(), environment.get(VARIABLE, "").strip()
+        found = cls()
+        text = environment.get(VARIABLE, "").strip()
         if text in ("", "0"):
             return None
         for part in text.split(","):
@@ -198,7 +199,8 @@ class Exporter:
         """Export the collected spans."""
         async with self._flushing:
             if self._dropped:
-                dropped, self._dropped = self._dropped, 0
+                dropped = self._dropped
+                self._dropped = 0
                 _log.warning("%d spans were dropped: they end faster than they can be exported", dropped)
             spans = [self._spans.popleft() for _ in range(len(self._spans))]
             if not spans:
@@ -229,7 +231,8 @@ class Exporter:
         """Return the brokers' spans for the records of these spans. Leaders keep the timings only for a
         while.
         """
-        view, sent = self._connection.view, dict[TopicPartition, dict[int, Span]]()
+        view = self._connection.view
+        sent = dict[TopicPartition, dict[int, Span]]()
         for span in spans:
             about = span.attributes
             if span.name == "publish" and about.get("topic") in view.topics and "offset" in about:

@@ -134,7 +134,8 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             raise InvalidConfig(key="dead_letters", reason="cannot be combined with start= or stop=")
         reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=True)
         self._connection = connection
-        self._topics, self._group = topics, group
+        self._topics = topics
+        self._group = group
         self._concurrency = concurrency
         self._time_limit = time_limit
         self._begins_at_end = start == "end"

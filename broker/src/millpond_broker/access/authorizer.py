@@ -81,7 +81,9 @@ class RefusalLog:
     def add(self, name: str, method: str, operation: Operation, resource: Resource, reason: str) -> None:
         """Count a refusal of this principal, and log it unless that was done recently or too often."""
         self.total += 1
-        now, key, left_out = self._clock.monotonic(), (operation, str(resource)[:LOGGED_CHARACTERS_MAX]), 0
+        now = self._clock.monotonic()
+        key = (operation, str(resource)[:LOGGED_CHARACTERS_MAX])
+        left_out = 0
         its = self._known.get(name)
         if its is None or now - its.since >= REFUSAL_SECONDS:
             left_out = 0 if its is None else its.left_out
@@ -173,7 +175,8 @@ class Caller:
         decision = self.decide(operation, resource)
         if not decision.allowed:
             if operation is Operation.VIEW:  # programs expect `read` here, and most of them need that
-                operation, decision = Operation.READ, self.decide(Operation.READ, resource)
+                operation = Operation.READ
+                decision = self.decide(Operation.READ, resource)
             self._refusals.add(self.name, method, operation, resource, decision.reason)
             raise Forbidden(principal=self.name, operation=operation, resource=str(resource))
 

@@ -120,16 +120,19 @@ class CertificateFiles:
     def reload_if_changed(self, now: float) -> None:
         """Read the files again if they have changed, or could not be used before. This blocks."""
         seen = self._file_states()
-        is_changed, self._seen = seen != self._seen, seen
+        is_changed = seen != self._seen
+        self._seen = seen
         if not is_changed and self._failure is None:
             return
         failure = self._replace_certificate(now)
         if failure is None or is_changed:
-            self._failure, self._is_failure_reported = failure, False
+            self._failure = failure
+            self._is_failure_reported = False
         elif not self._is_failure_reported:
             # The certificate and the key are two files, so the first failure may have been an unfinished
             # update. Only the second one is reported.
-            self._failure, self._is_failure_reported = failure, True
+            self._failure = failure
+            self._is_failure_reported = True
             event(_log, logging.ERROR, "certificate_not_replaced", reason=failure)
 
     def _replace_certificate(self, now: float) -> str | None:
@@ -156,7 +159,8 @@ class CertificateFiles:
             return f"{self._files.certificate} could not be tried: {error}"
         if new != self.current:
             self.current = new
-            path, expires = str(self._files.certificate), _iso_date(new.expires_at)
+            path = str(self._files.certificate)
+            expires = _iso_date(new.expires_at)
             event(_log, logging.INFO, "certificate_replaced", certificate=path, expires=expires)
         return None
 
@@ -225,11 +229,13 @@ def read(files: TlsFiles) -> Certificate:
     """Load and validate a port's certificate, key and authority. Raises InvalidConfig, which names the
     setting and the file.
     """
-    chain, key = _read_file("tls.certificate", files.certificate), _read_file("tls.key", files.key)
+    chain = _read_file("tls.certificate", files.certificate)
+    key = _read_file("tls.key", files.key)
     certificates = _parse_certificates("tls.certificate", files.certificate, chain)
     if _parse_private_key(files.key, key).public_key() != certificates[0].public_key():
         raise InvalidConfig(key="tls.key", reason=f"{files.key} does not belong to {files.certificate}")
-    authority, authorities = None, []
+    authority = None
+    authorities = []
     if files.authority is not None:
         authority_key = f"tls.{files.authority_key}"
         authority = _read_file(authority_key, files.authority)

@@ -49,7 +49,8 @@ class ClientCertificates:
 
     def describe_expiring(self) -> str:
         """Describe those that expire soon, or return "". Only the log has their names, once for each."""
-        now_ms, now = self._clock.now_ms(), self._clock.monotonic()
+        now_ms = self._clock.now_ms()
+        now = self._clock.monotonic()
         last_end_ms: dict[str, int] = {}
         for each in self._known.values():
             last_end_ms[each.name] = max(each.expires_ms, last_end_ms.get(each.name, 0))

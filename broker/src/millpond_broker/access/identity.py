@@ -277,7 +277,8 @@ class Identity:
         user = self._broker.metadata().access.users.get(first.name)
         exchange = Exchange(first, user or unknown(first.name, self._key), secrets.token_urlsafe(18))
         await answer(exchange.challenge, b"")
-        text, its = await read(), (address_key(address), first.name)
+        text = await read()
+        its = (address_key(address), first.name)
         if self._pending_checks[its] >= CHECKS_OF_USER_MAX:
             raise BrokerNotReady(reason="too many passwords are being checked")
         try:
@@ -335,7 +336,8 @@ class Identity:
         valid. A ticket proves nothing: only trusted gateways may ask.
         """
         kind, _, rest = ticket.partition(" ")
-        key, access = rest.partition(" ")[0], self._broker.metadata().access
+        key = rest.partition(" ")[0]
+        access = self._broker.metadata().access
         if kind == "token" and (token := access.tokens.get(key)) and not self._has_expired(token):
             found = Principal(token.name, "token"), Credential(key, token)
         elif kind == "password" and (user := access.users.get(key)):

@@ -273,7 +273,8 @@ class Quotas:
             return
         now = self.clock.monotonic()
         for subject, limit, used, maximum, _ in self.usage(image):
-            warned_at, what = self._accounts[subject].warned_at, f"{limit} {used >= maximum}"
+            warned_at = self._accounts[subject].warned_at
+            what = f"{limit} {used >= maximum}"
             if used >= WARNING * maximum and now - warned_at.get(what, -WARNING_SECONDS) >= WARNING_SECONDS:
                 warned_at[what] = now
                 event(

@@ -232,7 +232,8 @@ class Bootstrap:
         now = asyncio.get_running_loop().time()
         if waits == self._last_waits and now < self._log_again_at:
             return
-        self._last_waits, self._log_again_at = waits, now + TELL_SECONDS
+        self._last_waits = waits
+        self._log_again_at = now + TELL_SECONDS
         event(_log, logging.INFO, "founding_waits", brokers={str(key): text for key, text in waits.items()})
 
     # --- creating a cluster, and joining one -------------------------------------------------------------

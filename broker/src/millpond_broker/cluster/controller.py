@@ -103,7 +103,9 @@ class Controller:
 
     def beat(self, beat: HeartbeatRequest) -> HeartbeatReply:
         """Answer the heartbeat of a broker."""
-        log, image, current = self._metadata.log, self._metadata.image, self._term
+        log = self._metadata.log
+        image = self._metadata.image
+        current = self._term
         if current is None or not current.is_claimed:
             return HeartbeatReply(None, image.controller_epoch, image.version, log.leader)
         heard = current.heard(beat.heartbeat)
@@ -112,7 +114,8 @@ class Controller:
             own = self._digests.of(image)
             differs = bool(own) and own != beat.digest
         everywhere = current.version_applied_by_others(beat.heartbeat.broker_id)
-        time, disks = current.time(), current.disks_of_others(beat.heartbeat.broker_id)
+        time = current.time()
+        disks = current.disks_of_others(beat.heartbeat.broker_id)
         return HeartbeatReply(
             heard, image.controller_epoch, image.version, log.leader, everywhere, differs, time, disks
         )

@@ -228,7 +228,8 @@ class Heartbeats:
 
     def _follow(self, image: MetadataImage) -> None:
         """Send a heartbeat at once if there is news for the controller, or a new controller."""
-        log, broker = self._metadata.log, image.brokers.get(self._broker_id)
+        log = self._metadata.log
+        broker = image.brokers.get(self._broker_id)
         if broker is not None and broker.incarnation == self._incarnation:
             self._was_unfenced |= broker.state is not BrokerState.FENCED
         known = None if broker is None else (broker.epoch, broker.state, broker.since)

@@ -105,7 +105,8 @@ class Membership:
                 return image
 
     async def _register(self, registration: RegisterBroker) -> None:
-        told, is_plain = "", False
+        told = ""
+        is_plain = False
         while True:
             await self._wait_for_fencing()
             try:

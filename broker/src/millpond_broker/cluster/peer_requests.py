@@ -80,7 +80,9 @@ class PeerRequests:
         self, metadata: Metadata, controller: Controller, partitions: ReplicaManager | None = None
     ) -> None:
         """Answer from these metadata, this controller and these partitions from now on."""
-        self._metadata, self._controller, self._partitions = metadata, controller, partitions
+        self._metadata = metadata
+        self._controller = controller
+        self._partitions = partitions
         self._lag_reader = None if partitions is None else LagReader(partitions)
 
     def serve_features(self, answer: Callable[[FeatureQuestion], Awaitable[Reply]]) -> None:
@@ -110,7 +112,8 @@ class PeerRequests:
         image = metadata.image
         if image.cluster_id is not None and peer.cluster_id != image.cluster_id:
             return f"it belongs to cluster {peer.cluster_id.hex()}, this broker to {image.cluster_id.hex()}"
-        broker, voter = image.brokers.get(peer.broker_id), image.voters.get(peer.broker_id)
+        broker = image.brokers.get(peer.broker_id)
+        voter = image.voters.get(peer.broker_id)
         disk = broker.directory_id if broker else voter.directory_id if voter else peer.directory_id
         if not disk:
             return f"the data directory of broker {peer.broker_id} was forgotten; start it with an empty one"

@@ -67,7 +67,8 @@ class Readiness:
 
     def why_not_ready(self) -> str | None:
         """Return the reason why this broker is not ready, or None."""
-        seconds, unheard = self.out_of_session_seconds(), self.unheard_seconds()
+        seconds = self.out_of_session_seconds()
+        unheard = self.unheard_seconds()
         if seconds <= UNREADY_SECONDS:
             return None
         if unheard > CURRENT_SECONDS_MAX:

@@ -64,7 +64,8 @@ class SlowDisks:
 
     def synced(self, seconds: float) -> None:
         """Note how long a sync of logs took. Two long ones in a row are a reason to time the disk."""
-        was_slow, self._was_sync_slow = self._was_sync_slow, seconds * 1000 >= SLOW_MS_MIN
+        was_slow = self._was_sync_slow
+        self._was_sync_slow = seconds * 1000 >= SLOW_MS_MIN
         if was_slow and self._was_sync_slow and self._host.streams is not None:
             self._keep_timing()
             self._asks_until_ms = self._times_until_ms
@@ -107,7 +108,8 @@ class SlowDisks:
             self._wake.clear()
 
     def _act(self, others: Sequence[DiskReport]) -> None:
-        report, metadata = self.report(), self._host.metadata
+        report = self.report()
+        metadata = self._host.metadata
         if report is None or not report.is_slow:
             self._partitions.health_monitor.clear(HealthProblemKind.DISK_SLOW)
             return
@@ -121,7 +123,8 @@ class SlowDisks:
 
     async def _sample(self) -> Sample | None:
         """Time one write. Return None if it fails: a disk that is full or broken is a matter of rule 40."""
-        loop, waited_ms = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        waited_ms = 0
         timer: asyncio.TimerHandle
 
         def tick() -> None:

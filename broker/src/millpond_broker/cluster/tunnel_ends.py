@@ -25,7 +25,8 @@ class TunnelEnds:
 
     def answer(self, notice: TunnelNotice) -> Coordinated | Failed:
         """Note a tunnel, and say where this broker listens."""
-        now, origins = asyncio.get_running_loop().time(), self._origins
+        now = asyncio.get_running_loop().time()
+        origins = self._origins
         while origins and next(iter(origins.values()))[1] <= now:
             origins.popitem(last=False)
         origins.pop(notice.source, None)

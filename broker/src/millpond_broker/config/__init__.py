@@ -611,7 +611,8 @@ _AT_LEAST: Final = (
 
 def _check_limits(limits: LimitsConfig) -> None:
     for larger, smaller, otherwise in _AT_LEAST:
-        least, value = getattr(limits, smaller), getattr(limits, larger)
+        least = getattr(limits, smaller)
+        value = getattr(limits, larger)
         if value < least:
             reason = f"{value} is less than limits.{smaller}, {least}: {otherwise}"
             raise InvalidConfig(key=f"limits.{larger}", reason=reason)
@@ -620,7 +621,8 @@ def _check_limits(limits: LimitsConfig) -> None:
 def _check_ports(config: Config) -> None:
     """Refuse two listeners on one address: the second could not start, or would take over connections."""
     taken: dict[str, Address] = {}
-    clients, peers = Address.parse(config.broker.listen), Address.parse(config.cluster.peer_listen)
+    clients = Address.parse(config.broker.listen)
+    peers = Address.parse(config.cluster.peer_listen)
     for key, address in (
         ("broker.listen", clients),
         ("cluster.peer_listen", peers),

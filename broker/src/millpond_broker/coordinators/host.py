@@ -227,7 +227,8 @@ class MachineHost:
 
     def _fail_pending_requests(self) -> None:
         """Fail the pending requests with an unknown outcome: this host will never learn it (rule H5)."""
-        coordinator, self._coordinator = self._coordinator, None
+        coordinator = self._coordinator
+        self._coordinator = None
         if coordinator is not None:
             name = self.partition.name
             for caller in coordinator.lost():
@@ -267,7 +268,8 @@ class MachineHost:
         stored = await self._read_stored_state()
         if stored is None or not await self._apply_stored_state(stored):
             return False
-        self._event_bytes, self._snapshot_bytes = stored.event_bytes, stored.snapshot_bytes
+        self._event_bytes = stored.event_bytes
+        self._snapshot_bytes = stored.snapshot_bytes
         return True
 
     async def _read_stored_state(self) -> StoredState | None:
@@ -279,7 +281,8 @@ class MachineHost:
         end = log.log_end  # past the epoch's start if a host before this one failed in the same leadership
         while self.is_leading and self.leader.high_watermark < end:
             await self._wait_for_partition_change()
-        stored, offset = StoredState(log.log_start), log.log_start
+        stored = StoredState(log.log_start)
+        offset = log.log_start
         stored.lost_to = max(log.hole_ends, default=0)
         turn = TimeSlice(self._clock)
         while self.is_leading and offset < end:
@@ -299,7 +302,8 @@ class MachineHost:
                 raise CorruptBatch(reason=self._recovery_advice(stored.lost_to))
             self._begins_anew = True
             return self.is_leading
-        turn, codec = TimeSlice(self._clock), self.machine.codec
+        turn = TimeSlice(self._clock)
+        codec = self.machine.codec
         for record in stored.records():
             self.machine.apply(codec.decode(record))
             await turn.over()
@@ -343,13 +347,16 @@ class MachineHost:
 
     async def _write_snapshot(self) -> None:
         taken_at = self.partition.leading()[0].log_end
-        parts, size, before = slices(self.machine), 0, self._event_bytes
+        parts = slices(self.machine)
+        size = 0
+        before = self._event_bytes
         for part in parts:
             self._append_snapshot_batch(snapshot_batch(taken_at, part, self._clock.now_ms()))
             size += sum(map(len, part))
             await asyncio.sleep(0)
         end = self._append_snapshot_batch(snapshot_batch(taken_at, (), self._clock.now_ms()))
-        self._event_bytes, self._snapshot_bytes = self._event_bytes - before, size
+        self._event_bytes = self._event_bytes - before
+        self._snapshot_bytes = size
         while self.leader.high_watermark < end:
             await self._wait_for_partition_change()
         self.partition.trim(taken_at)

@@ -225,7 +225,8 @@ def _slices(codec: EventCodec, events: Iterable[Event], bytes_max: int) -> Itera
         size += len(records[-1])
         if size >= bytes_max:
             yield records
-            records, size = [], 0
+            records = []
+            size = 0
     if records:
         yield records
 

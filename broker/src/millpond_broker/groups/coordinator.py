@@ -89,7 +89,8 @@ class KnownTopics:
 
     def __call__(self) -> Topics:
         """Return the topics. `by_name` stays the same object until a topic is created, deleted or grown."""
-        image, before = self._metadata.image, self._image
+        image = self._metadata.image
+        before = self._image
         if image is not before:
             by_name = self._topics.by_name
             if image.topics is not before.topics:
@@ -179,7 +180,8 @@ class GroupCoordinator:
 
     def _store_commits(self) -> None:
         """Store the gathered commits. No commit reads what another changes, so many can share a batch."""
-        calls, self._commits = self._commits, []
+        calls = self._commits
+        self._commits = []
         if not calls:
             return
         try:
@@ -306,9 +308,11 @@ class GroupCoordinator:
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
         groups = self._machine.state.groups
         if any(group.depends_on_topics for group in groups.values()):
-            by_name, level = self._topics().by_name, self._feature_level()
+            by_name = self._topics().by_name
+            level = self._feature_level()
             if by_name is not self._known_topics or level != self._known_level:
-                self._known_topics, self._known_level = by_name, level
+                self._known_topics = by_name
+                self._known_level = level
                 self._due.update(name for name, group in groups.items() if group.depends_on_topics)
         if self._due or self._machine.unbalanced():
             self._is_due.set()

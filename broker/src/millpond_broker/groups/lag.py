@@ -306,7 +306,8 @@ class LagMonitor:
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics of the groups that exist and were measured."""
         yield "groups_not_measured", {}, self._unmeasured
-        by_id, now_ms = self._topics().by_id, self._clock.now_ms()
+        by_id = self._topics().by_id
+        now_ms = self._clock.now_ms()
         for each in self._measured:
             if not each.is_current():
                 continue

@@ -79,7 +79,8 @@ class MemberStream:
         """Join, rejoin, or change the subscription. Raises if the group is not coordinated here."""
         if self._coordinator is None:
             self._coordinator = self._find(request.group)
-            self._group, self._member = request.group, request.member
+            self._group = request.group
+            self._member = request.member
         elif self.name != (request.group, request.member):
             raise InvalidRequest(reason="a stream can only be used by one member of one group")
         self.ask(request_id, request)
@@ -171,7 +172,8 @@ class MemberStream:
             if self._error is not None and not self._unanswered:
                 raise self._error
             return None if self._is_over or (self._input_ended and not self._unanswered) else []
-        responses, self._responses = self._responses, []
+        responses = self._responses
+        self._responses = []
         self._has_room.set()
         return responses
 

@@ -87,8 +87,10 @@ class Lanes:
 
     def topic_of(self, lane: str, priority: Priority) -> TopicImage:
         """Return the topic for a lane's messages of one priority. Raises UnknownTopic."""
-        image, main = self._image(), self.name_of(lane)
-        main_id, name = image.topic_ids.get(main), companion(main, priority)
+        image = self._image()
+        main = self.name_of(lane)
+        main_id = image.topic_ids.get(main)
+        name = companion(main, priority)
         found = image.topic_ids.get(name)
         if main_id is None or found is None or (found != main_id and companion_id(found, main_id) != found):
             raise UnknownTopic(topic=main if main_id is None else name)
@@ -98,7 +100,8 @@ class Lanes:
 
     async def produce(self, request: Produce) -> str:
         """Append a message, and return its `_Place` as text. Requests of one turn share a batch."""
-        message, done = request.message, asyncio.get_running_loop().create_future()
+        message = request.message
+        done = asyncio.get_running_loop().create_future()
         if (key := (message.lane, message.priority, request.passes_depth)) not in self._waiting:
             self._waiting[key] = []
             self._tasks.start(self._produce_waiting(key), "produce")
@@ -109,11 +112,13 @@ class Lanes:
 
     async def _produce_waiting(self, key: tuple[str, Priority, bool]) -> None:
         await asyncio.sleep(0)
-        batch, size_bytes = list[_Waiting](), 0
+        batch = list[_Waiting]()
+        size_bytes = 0
         for each in self._waiting.pop(key):
             if size_bytes >= BATCH_BYTES:
                 self._tasks.start(self._produce_batch(batch), "produce")
-                batch, size_bytes = [], 0
+                batch = []
+                size_bytes = 0
             batch.append(each)
             size_bytes += len(each[0].message.value)
         await self._produce_batch(batch)
@@ -140,7 +145,8 @@ class Lanes:
                 done.set_result(outcome)
 
     async def _append(self, requests: Sequence[Produce]) -> list[str]:
-        first, now_ms = requests[0], self._clock.now_ms()
+        first = requests[0]
+        now_ms = self._clock.now_ms()
         try:
             topic = self.topic_of(first.message.lane, first.message.priority)
         except UnknownTopic as error:
@@ -232,7 +238,8 @@ class Lanes:
     ) -> Searched:
         if topic.config.restoring:
             raise BrokerNotReady(reason=f"topic {topic.name!r} is being restored")
-        found, group = Searched(), self.name_of(message.lane)
+        found = Searched()
+        group = self.name_of(message.lane)
         for each in range(len(topic.partitions)) if number is None else (number,):
             found = decode_searched(await self._ask(Search(topic.topic_id, each, group, message.key, action)))
             if found.sighting is not None:

@@ -109,7 +109,8 @@ class JobOwners:
                 await self._stop(keys)
 
     def _start(self, keys: PartitionKeys) -> None:
-        name, rules = _STATE_TOPIC.fullmatch(keys.partition.name.topic), keys.partition.options.keys
+        name = _STATE_TOPIC.fullmatch(keys.partition.name.topic)
+        rules = keys.partition.options.keys
         if name is None or rules is None:
             raise InvalidRequest(reason=f"topic {keys.partition.name.topic!r} has the state of no app")
         lanes = Lanes(name[1], lambda: self._metadata.image, self._clock, self._ask)
@@ -192,13 +193,16 @@ class JobOwners:
         return b"%d" % offset
 
     async def _search(self, request: Search) -> Searched:
-        queues, queue = self._queues, Queue(request.group, request.topic_id, request.partition)
+        queues = self._queues
+        queue = Queue(request.group, request.topic_id, request.partition)
         epoch = queues.leader_epoch(queue)
         found = await queues.find(queue, request.key.encode())
         if found is None:
             log, _ = self._partitions.find(request.topic_id, request.partition).leading()
             return Searched(has_letters=queues.has_letters(request.topic_id), log_start=log.log_start)
-        offset, state, listed = found.message.offset, found.located.state, found.located.listed
+        offset = found.message.offset
+        state = found.located.state
+        listed = found.located.listed
         is_cancelled = never_ran = False
 
         if state is State.DEAD and request.action == "discard":
@@ -221,7 +225,8 @@ class JobOwners:
 
 def _letter_in(headers: Mapping[str, bytes | None]) -> Sighting | None:
     """Return what the headers of a dead letter say, if these are such."""
-    attempts, reason = headers.get(f"{DEAD}attempts"), headers.get(f"{DEAD}reason") or b""
+    attempts = headers.get(f"{DEAD}attempts")
+    reason = headers.get(f"{DEAD}reason") or b""
     if attempts is None or not attempts.isdigit():
         return None
     return Sighting("dead", int(attempts), reason.decode(errors="replace"))

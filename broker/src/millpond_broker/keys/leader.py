@@ -92,7 +92,8 @@ class _Hold:
     def settle(self, error: MillpondError | None) -> None:
         self.awaited -= 1
         if self._release is not None and (error is not None or not self.awaited):
-            release, self._release = self._release, None
+            release = self._release
+            self._release = None
             release(error)
 
 
@@ -130,7 +131,8 @@ class PartitionKeys:
 
     def _now_ms(self) -> int:
         """Return the time of day, and notice if it has jumped."""
-        before_ms, now_ms = self._clock.steady_ms(), self._clock.now_ms()
+        before_ms = self._clock.steady_ms()
+        now_ms = self._clock.now_ms()
         self._ages.read_clocks(before_ms, now_ms, self._clock.steady_ms(), self._log_end)
         return now_ms
 
@@ -151,7 +153,8 @@ class PartitionKeys:
     def _leading(self) -> tuple[Log, KeyRules]:
         """Raises NotLeader and the like, and TooManyKeys if the index cannot hold the log."""
         log, _ = self.partition.leading()
-        rules, name = self.partition.options.keys, self.partition.name
+        rules = self.partition.options.keys
+        name = self.partition.name
         if self.has_ended or rules is None:
             raise BrokerNotReady(reason=f"the key index of {name.topic}-{name.partition} was dropped")
         if not is_current(self.index, log) and self.index.entries.count > OVERFLOW * rules.keys_max:
@@ -164,7 +167,8 @@ class PartitionKeys:
         if not is_current(self.index, log):
             catch_up(self.index, log, self.read_log, self._is_cached)  # enough for a short log
             if not is_current(self.index, log):
-                name, progress = self.partition.name, f"offset {self.index.end} of {log.log_end}"
+                name = self.partition.name
+                progress = f"offset {self.index.end} of {log.log_end}"
                 raise BrokerNotReady(
                     reason=f"the key index of {name.topic}-{name.partition} is at {progress}"
                 )
@@ -220,7 +224,8 @@ class PartitionKeys:
         their expiry. After a jump of the cluster's time, which may be taken back, that time counts for
         nothing, and each request checks again.
         """
-        entries, steady_ms = self.index.entries, self._clock.steady_ms()
+        entries = self.index.entries
+        steady_ms = self._clock.steady_ms()
         trusted_ms = self._trusted_ms(now_ms)
         keys = {digest_of(key): key for key in due}
         digests = self._in_doubt(keys, trusted_ms)
@@ -263,7 +268,9 @@ class PartitionKeys:
         self._answer_or_park(client, reads)
 
     def _answer_or_park(self, client: Client, reads: Sequence[Read]) -> None:
-        now_ms, index, results = self._now_ms(), self.index, list[KeyResult]()
+        now_ms = self._now_ms()
+        index = self.index
+        results = list[KeyResult]()
         self._delete_expired((read.key for read in reads), now_ms)
         for read in reads:
             entry = index.entries.get(read.digest)
@@ -305,7 +312,8 @@ class PartitionKeys:
             self.partition.watch(self)
 
     def _retry_changed(self) -> None:
-        changed, self.index.changed = self.index.changed, {}
+        changed = self.index.changed
+        self.index.changed = {}
         self._retry_parked(self._waiting if self.has_ended else changed)
         if self._waiting:
             self.partition.watch(self)
@@ -329,7 +337,9 @@ class PartitionKeys:
     def write(self, client: Client, first_id: int, its: Round, writes: Sequence[KeyWrite]) -> None:
         """Decide a round of writes. Raises for all of them, with an unknown outcome if some were appended."""
         log, rules = self._ready()
-        partition, now_ms, arrived_at = self.partition, self._now_ms(), log.log_end
+        partition = self.partition
+        now_ms = self._now_ms()
+        arrived_at = log.log_end
         rules.check_placed([write.key for write in writes], partition.name)
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
@@ -402,7 +412,8 @@ class PartitionKeys:
         """Do one step of building the index, or of deleting expired keys. Return whether more is to be done
         now. Raises what a request would get.
         """
-        expiring, self._expiring = self._expiring, None
+        expiring = self._expiring
+        self._expiring = None
         self._is_cold = False
         log, _ = self._leading()
         if not is_current(self.index, log):

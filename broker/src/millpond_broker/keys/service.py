@@ -75,7 +75,8 @@ class Keys:
             self._last_error_codes = {
                 keys: code for keys, code in self._last_error_codes.items() if not keys.has_ended
             }
-            busy, until = list(self._led.values()), self._clock.monotonic() + EXPIRY_SECONDS
+            busy = list(self._led.values())
+            until = self._clock.monotonic() + EXPIRY_SECONDS
             while busy and self._clock.monotonic() < until and not self._added.is_set():
                 busy = [keys for keys in busy if await self._step(keys)]
             if not busy:

@@ -261,7 +261,8 @@ class KeySession:
         left_bytes = _MESSAGE_COST_BYTES
         while len(self._results) > len(self._cold) and left_bytes > 0 and len(taken) < _MESSAGE_RESULTS_MAX:
             keys = next(filterfalse(self._cold.__contains__, self._results))
-            results, reader = self._results.pop(keys), None if keys is None else RecordReader(keys.read_log)
+            results = self._results.pop(keys)
+            reader = None if keys is None else RecordReader(keys.read_log)
             while (
                 results
                 and left_bytes > 0

@@ -86,7 +86,8 @@ class Mapper:
 
     def _field_conversion(self, hint: Any, field: Any) -> Conversion:
         """Return the conversion of one field. Its `decode` takes the message that has the field."""
-        name, arguments = field.name, get_args(hint)
+        name = field.name
+        arguments = get_args(hint)
         if ... in arguments:
             encode, decode = self.conversion(arguments[0], field.message_type)
             return Conversion(

@@ -302,7 +302,8 @@ class MemberLog:
         """Whether that directory is a voter in an observed image that is newer than this voter's own. May be
         called from any thread.
         """
-        voter, image = self._voter, self._image
+        voter = self._voter
+        image = self._image
         is_newer = voter is not None and image.version > voter.image.version
         return (
             is_newer and broker_id != self._options.broker_id and is_voter_in(image, broker_id, directory_id)
@@ -418,8 +419,10 @@ class MemberLog:
         return is_voter_in(image, self._options.broker_id, self._directory.directory_id)
 
     def _needs_subscription(self) -> bool:
-        voter, now = self._voter, self._loop.time()
-        had_leader, self._has_leader = self._has_leader, False
+        voter = self._voter
+        now = self._loop.time()
+        had_leader = self._has_leader
+        self._has_leader = False
         if voter is None or not self._is_voter_in(voter.image):
             return True
         self._has_leader = voter.leader is not None

@@ -159,8 +159,10 @@ class Observer:
         except PeerUnreachable as error:
             return str(error)
         self._stream = stream
-        self._leaderless_since, self._announced_version = None, 0
-        has_served, why = False, "the stream broke"
+        self._leaderless_since = None
+        self._announced_version = 0
+        has_served = False
+        why = "the stream broke"
         try:
             stream.send(Subscribe(self.image.version))
             while self._wanted.is_set():
@@ -211,7 +213,8 @@ class Observer:
                 self._check_cluster_id(image)
                 self.image = image
             case Progress(version, leader):
-                self._announced_version, self.leader = version, leader
+                self._announced_version = version
+                self.leader = leader
                 if leader is not None:
                     self._leaderless_since = None
                 elif self._leaderless_since is None:
@@ -256,5 +259,6 @@ class Observer:
         now = asyncio.get_running_loop().time()
         if waits == self._last_waits and now < self._log_again_at:
             return
-        self._last_waits, self._log_again_at = dict(waits), now + LOG_SECONDS
+        self._last_waits = dict(waits)
+        self._log_again_at = now + LOG_SECONDS
         event(_log, logging.INFO, "no_voter_serves", brokers=waits)

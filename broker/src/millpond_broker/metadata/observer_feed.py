@@ -71,8 +71,10 @@ class Subscriptions:
         """Refuse a broker whose id belongs to another data directory (rule 12). A broker without a cluster is
         accepted if its id is not known.
         """
-        image, peer = self._metadata.image, stream.peer
-        broker, voter = image.brokers.get(peer.broker_id), image.voters.get(peer.broker_id)
+        image = self._metadata.image
+        peer = stream.peer
+        broker = image.brokers.get(peer.broker_id)
+        voter = image.voters.get(peer.broker_id)
         disk = broker.directory_id if broker else voter.directory_id if voter else peer.directory_id
         if disk != peer.directory_id:
             reason = f"broker id {peer.broker_id} belongs to data directory {disk}, not {peer.directory_id}"
@@ -134,7 +136,9 @@ class Subscriptions:
         be passed on.
         """
         messages: list[Delta] = []
-        after, entries, size = known, list[tuple[int, bytes]](), 0
+        after = known
+        entries = list[tuple[int, bytes]]()
+        size = 0
         try:
             for entry in self._metadata.log.committed(known + 1):
                 if entry.index > image.version:
@@ -144,7 +148,9 @@ class Subscriptions:
                 data = encode(entry.envelope)
                 if entries and size + len(data) > COMMANDS_BYTES_MAX:
                     messages.append(Delta(after, tuple(entries)))
-                    after, entries, size = entries[-1][0], [], 0
+                    after = entries[-1][0]
+                    entries = []
+                    size = 0
                 entries.append((entry.index, data))
                 size += len(data)
         except LookupError:

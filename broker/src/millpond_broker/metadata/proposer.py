@@ -120,7 +120,8 @@ class Metadata:
         """Return the address for other brokers from the broker's last registration, or from the list of
         voters.
         """
-        broker, voter = self.image.brokers.get(broker_id), self.image.voters.get(broker_id)
+        broker = self.image.brokers.get(broker_id)
+        voter = self.image.voters.get(broker_id)
         return (broker.peer_address if broker else "") or (voter.address if voter else "") or None
 
     async def wait(self, until: Callable[[MetadataImage], bool]) -> MetadataImage:

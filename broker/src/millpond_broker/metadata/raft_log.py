@@ -166,7 +166,8 @@ class RaftLog:
     def _start_from_base(self, base: Base) -> None:
         self._base = base
         self._entries = []
-        self._term, self._vote = base.term, base.vote
+        self._term = base.term
+        self._vote = base.vote
         self._commit_index = self._commit_written = base.commit_index
 
     def _remember_entry(self, entry: Entry) -> None:
@@ -265,7 +266,8 @@ class RaftLog:
             return
         self._write([UnplacedRecord(Kind.TERM, 0, _term_payload(term, vote))])
         self.sync()
-        self._term, self._vote = term, vote
+        self._term = term
+        self._vote = vote
 
     def set_commit_index(self, index: int) -> None:
         """Record that entries up to `index` are committed. It is written with the next append, and may be

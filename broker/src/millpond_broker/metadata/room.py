@@ -63,7 +63,8 @@ class MetadataRoom:
         return Use("bytes of metadata", self._measure(image), TOPICS_BYTES_MAX)
 
     def _measure(self, image: MetadataImage) -> int:
-        before, self._sizes = self._sizes, {}
+        before = self._sizes
+        self._sizes = {}
         for topic_id, topic in image.topics.items():
             known = before.get(topic_id)
             self._sizes[topic_id] = known if known and known[0] is topic else (topic, topic_bytes(topic))

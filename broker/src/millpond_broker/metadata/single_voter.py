@@ -111,7 +111,8 @@ class SoloMetadataLog(VoterLogBase):
         StorageFailed if the disk has failed or durable data are damaged; StorageFull, UnsupportedFormat.
         """
         opened: list[Store] = []  # kept here, so that it is closed after a cancellation
-        voter, cluster_id = Voter(broker_id, directory_id), new_id()
+        voter = Voter(broker_id, directory_id)
+        cluster_id = new_id()
         try:
             image = await run_blocking(lambda: _open_in_new_term(files, directory, voter, cluster_id, opened))
         except BaseException:  # closes the descriptor in every case; re-raised
@@ -204,7 +205,8 @@ class SoloMetadataLog(VoterLogBase):
 
     async def _commit(self) -> None:
         """Write all waiting proposals with one write and one sync."""
-        queue, self._queue = self._queue, {}
+        queue = self._queue
+        self._queue = {}
         self._writing = list(queue)
         first = self._store.raft_log.last_index + 1
         entries = [
@@ -225,7 +227,8 @@ class SoloMetadataLog(VoterLogBase):
         self._writing = []
 
     def _apply(self, entries: list[Entry]) -> list[CommandResult]:
-        image, results = self._image, []
+        image = self._image
+        results = []
         for entry in entries:  # decoded from their bytes, as at every later start
             image, result = apply(image, entry.index, decode(entry.data))
             results.append(result)
@@ -233,7 +236,9 @@ class SoloMetadataLog(VoterLogBase):
         return results
 
     async def _compact_if_due(self) -> None:
-        store, options, image = self._store, self._options, self._image
+        store = self._store
+        options = self._options
+        image = self._image
         if (
             store.raft_log.last_index <= self._compact_index_at
             and store.raft_log.size_bytes <= self._compact_bytes_at

@@ -223,7 +223,8 @@ class GroupMetadataLog(VoterLogBase):
 
     async def _run_barriers(self) -> None:
         while self._barrier_waiters:
-            waiters, self._barrier_waiters = self._barrier_waiters, []
+            waiters = self._barrier_waiters
+            self._barrier_waiters = []
             outcome = await self.propose(Barrier(), BARRIER_SECONDS_MAX)
             for waiter in waiters:
                 if waiter.done():
@@ -235,8 +236,10 @@ class GroupMetadataLog(VoterLogBase):
 
     def _apply_progress(self, progress: Progress) -> None:
         """Process the results of the voter's thread: first everything that is visible, then the outcomes."""
-        self._image, self._image_term = progress.image, progress.image_term
-        self._term, self._leader = progress.term, progress.leader
+        self._image = progress.image
+        self._image_term = progress.image_term
+        self._term = progress.term
+        self._leader = progress.leader
         if progress.installed_index >= self._committed_from:
             self._committed.clear()
             self._committed_from = progress.installed_index + 1

@@ -332,7 +332,8 @@ def _render_gauges(gauges: Iterable[Gauge]) -> str:
     text = ""
     for name, its_labels, value in gauges:
         if its_labels is not labels:  # most gauges of a partition share one object
-            labels, text = its_labels, _render_labels(its_labels)
+            labels = its_labels
+            text = _render_labels(its_labels)
         if (lines := families.get(name)) is None:
             title = _LOOKED_UP.get(name, name)
             kind = "counter" if name.endswith("_total") else "gauge"

@@ -51,7 +51,8 @@ class Refusals:
         if len(self._counts) >= COUNTS_MAX:
             del self._counts[next(iter(self._counts))]
         count.recent = 1 + (count.recent if now - count.last_at < QUIET_SECONDS else 0)
-        count.total, count.last_at = count.total + 1, now
+        count.total = count.total + 1
+        count.last_at = now
         self._counts[key] = count
 
     def totals(self) -> Iterator[tuple[bytes, ErrorCode, int]]:

@@ -109,7 +109,8 @@ class Backlogs:
         while True:
             await event_or_tick(self._is_missing, POLL_SECONDS)
             self._is_missing.clear()
-            wanted, self._wanted = self._wanted, {}
+            wanted = self._wanted
+            self._wanted = {}
             for place in wanted:
                 with suppress(MillpondError, TimeoutError):  # the next use requests the state again
                     await self._refresh_state(place)
@@ -147,7 +148,8 @@ class Backlogs:
                 counters.was_visited = False
 
     async def _record_seen(self, group: str, topic_id: bytes, *, may_register: bool) -> None:
-        image, today = self._metadata.image, day_of(self._clock.now_ms())
+        image = self._metadata.image
+        today = day_of(self._clock.now_ms())
         topic = queue_topic(image, topic_id, group)
         if topic is None or image.feature_level < QUEUE_SETTINGS_LEVEL:
             return
@@ -294,7 +296,8 @@ class Backlogs:
             return False
 
     def _count_deleted_unsettled(self, group: str, partition: Partition, state: LeaseTable, end: int) -> None:
-        place, progress = (group, partition.topic_id, partition.name.partition), state.changes.progress
+        place = (group, partition.topic_id, partition.name.partition)
+        progress = state.changes.progress
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
         hidden = state.hidden_counter(hidden_offset_counter(partition))
@@ -308,7 +311,8 @@ class Backlogs:
         """Return the offset before which all queues have settled everything. None if there is no queue, or
         the state of one is not known yet. A dead letter counts once it is purged, or redriven and handled.
         """
-        image, ends = self._metadata.image, list[int]()
+        image = self._metadata.image
+        ends = list[int]()
         groups = [group for group, _ in self.groups_of(partition.topic_id)]
         if is_dead_letter_topic(image, partition.topic_id):
             known = (self.state(group, partition) for group in self._senders_to(partition))
@@ -384,7 +388,8 @@ class Backlogs:
         state = self.state(group, partition)
         if state is None:
             return 0
-        progress, bounds = state.changes.progress, partition.bounds()
+        progress = state.changes.progress
+        bounds = partition.bounds()
         settled = progress.passed.count - progress.deferred.count
         end = bounds.log_end
         # What is not judged yet must not stop the sends of others.

@@ -197,7 +197,8 @@ class Restoring:
         """Store some lines of what `Saving` returned. Return the number of the part that is needed next, or
         None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `Ask`.
         """
-        partition, lines = self._find_restoring_partition(bytes.fromhex(key[1]), key[2]), data.split(b"\n")
+        partition = self._find_restoring_partition(bytes.fromhex(key[1]), key[2])
+        lines = data.split(b"\n")
         state = self._unfinished.pop(key, None)  # after any failure, the restore begins again
         if part == 0:
             with _checking():

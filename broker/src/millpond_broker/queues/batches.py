@@ -65,7 +65,8 @@ class SentBatches:
 
     def read(self, table: LeaseTable, read_bytes: int, bytes_max: int) -> tuple[list[Batch], int]:
         """Return batches with the next new messages, and their decoded bytes, which are up to `bytes_max`."""
-        batches, total = _visible(self._partition, self._read_next(table, read_bytes)), 0
+        batches = _visible(self._partition, self._read_next(table, read_bytes))
+        total = 0
         for at, batch in enumerate(batches):
             size = decoded_bytes(batch)
             if total + size > bytes_max:
@@ -173,7 +174,8 @@ class LeasePayload:
         while start < end:
             if (piece := self._find(start) or self._read(start)) is None:
                 raise BrokerNotReady(reason=f"the message at offset {start} cannot be read yet")
-            batch, stop = piece.batch, min(end, piece.batch.header.next_offset)
+            batch = piece.batch
+            stop = min(end, piece.batch.header.next_offset)
             if isinstance(batch, Unpacked):
                 self.size_bytes += batch.decoded_bytes(start, stop)
             elif not piece.wanted:
@@ -181,14 +183,16 @@ class LeasePayload:
             if not piece.wanted:
                 self._wanted.append(batch.header.next_offset)
             piece.wanted.append((start, stop))
-            start, sent_ms = stop, sent_ms or batch.header.max_timestamp
+            start = stop
+            sent_ms = sent_ms or batch.header.max_timestamp
         return sent_ms
 
     def pack(self) -> bytes:
         """Return batches, in the order of offsets, with the records that were added since the last call."""
         packed = []
         for end in sorted(self._wanted):
-            batch, wanted = self._pieces[end].batch, self._pieces[end].wanted
+            batch = self._pieces[end].batch
+            wanted = self._pieces[end].wanted
             packed.append((batch.excerpt(sorted(wanted)) if isinstance(batch, Unpacked) else batch).data)
             wanted.clear()
         self._wanted.clear()
@@ -202,7 +206,8 @@ class LeasePayload:
         return None if batch is None else self._keep(offset, batch)
 
     def _keep(self, start: int, batch: Batch | Unpacked, run_end: int = 0) -> _Piece:
-        start, end = min(start, batch.header.base_offset), batch.header.next_offset
+        start = min(start, batch.header.base_offset)
+        end = batch.header.next_offset
         if end not in self._pieces:
             self._pieces[end] = _Piece(start, batch, run_end)
             insort(self._ends, end)
@@ -215,7 +220,8 @@ class LeasePayload:
         if not (batches := _visible(partition, with_gaps_marked(partition, offset, stored))):
             return None
         first = batches[0]
-        run, size = [first], decoded_bytes(first)
+        run = [first]
+        size = decoded_bytes(first)
         self._read_bytes += size
         may_change = partition.leading()[0].options.compaction is not None  # a kept part would not fit then
         if size > SMALL_BYTES and first.header.record_count > 1 and not may_change:

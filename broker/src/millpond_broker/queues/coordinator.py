@@ -142,7 +142,8 @@ class Queues:
         leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:
             return await self._serve(request)
-        group, encoded = messages.group_of(request), self._encode(request)
+        group = messages.group_of(request)
+        encoded = self._encode(request)
         return await whole_reply(lambda data: self._others.ask(leader, Coordinate(group, data)), encoded)
 
     async def read_part(self, request: ReadProgress, rest: bytes) -> bytes:

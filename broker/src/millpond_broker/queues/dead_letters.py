@@ -82,7 +82,8 @@ class DeadLetters:
 
     def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
         """Return how many of these dead letters fit in one batch, up to the first cold one."""
-        messages, size = _MessageReader(source), 0
+        messages = _MessageReader(source)
+        size = 0
         for number, (offset, redelivery) in enumerate(letters):
             if not messages.is_cached(offset):
                 return number
@@ -96,7 +97,8 @@ class DeadLetters:
 
     async def _ensure_dead_letter_topic(self, source: Partition) -> bytes:
         """Return the id of the dead-letter topic, creating the topic if it is missing."""
-        image, name = self._metadata.image, source.name.topic + DEAD_LETTERS
+        image = self._metadata.image
+        name = source.name.topic + DEAD_LETTERS
         if name not in image.topic_ids:
             command = new_topic(
                 image,
@@ -203,7 +205,8 @@ class DeadLetterWriter:
             self._wake()
 
     async def _produce(self, table: LeaseTable, found: Sequence[Letter]) -> None:
-        letters, producer = table.letters, table.letters.producer
+        letters = table.letters
+        producer = table.letters.producer
         if producer is None or not await self._is_accepted(found, producer):
             letters.set_producer_id(await self._letters.new_producer_id())
             return

@@ -166,8 +166,11 @@ class Dispatcher:
         self._has_changes = asyncio.Event()
         self._is_superseded = False
         self.flush_timer: Final = FlushTimer(clock, has_stored_jobs=is_queue_of_app(partition.name.topic))
-        self._has_lease, self._level, self._settings = has_lease, level, settings
-        self._find_bucket, self._since = bucket, settings().since
+        self._has_lease = has_lease
+        self._level = level
+        self._settings = settings
+        self._find_bucket = bucket
+        self._since = settings().since
         self._bucket: SharedBucket | None = None
         """The queue's token bucket, if it has a rate limit."""
         self._has_room_at = 0.0
@@ -175,7 +178,8 @@ class Dispatcher:
         self._count = count
         self._ownership: Final = PartitionOwnership(partition.name.partition, self._subscriptions, count)
         self.counters: Final = counters
-        self._died, self._has_letters = died, has_letters
+        self._died = died
+        self._has_letters = has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
         """Once this dispatcher has ended: the offset from which no leader has leased anything."""
         self.is_quiet = is_quiet
@@ -227,7 +231,8 @@ class Dispatcher:
 
     def wake(self) -> None:
         """Implement `Watcher`: offer new messages at once, and leave any other change to the task."""
-        table, partition = self.table, self.partition
+        table = self.table
+        partition = self.partition
         if (
             table is None
             or table.is_in_order
@@ -257,7 +262,8 @@ class Dispatcher:
 
     def follow_settings(self) -> None:
         """Apply the queue's settings, in the step in which this broker's metadata have changed (rule Q0)."""
-        table, settings = self.table, self._settings()
+        table = self.table
+        settings = self._settings()
         if self._is_deleted():
             self._stop()
             self._wake.set()
@@ -413,7 +419,8 @@ class Dispatcher:
                 tasks.create_task(self._store_changes(table), name="store"),
                 tasks.create_task(self._letter_writer.run(table), name="dead letters"),
             ]
-            idle_since, keeps_keys = self._clock.monotonic(), False
+            idle_since = self._clock.monotonic()
+            keeps_keys = False
             while self._is_leading and self.partition.log is not None:
                 if not self._has_lease():
                     await self._wait_for_lease(table)
@@ -544,7 +551,8 @@ class Dispatcher:
         if now < self._has_room_at:
             return 0
         self._bucket, share = self._find_bucket(rate, now)
-        backlog, weight = table.available(now), weight or self._weight
+        backlog = table.available(now)
+        weight = weight or self._weight
         if not (wanted := min(subscription.credit, backlog)):
             return 0
         if not (room := self._bucket.room(share, now, self._priority, weight, wanted, backlog=backlog)):
@@ -554,7 +562,8 @@ class Dispatcher:
 
     def note_lost(self, records: Range) -> None:
         """Log and count, once, offsets that the group passes because their records are lost (rule 52)."""
-        group, log = self.key[0], str(self.partition.name)
+        group = self.key[0]
+        log = str(self.partition.name)
         for first, end in self.counters.lost.missing(*records):
             event(
                 _log,
@@ -592,7 +601,8 @@ class Dispatcher:
         while self._is_leading:
             await self._has_changes.wait()
             self._has_changes.clear()
-            last, settled = self.counters.settled - settled, self.counters.settled
+            last = self.counters.settled - settled
+            settled = self.counters.settled
             if last >= BUSY_MESSAGES:
                 self.flush_timer.hurry(BUSY_MS)
             if not table.is_urgent:
@@ -743,7 +753,8 @@ class Dispatchers:
         if loaded is None:
             return await self._wait_for_table(self.of(group, topic_id, number))
         assert isinstance(loaded, Loaded), "it was a request to read"
-        table, bounds = found.build_table(loaded), found.partition.stable_bounds()
+        table = found.build_table(loaded)
+        bounds = found.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         if len(table.letters):
             self.of(group, topic_id, number)
@@ -759,11 +770,13 @@ class Dispatchers:
 
     async def _wait_for_verdicts(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
         """Return the table once its filter has judged the log as it is now, or after a moment."""
-        end, began = self._partitions.find(topic_id, number).stable_end, self._clock.monotonic()
+        end = self._partitions.find(topic_id, number).stable_end
+        began = self._clock.monotonic()
         left_max = max(AWAITED_RECORDS_MIN, AWAITED_RECORDS_MAX // self._count(topic_id))
         while self._settings(topic_id, group).filter:
             dispatcher = self.of(group, topic_id, number)  # that of a deleted queue ends meanwhile
-            table, waited_s = dispatcher.table, self._clock.monotonic() - began
+            table = dispatcher.table
+            waited_s = self._clock.monotonic() - began
             if table is not None:
                 left = 0 if table.filter_verdicts is None else end - table.filter_verdicts.end
                 if not 0 < left <= left_max or waited_s >= VERDICTS_SECONDS:

@@ -75,7 +75,9 @@ class QueueCensus:
     ) -> tuple[dict[Name, QueueFigures], bool]:
         """Return the figures of the wanted queues by topic and group, and whether all could be read."""
         found: dict[Name, QueueFigures] = {}
-        places, is_complete, may_ask = set(), True, True
+        places = set()
+        is_complete = True
+        may_ask = True
         for partition in list(self._partitions):
             if partition.leader is None:
                 continue
@@ -110,8 +112,10 @@ class QueueCensus:
         self, group: str, partition: Partition, main: TopicImage, *, may_ask: bool, with_demand: bool
     ) -> _Described | None:
         """Describe a queue in a partition. None: nothing was ever written, and no worker is there."""
-        place, bounds = (group, *partition.key), partition.stable_bounds()
-        table, known = self._dispatchers.running(*place), self._known.get(place)
+        place = (group, *partition.key)
+        bounds = partition.stable_bounds()
+        table = self._dispatchers.running(*place)
+        known = self._known.get(place)
         counters = self._dispatchers.counters.get(place)
         stamp: tuple[object, ...] = ()
         if table is None:

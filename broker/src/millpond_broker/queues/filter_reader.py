@@ -59,7 +59,8 @@ class FilterTurns:
             self._must_rest = False
             asyncio.get_running_loop().call_later(REST_SECONDS, self._give)
             return
-        waiting, self._is_by_work = self._waiting, not self._is_by_work
+        waiting = self._waiting
+        self._is_by_work = not self._is_by_work
         begin = min(waiting, key=waiting.__getitem__) if self._is_by_work else next(iter(waiting))
         del waiting[begin]
         if waiting:
@@ -101,8 +102,10 @@ class FilterReader:
         self._wake()
 
     def _feed(self, table: LeaseTable) -> None:
-        partition, work = self._partition, 0
-        has_turn, self._has_turn = self._has_turn, False
+        partition = self._partition
+        work = 0
+        has_turn = self._has_turn
+        self._has_turn = False
         while (verdicts := table.filter_verdicts) and (offset := table.unjudged) is not None:
             left = (table.high_watermark - offset) * verdicts.filter.cost
             if work >= WORK_MAX or (left > AT_ONCE_MAX and not has_turn):
@@ -113,7 +116,8 @@ class FilterReader:
             if (found := next(self._judging, None)) is not None:
                 start, accepted, cost = found
                 table.take_verdicts(start, accepted)
-                self._at, work = (verdicts.filter, start + len(accepted)), work + cost
+                self._at = (verdicts.filter, start + len(accepted))
+                work = work + cost
             elif not self._read:
                 if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
@@ -123,7 +127,8 @@ class FilterReader:
                     return
                 work += BATCH_WORK + (sum(each.batch.header.size_bytes for each in stored) >> 10)
             elif (each := self._read.popleft()).batch.header.next_offset > offset:
-                self._judging, work = self._judge(each, verdicts.filter, offset), work + BATCH_WORK
+                self._judging = self._judge(each, verdicts.filter, offset)
+                work = work + BATCH_WORK
 
     def _judge(self, stored: StoredBatch, by: Filter, at: int) -> Iterator[_Verdicts]:
         """Yield verdicts from offset `at` to the batch's end. Offsets without a record are rejected. What is
@@ -176,7 +181,9 @@ def count_accepted(batch: Batch, by: Filter) -> tuple[int, int]:
     """Return how many records of a batch a filter accepts, and how many it has not judged, since they are
     too much work for a turn of the loop. Unreadable ones are accepted.
     """
-    count, left, work = 0, batch.header.record_count, 0
+    count = 0
+    left = batch.header.record_count
+    work = 0
     try:
         for _, accepted, cost in _judge_records(batch, by):
             count, left, work = count + sum(accepted), left - len(accepted), work + cost

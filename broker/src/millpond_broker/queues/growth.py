@@ -88,7 +88,8 @@ class Growth:
                 )
 
     async def _ask(self, group: str, topic: TopicImage, number: int) -> _Counted:
-        request, leader = _Count(group, topic.topic_id.hex(), number), topic.partitions[number].leader
+        request = _Count(group, topic.topic_id.hex(), number)
+        leader = topic.partitions[number].leader
         if leader is None:
             raise BrokerNotReady(reason=f"{topic.name}-{number} has no leader that could count its queues")
         if leader == self._broker_id:

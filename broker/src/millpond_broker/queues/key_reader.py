@@ -45,7 +45,8 @@ class KeyReader:
         self._partition = partition
         self._wake = wake
         self._on_lost = on_lost
-        self._source, self._keys = "", RecordKeys(0, ())
+        self._source = ""
+        self._keys = RecordKeys(0, ())
         """The batch that was decoded last."""
         self._has_warned = False
         self.retry_at = -math.inf
@@ -61,7 +62,8 @@ class KeyReader:
             raise
 
     def _feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
-        partition, work = self._partition, 0
+        partition = self._partition
+        work = 0
         read: deque[StoredBatch] = deque()
         while (offset := table.wanted_key) is not None and offset < partition.stable_end:
             if work >= WORK_MAX:
@@ -81,7 +83,8 @@ class KeyReader:
                 work += 1 + len(self._keys.hashes) // 2 + (each.batch.header.size_bytes >> 10)
 
     def _decode(self, table: LeaseTable, stored: StoredBatch, offset: int) -> None:
-        header, self._source = stored.batch.header, table.placement.source
+        header = stored.batch.header
+        self._source = table.placement.source
         if not has_records(stored.batch) or self._partition.aborted_among([stored]):
             self._keys = RecordKeys(offset, [NO_RECORD] * min(header.next_offset - offset, WORK_MAX))
             if is_lost(header) and offset == table.next_offset:

@@ -81,7 +81,8 @@ class QueueGauges:
         self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]
     ) -> Iterator[Gauge]:
         """Add the counts of each queue to `found`, and yield the metrics of each partition."""
-        oldest, self._oldest = self._oldest, {}
+        oldest = self._oldest
+        self._oldest = {}
         for partition in self._partitions:
             if partition.leader is None or partition.log is None:
                 continue

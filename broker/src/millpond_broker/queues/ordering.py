@@ -55,7 +55,8 @@ class PartitionOwnership:
         self._number = number
         self._subscriptions = subscriptions
         self._count = count
-        self._chosen, self._chosen_of = "", -1
+        self._chosen = ""
+        self._chosen_of = -1
         """The preferred worker, and the value of `LeaseTable.members` for which it was chosen."""
         self._compared: set[str] = set()
         """The workers at that time, if hashing alone chose. Only new ones can then beat the chosen one."""
@@ -111,5 +112,6 @@ class PartitionOwnership:
             self._yields_since = now
         if now - self._yields_since < YIELD_SECONDS and not table.has_waiting(now + YIELD_SECONDS):
             return table.is_held_up(subscription.worker)  # the owner finishes what it holds
-        self._yields_since, self._stays_until = None, now + MOVE_BACKOFF.fixed_s
+        self._yields_since = None
+        self._stays_until = now + MOVE_BACKOFF.fixed_s
         return True

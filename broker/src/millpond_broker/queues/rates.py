@@ -88,7 +88,9 @@ class Rates:
             layout = self._layouts[topic.topic_id] = self._layout_of(image, topic)
         if (queue := self._queues.get((group, topic.topic_id))) is None:
             queue = self._queues[group, topic.topic_id] = _Queue(SharedBucket(now), layout)
-        queue.layout, queue.rate, queue.used_at = layout, rate, now
+        queue.layout = layout
+        queue.rate = rate
+        queue.used_at = now
         if not layout.is_uneven:
             return queue.bucket, rate * layout.share
         if not queue.is_asking:
@@ -122,7 +124,9 @@ class Rates:
 
     async def _keep_asking(self, group: str, topic_id: bytes, queue: _Queue) -> None:
         while self._needs_share(queue):
-            began, needs, weights = self._clock.monotonic(), [], []
+            began = self._clock.monotonic()
+            needs = []
+            weights = []
             for priority, (weight, messages) in queue.bucket.take_demand().items():
                 here, count = queue.layout.led.get(priority, (1, 1))
                 needs.append(math.ceil(WHOLE * min(1.0, messages / ASK_SECONDS / queue.rate)))
@@ -131,6 +135,7 @@ class Rates:
             with suppress(MillpondError, TimeoutError):  # the last share runs out meanwhile
                 reply = await self._ask(request)
                 assert isinstance(reply, Share), "it asked for one"
-                queue.share, queue.share_until = reply.parts / WHOLE, began + SHARE_SECONDS
+                queue.share = reply.parts / WHOLE
+                queue.share_until = began + SHARE_SECONDS
             await asyncio.sleep(ASK_SECONDS)
         queue.is_asking = False

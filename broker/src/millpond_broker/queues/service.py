@@ -215,7 +215,8 @@ class WorkQueues:
         log_end = partition.stable_end
         table = await self._dispatchers.view(*queue, leader.epoch_start)
         is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end
-        found, limit = list[Listed](), min(limit, LISTED_MAX)
+        found = list[Listed]()
+        limit = min(limit, LISTED_MAX)
         # These states need no entry for a message, so each offset of a gap would pass for one.
         gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
         parts = pairwise([start, *listing_ends(table, state, start)])
@@ -363,9 +364,11 @@ class WorkQueues:
     async def _hand_out(
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
-        now, now_ms = self._clock.monotonic(), self._clock.now_ms()
+        now = self._clock.monotonic()
+        now_ms = self._clock.now_ms()
         payload = LeasePayload(found.partition, self._dispatchers.unpacked, found.note_lost, now)
-        lease_s, leased = wanted.lease_s or table.lease_s, list[Leased]()
+        lease_s = wanted.lease_s or table.lease_s
+        leased = list[Leased]()
         answers = 0
         try:
             while room > 0 and not payload.is_full and table.available(now):

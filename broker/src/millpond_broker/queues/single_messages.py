@@ -175,10 +175,12 @@ def _will_be_rejected(table: LeaseTable, message: Message) -> bool:
 
 async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) -> list[int]:
     """Return the offsets below `end` whose records have these keys. The caller may have seen another log."""
-    left, found = sorted((offset for offset in keys if offset < end), reverse=True), []
+    left = sorted((offset for offset in keys if offset < end), reverse=True)
+    found = []
     while left:
         await asyncio.sleep(0)
-        offsets, preloaded = [left.pop()], asyncio.Event()
+        offsets = [left.pop()]
+        preloaded = asyncio.Event()
         try:
             if not partition.is_cached(offsets[0], 1, preloaded.set):
                 await preloaded.wait()

@@ -112,7 +112,8 @@ class Webhooks:
 
     async def _deliver(self, place: Place, notice: _Notice) -> None:
         """Send one request, with retries. The retries start over if the address or the secret changes."""
-        number, told = f"msg_{self._new_id().hex()}", b""
+        number = f"msg_{self._new_id().hex()}"
+        told = b""
         retries = iter(REQUEST_BACKOFF.pauses_s)
         while (found := self._webhook_settings(place)) is not None:
             topic, settings = found

@@ -149,7 +149,8 @@ class PartitionWork:
         self.dispatcher.look()
 
     def _connect(self) -> None:
-        table, options = self.dispatcher.table, self.session.options
+        table = self.dispatcher.table
+        options = self.session.options
         assert table is not None, "it has loaded its state"
         now, (held, begin, redriven_only, _) = self.session.clock.monotonic(), self._start
         log = self.dispatcher.partition.log
@@ -167,7 +168,8 @@ class PartitionWork:
         it does not know (rule Q12).
         """
         if messages > 0:
-            group, name = self.session.options.group, str(self.dispatcher.partition.name)
+            group = self.session.options.group
+            name = str(self.dispatcher.partition.name)
             event(_log, logging.WARNING, "messages_missed", group=group, log=name, messages=messages)
             self.session.missed(self, messages)
 
@@ -274,7 +276,8 @@ class WorkSession:
 
     def grant(self, credit: int, credit_bytes: int = 0) -> None:
         """Add credit for this many messages. All credit ends after `credit_bytes`, unless that is 0."""
-        self._granted_bytes, self._used_bytes = min(credit_bytes, CREDIT_BYTES_MAX), 0
+        self._granted_bytes = min(credit_bytes, CREDIT_BYTES_MAX)
+        self._used_bytes = 0
         self.credit = min(self.credit + credit, CREDIT_MAX)
         now = self.clock.monotonic()
         for work in self._works.values():
@@ -298,7 +301,8 @@ class WorkSession:
         work.dispatcher.changed()
 
     def _settle(self, work: PartitionWork, settlements: Iterable[Settlement]) -> None:
-        table, now_ms = work.dispatcher.table, self.clock.now_ms()
+        table = work.dispatcher.table
+        now_ms = self.clock.now_ms()
         if table is None:
             return  # the dispatcher is ending: the worker is notified, and sends the outcomes again
         for each in settlements:
@@ -373,7 +377,8 @@ class WorkSession:
 
     def close(self) -> None:
         """Leave all dispatchers after the stream has ended."""
-        works, self._works = self._works, {}
+        works = self._works
+        self._works = {}
         for work in works.values():
             work.dispatcher.leave(work, is_done=self._is_done)
         self._dispatchers.unpacked.trim(self.clock.monotonic())
@@ -438,12 +443,18 @@ class WorkSession:
             return None if self._input_ended else NOTHING
         message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
         if self.credit > 0 and self._room_bytes <= 0:
-            message, self.credit = message._replace(returned=self.credit), 0
+            message = message._replace(returned=self.credit)
+            self.credit = 0
         if self._cancelled:
-            message, self._cancelled = message._replace(cancelled=self._cancelled), []
+            message = message._replace(cancelled=self._cancelled)
+            self._cancelled = []
         if self._settled or self._ended:
             self._has_room.set()
-        self._settled, self._ended, self._pong, self._redriven, self._missed = [], [], 0, [], []
+        self._settled = []
+        self._ended = []
+        self._pong = 0
+        self._redriven = []
+        self._missed = []
         return message
 
     @property
@@ -471,7 +482,8 @@ class WorkSession:
         if table is None or not work.dispatcher.may_lease:
             work.dispatcher.look()
             return []
-        now, credit = self.clock.monotonic(), self.credit
+        now = self.clock.monotonic()
+        credit = self.credit
         room = work.dispatcher.room(work, work.rate, now, self.options.weight)
         if room <= 0:
             return []
@@ -504,8 +516,11 @@ class WorkSession:
         self, work: PartitionWork, table: LeaseTable, room: int, now: float
     ) -> list[Leased] | None:
         """Lease new messages in stored batches, which the worker keeps. None: they need a payload."""
-        sent, first = work.sent, table.next_offset
-        batches, size, end = list[Batch](), 0, sent.kept.end
+        sent = work.sent
+        first = table.next_offset
+        batches = list[Batch]()
+        size = 0
+        end = sent.kept.end
         if not sent.kept.start <= first < end:
             if first < sent.whole_from:
                 return None
@@ -516,7 +531,8 @@ class WorkSession:
             batches, size = sent.read(table, read_bytes, bytes_max)
             if not batches or table.has_due(now):  # passing a loss may have left only redeliveries
                 return None
-            first, end = table.next_offset, batches[-1].header.next_offset
+            first = table.next_offset
+            end = batches[-1].header.next_offset
         found: list[Leased] = []
         for lease in table.take(work.worker, room, now, end):
             data = b""
@@ -531,7 +547,8 @@ class WorkSession:
         self, work: PartitionWork, table: LeaseTable, room: int, now: float
     ) -> list[Leased]:
         """Lease messages from anywhere in the log. The first lease brings the records of all."""
-        partition, unpacked = work.dispatcher.partition, self._dispatchers.unpacked
+        partition = work.dispatcher.partition
+        unpacked = self._dispatchers.unpacked
         payload = LeasePayload(partition, unpacked, work.dispatcher.note_lost, now, self._room_bytes)
         found: list[Leased] = []
         # An older worker fails on a lease without a record, if it has the batches of other leases.

@@ -76,7 +76,8 @@ class BackgroundWriter:
                     caller.settle(copy(error))
 
     async def _write(self, partition: Partition) -> MillpondError | None:
-        log, failure = partition.log, None
+        log = partition.log
+        failure = None
         if log is None or log.failure is not None:
             return None if log is None else log.failure
         try:

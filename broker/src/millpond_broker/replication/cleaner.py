@@ -221,7 +221,8 @@ class Cleaner:
 
     async def _run_pass(self, partition: Partition, log: Log, job: CleaningJob) -> PassResult | MillpondError:
         """Carry out a pass. Errors are returned, since an exception would end the group of this task."""
-        size_bytes, removed_bytes = log.size_bytes, 0
+        size_bytes = log.size_bytes
+        removed_bytes = 0
 
         def take(cleaned: CleanedSegment) -> None:
             nonlocal removed_bytes

@@ -38,7 +38,8 @@ class _Chunk:
     """None until they are read."""
 
     async def __call__(self, disk: Blocking) -> None:
-        log, plan = self.log, self.plan
+        log = self.log
+        plan = self.plan
         with closing(plan.file):
             self.batches = deque(await disk.run(plan.run))
             # Not in `take`: a reader without credit would hold a descriptor.

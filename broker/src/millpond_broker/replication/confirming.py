@@ -61,7 +61,8 @@ class Confirmations:
 
     async def confirm(self, keys: Iterable[Key]) -> dict[Key, MillpondError]:
         """Return an error for each partition, except those that had no later leader when this was called."""
-        begun, done = self._begun, asyncio.Event()
+        begun = self._begun
+        done = asyncio.Event()
         loop = asyncio.get_running_loop()
         until = loop.time() + CONFIRM_SECONDS_MAX
         errors: dict[Key, MillpondError] = {}

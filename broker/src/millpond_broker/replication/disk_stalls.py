@@ -42,7 +42,8 @@ class DiskStalls:
         again.
         """
         seconds = self._syncer.pending_seconds
-        was_stalled, self._is_stalled = self._is_stalled, seconds > FLUSH_STALL_SECONDS
+        was_stalled = self._is_stalled
+        self._is_stalled = seconds > FLUSH_STALL_SECONDS
         if not self._is_stalled and not was_stalled:
             return
         waiting = [partition for partition in self._held() if partition.options.waits_for_sync]

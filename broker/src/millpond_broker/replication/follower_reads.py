@@ -10,7 +10,9 @@ from millpond_broker.storage.scan import StoredBatch
 
 def log_of_follower(partition: Partition, leader_epoch: int) -> Log:
     """Return the log while this replica follows the leader of that epoch. Raises NotLeader otherwise."""
-    log, following, name = partition.log, partition.following, partition.name
+    log = partition.log
+    following = partition.following
+    name = partition.name
     if log is None or following is None or not following.serves(leader_epoch):
         raise NotLeader(topic=name.topic, partition=name.partition)
     return log

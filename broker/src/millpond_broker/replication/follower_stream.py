@@ -163,7 +163,8 @@ class StreamToLeader:
 
     async def _run_one_stream(self) -> bool:
         """Open a stream and use it until it breaks. Return whether any message was received."""
-        address, me = self._address(), self._me()
+        address = self._address()
+        me = self._me()
         if address is None or me is None:
             self._failing_since = None
             return False
@@ -199,7 +200,8 @@ class StreamToLeader:
         return self._has_heard
 
     def _dispatch_messages(self, messages: list[object]) -> None:
-        self._has_heard, self._reported_at = True, None
+        self._has_heard = True
+        self._reported_at = None
         for message in messages:
             match message:
                 case Pushed():
@@ -240,5 +242,7 @@ class StreamToLeader:
         if self._returning is not None:
             self._returning.cancel()
             self._returning = None
-        taken, self._taken, self._taken_bytes = self._taken, {}, 0
+        taken = self._taken
+        self._taken = {}
+        self._taken_bytes = 0
         return taken

@@ -96,7 +96,8 @@ class Syncer:
         self._call_soon: Callable[[Callable[[], None]], object] | None = None
         # Set when a round has ended; None unless somebody waits for that.
         self._synced: asyncio.Event | None = None
-        self._has_journaled, self._is_journal_full = asyncio.Event(), asyncio.Event()
+        self._has_journaled = asyncio.Event()
+        self._is_journal_full = asyncio.Event()
         self._has_journal_grown = asyncio.Event()
         self._has_journal_begun_file = asyncio.Event()
         self._was_quick = False
@@ -173,7 +174,9 @@ class Syncer:
         try:
             await self._calls.run(self._write_journal_back, self._save_journal_ends)
         finally:
-            self._call_soon, self._syncing, self._began = None, {}, {}
+            self._call_soon = None
+            self._syncing = {}
+            self._began = {}
             self.journal.close()
             self._tell_synced()
 
@@ -205,9 +208,11 @@ class Syncer:
 
     def _offer_to_journal(self) -> None:
         """Move the due logs that the journal can take to it, if they are enough or its round is running."""
-        is_running, device = self._rounds["journal"], self.journal.device
+        is_running = self._rounds["journal"]
+        device = self.journal.device
         if not is_running:  # they may have grown while they waited
-            self._due, self._for_journal = self._for_journal | self._due, {}
+            self._due = self._for_journal | self._due
+            self._for_journal = {}
         if not self.journal.has_room:
             return
         small = [each for each in self._due if each.log is not None and each.log.fits_journal(device)]

@@ -105,7 +105,8 @@ class HealthMonitor:
         seen = [*_disk_problems(syncer, files), *self._doubts]
         few: dict[Key, int] = {}
         for partition in partitions:
-            log, leader = partition.log, partition.leader
+            log = partition.log
+            leader = partition.leader
             if log is None or log.corruption is not None or log.failure is not None or partition.lost_records:
                 seen += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
@@ -177,7 +178,8 @@ class HealthMonitor:
             yield "trouble", {"kind": kind.value}, int(kind in kinds)
 
     def _update(self) -> None:
-        before, self._current = self._current, summary((*self._reported.values(), *self._seen))
+        before = self._current
+        self._current = summary((*self._reported.values(), *self._seen))
         was, now = ({problem.kind for problem in problems} for problems in (before, self._current))
         for problem in self._current:
             if problem.kind not in was:
@@ -205,7 +207,8 @@ def _disk_problems(syncer: Syncer, files: WatchedFiles) -> Iterator[Symptom]:
 
 def _log_problems(partition: Partition) -> Iterator[Symptom]:
     """Yield the problems of one replica's log."""
-    log, name = partition.log, _partition_label(partition.name)
+    log = partition.log
+    name = _partition_label(partition.name)
     if log is not None and log.corruption is not None:
         yield Symptom(HealthProblemKind.LOG_DAMAGED, name, log.corruption.reason)
     elif log is not None and log.failure is not None:

@@ -41,7 +41,9 @@ class KeyWindows:
 
     def tend(self, partitions: Iterable[Partition]) -> None:
         """Do one round over all replicas of this broker."""
-        now_ms, is_in_doubt, logs = self._clock.now_ms(), self._clock.is_in_doubt(), []
+        now_ms = self._clock.now_ms()
+        is_in_doubt = self._clock.is_in_doubt()
+        logs = []
         for partition in partitions:
             if (log := partition.log) is None:
                 continue

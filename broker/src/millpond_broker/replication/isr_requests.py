@@ -142,7 +142,8 @@ class Requests:
 
     async def _request_leadership_back(self, me: Member) -> None:
         for partition, seen in list(self._returning.items()):
-            state, log = _state_of(self._metadata.image, partition), partition.log
+            state = _state_of(self._metadata.image, partition)
+            log = partition.log
             if state is None or state.partition_epoch != seen or log is None or log.corruption is not None:
                 del self._returning[partition]
         # Only an unclean election ends the offline state. Nothing is lost here: this replica is the last
@@ -191,7 +192,8 @@ class Requests:
 
     async def _send_resignations(self, me: Member) -> None:
         image = self._metadata.image
-        items, asked = [], []
+        items = []
+        asked = []
         for partition, wish in list(self._given_up.items())[:CHANGES_MAX]:
             del self._given_up[partition]  # first, so that a new request in the meantime is kept
             state = _state_of(image, partition)

@@ -89,7 +89,8 @@ def first_visible(partition: Partition, offset: int) -> int:
     """Return where `lag_at` reads: behind the markers and aborted batches that are known without a read."""
     if (log := partition.log) is None:
         return offset
-    offset, end = max(offset, log.log_start), partition.high_watermark
+    offset = max(offset, log.log_start)
+    end = partition.high_watermark
     count = partial(log.producers.transactions.count_records, offset)
     return offset if count(offset + 1) else offset + bisect_left(range(offset + 1, end + 1), 1, key=count)
 
@@ -112,7 +113,8 @@ def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun
     timestamp. If no record is found, return the offset that the search has reached, and None.
     """
     transactions = partition.leading()[0].producers.transactions
-    decoded, offset = 0, first_visible(partition, offset)
+    decoded = 0
+    offset = first_visible(partition, offset)
     for _ in range(PASSED_MAX):
         for stored in partition.read(offset, 1):
             header = stored.batch.header
@@ -147,7 +149,8 @@ class Counter:
         """Return the age in ms of the first record from this offset on, the number of records, and the offset
         before which there is none.
         """
-        offset, end = max(next_offset, self._bounds.log_start), self._bounds.high_watermark
+        offset = max(next_offset, self._bounds.log_start)
+        end = self._bounds.high_watermark
         if not (records := self._transactions.count_records(offset, end)):
             return 0, 0, max(offset, end)
         first, known = _first_record(self._partition, offset)

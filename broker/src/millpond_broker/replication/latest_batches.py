@@ -62,7 +62,8 @@ class LatestBatches:
                 break
         else:
             return []
-        size_bytes, count = 0, 0
+        size_bytes = 0
+        count = 0
         for stored in reversed(found):
             size_bytes += stored.batch.header.size_bytes
             if count and size_bytes > bytes_max:

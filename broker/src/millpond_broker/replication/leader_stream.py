@@ -156,7 +156,8 @@ class StreamToFollower:
                 self._pushing.cancel()
             if self._throttle_end is not None:
                 self._throttle_end.cancel()
-            sessions, self._sessions = self._sessions, {}
+            sessions = self._sessions
+            self._sessions = {}
             for key, session in sessions.items():
                 if (partition := self._find(key)) is not None:
                     partition.lost(self._member, session.leader_epoch, session.number)
@@ -182,7 +183,8 @@ class StreamToFollower:
                     self._stream.close()
 
     def _answer_report(self, message: Stated) -> None:
-        key, report = (message.topic_id, message.partition), message.report
+        key = (message.topic_id, message.partition)
+        report = message.report
         if (report.follower, report.broker_epoch) != self._member:
             event(_log, logging.WARNING, "statement_refused", follower=self._member.broker_id)
             self._stream.close()
@@ -211,8 +213,11 @@ class StreamToFollower:
 
     def _push_all(self) -> None:
         """Send what needs no credit, and one turn's worth of batches."""
-        due, self._due, self._pushing = self._due, {}, None
-        credit, left_bytes = self._credit, TURN_BYTES
+        due = self._due
+        self._due = {}
+        self._pushing = None
+        credit = self._credit
+        left_bytes = TURN_BYTES
         try:
             for key, partition in due.items():
                 is_at_once = left_bytes > 0 and partition.is_in_sync(self._member.broker_id)
@@ -252,7 +257,8 @@ class StreamToFollower:
         if _refuses_writes(partition):
             self._throttles.pop(partition.key, None)
             return [self._throttle] if self._throttle.wait_seconds() < URGENT_DEBT_SECONDS else []
-        rate, own = partition.options.catch_up_rate, self._throttles.get(partition.key)
+        rate = partition.options.catch_up_rate
+        own = self._throttles.get(partition.key)
         if is_move := rate is None:
             rate = self._throttle.rate_of_move(partition.key, self._member.broker_id)
         if rate is None:
@@ -277,7 +283,8 @@ class StreamToFollower:
 
     def _end_throttle(self) -> None:
         self._throttle_end = None
-        throttled, self._throttled = self._throttled, {}
+        throttled = self._throttled
+        self._throttled = {}
         for key in throttled:
             self._credit.ready(key)
         self._push_soon()
@@ -388,7 +395,8 @@ class _HighWatermarkNotifier:
 
     def _notify_followers(self) -> None:
         self._telling = None
-        since, self._since = self._since, {}
+        since = self._since
+        self._since = {}
         for partition, high_watermark in since.items():
             partition.owe(high_watermark)
             if partition.leader is not None and partition.high_watermark > high_watermark:

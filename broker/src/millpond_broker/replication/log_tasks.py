@@ -229,7 +229,8 @@ class LogWork:
             log = partition.log
             may_be_gone = isinstance(work, Reopen) or (isinstance(work, Clear) and partition.is_gone)
             if may_be_gone and log is not None and await self._is_gone(partition, log):
-                work, partition.log = Open(log.options), None
+                work = Open(log.options)
+                partition.log = None
             await self._run_task(partition, work)
         except MillpondError as error:
             event(_log, logging.ERROR, "log_work_failed", log=str(partition.name), error=str(error))
@@ -326,7 +327,8 @@ class LogWork:
         await self.last_copies.refresh_paths(has_journal_damage=self._syncer.journal.has_found_damage)
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
-        where, name = self.directory_of(partition), partition.name
+        where = self.directory_of(partition)
+        name = partition.name
         self.last_copies.note_opened(where)
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
@@ -402,7 +404,8 @@ class LogWork:
             if opened:
                 partition.missing = None
                 partition.opened(opened[0])
-        known, partition.lost_records = partition.lost_records, self.inventory.lost(log.directory.name)
+        known = partition.lost_records
+        partition.lost_records = self.inventory.lost(log.directory.name)
         for lost in partition.lost_records:
             if lost not in known:
                 event(_log, logging.ERROR, "records_lost", log=str(log.directory), **lost._asdict())
@@ -448,7 +451,8 @@ class LogWork:
     async def _close(self, partition: Partition, broker_epoch: int | None) -> None:
         await self._cleaner.forget(partition)
         await self._syncer.forget(partition)
-        log, partition.log = partition.log, None
+        log = partition.log
+        partition.log = None
         if log is None:
             return
         if broker_epoch is None:

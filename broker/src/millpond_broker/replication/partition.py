@@ -314,7 +314,8 @@ class Partition:
         """Apply the topic's name and settings from the metadata. Before that, the name is taken from the
         directory of the log, which may contain only a part of it.
         """
-        self.name, self.options = TopicPartition(topic, self.name.partition), options
+        self.name = TopicPartition(topic, self.name.partition)
+        self.options = options
         if self.log is not None:
             self.log.options = log_options
             self.log.call(self.name)
@@ -390,11 +391,14 @@ class Partition:
         assert (state is State.LEADING) == (error is None), (
             "a partition without leadership must have an error"
         )
-        self.state, self.error = state, error
+        self.state = state
+        self.error = error
 
     def _step_down(self, error: MillpondError) -> None:
-        leader, self.leader = self.leader, None
-        following, self.following = self.following, None
+        leader = self.leader
+        self.leader = None
+        following = self.following
+        self.following = None
         self.keys = None
         self._latest.clear()
         if following is not None:
@@ -449,7 +453,8 @@ class Partition:
                 raise UnsupportedFormat(what="transactional batch: some brokers have no transactions yet")
             if acks is not Acks.ALL:
                 raise InvalidRequest(reason="records of a transaction need acks=all")
-        seen, append_time = log.producers.check(header, first_epoch), None
+        seen = log.producers.check(header, first_epoch)
+        append_time = None
         if seen is None:
             if self.options.batches is not AS_SENT:
                 batch = self._apply_batch_settings(batch)
@@ -588,11 +593,13 @@ class Partition:
         """Send acknowledgements and pushes, and wake readers, after the log was appended to, synced or
         trimmed.
         """
-        log, leader = self.log, self.leader
+        log = self.log
+        leader = self.leader
         if self.following is not None:
             self.following.advance()
         elif leader is not None and log is not None:
-            now_ms, first = self._monotonic_ms(), log.first_offset
+            now_ms = self._monotonic_ms()
+            first = log.first_offset
             self._apply_effects(
                 leader.advance(log.log_start, log.log_end, log.durable_end, now_ms, first_offset=first)
             )
@@ -689,7 +696,8 @@ class Partition:
         push = self.leader.due(follower)
         if not isinstance(push, Push):
             return push
-        data, next_offset = b"", push.from_offset
+        data = b""
+        next_offset = push.from_offset
         if push.from_offset < self.log.log_end:
             if not bytes_max:
                 return None
@@ -706,7 +714,8 @@ class Partition:
         return push, data, self.leader.due(follower) is not None
 
     def _on_push_preloaded(self) -> None:
-        followers, self._cold_followers = self._cold_followers, {}
+        followers = self._cold_followers
+        self._cold_followers = {}
         self._host.push(self, list(followers))
 
     def _read_framed(self, log: Log, offset: int, bytes_max: int) -> tuple[bytes, int]:
@@ -902,7 +911,8 @@ class Partition:
             self._wake_watchers()
 
     def _wake_watchers(self) -> None:
-        watchers, self._watchers = self._watchers, {}
+        watchers = self._watchers
+        self._watchers = {}
         for watcher in watchers:
             watcher.wake()
 
@@ -962,7 +972,8 @@ class Partition:
         if self.options.is_restoring:
             return
         below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
-        start, now_ms = log.log_start, self._clock.retention_ms()
+        start = log.log_start
+        now_ms = self._clock.retention_ms()
         uptime = None if self.takes_times_far_ahead else self._clock.uptime
         log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about), uptime)
         self._log_deletion(log, start, "retention")
@@ -998,8 +1009,11 @@ class Partition:
         the records have expired, the follower keeps them and returns an earlier offset. It also keeps them
         while their times are on the way from the disk, and then calls `ask_again`.
         """
-        age_ms_max, own_ms, now_ms = log.options.retention_ms, self._clock.own_ms(), self._clock.now_ms()
-        is_behind, was_contradicted = now_ms - own_ms > SKEW_MS_MAX, leaders_start <= self._contradicted_start
+        age_ms_max = log.options.retention_ms
+        own_ms = self._clock.own_ms()
+        now_ms = self._clock.now_ms()
+        is_behind = now_ms - own_ms > SKEW_MS_MAX
+        was_contradicted = leaders_start <= self._contradicted_start
         if age_ms_max is None or not (is_behind or was_contradicted):
             return leaders_start
         own_limit_ms = own_ms - age_ms_max

@@ -64,7 +64,8 @@ class Preloader:
     def note_append(self, offset: int, now: float) -> None:
         """A batch was appended at this offset."""
         if now - self._newer[1] >= FRESH_SECONDS:
-            self._older, self._newer = self._newer, (offset, now)
+            self._older = self._newer
+            self._newer = (offset, now)
 
     def is_fresh(self, offset: int) -> bool:
         """Whether all from this offset on was appended so recently that it needs no probe."""
@@ -75,7 +76,8 @@ class Preloader:
         """Whether to read now. If not, `wake` is called when it is time to ask again; equal ones once."""
         if self.is_fresh(offset) or (wake is not None and self._was_just_brought(offset, bytes_max)):
             return True
-        cold, question = None, partial(self._lacks, offset, bytes_max)
+        cold = None
+        question = partial(self._lacks, offset, bytes_max)
         if offset not in self._coming and (cold := self._ask(question)) is None:
             return True
         if wake is not None:

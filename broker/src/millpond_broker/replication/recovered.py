@@ -53,7 +53,8 @@ class Recovered:
         """Collect the results of partitions whose logs have just been opened. Nothing tells which logs a lost
         journal had records of, so all count as cut then (rule 72).
         """
-        epochs, cuts = set(), []
+        epochs = set()
+        cuts = []
         for partition in partitions:
             log = partition.log
             if log is None:

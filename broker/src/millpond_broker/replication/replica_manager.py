@@ -155,7 +155,8 @@ class ReplicaManager:
         self._options = options
         self._files = files
         self._directory = directory
-        self._disk, self.cold_reads = disk, ColdReads(disk, clock)
+        self._disk = disk
+        self.cold_reads = ColdReads(disk, clock)
         self._clock = clock
         self._metrics = metrics
         self._streams = streams
@@ -198,7 +199,8 @@ class ReplicaManager:
         self._broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def _make_cleaner(self, cleaning: Cleaning) -> Cleaner:
-        name, failed = self._options.incarnation.hex(), self._log_failed
+        name = self._options.incarnation.hex()
+        failed = self._log_failed
         return Cleaner(
             self._files,
             cleaning,
@@ -326,7 +328,8 @@ class ReplicaManager:
     def avoid(self, slow: frozenset[int], unhealthy: frozenset[int]) -> None:
         """Tell the leaders here which brokers have slow disks, and which cannot replace those (rule 54)."""
         if (slow, unhealthy) != (self._slow, self._unhealthy):
-            self._slow, self._unhealthy = slow, unhealthy
+            self._slow = slow
+            self._unhealthy = unhealthy
             for partition in [each for each in self if each.leader is not None]:
                 if (found := self._state_of(partition.key)) is not None:
                     partition.committed(Committed.of(*found, self._image, slow, unhealthy))
@@ -443,7 +446,8 @@ class ReplicaManager:
         before = self._image
         assert image.version >= before.version, "metadata only goes forward"
         was_registered = self._me() is not None
-        self._image, self._settings = image, {}
+        self._image = image
+        self._settings = {}
         self._rate_of_each_move = None
         for leader, link in self._leaders.items():
             if leader in image.brokers and image.brokers[leader].epoch > before.version:
@@ -463,7 +467,8 @@ class ReplicaManager:
 
     def _follow_changes(self, before: MetadataImage) -> None:
         """Assign the roles that may have changed since an image, and drop the replicas that are gone."""
-        image, me = self._image, self._options.broker_id
+        image = self._image
+        me = self._options.broker_id
         has_other_brokers = image.brokers is not before.brokers
         shared = self._shared_with_changed_brokers(before) if has_other_brokers else {}
         may_lose_replicas = has_other_brokers
@@ -530,7 +535,8 @@ class ReplicaManager:
         """
         if (found := self._state_of(key)) is None:
             return []
-        state, brokers = found[1], self._image.brokers
+        state = found[1]
+        brokers = self._image.brokers
         others = [brokers[at] for at in state.replicas if at != self._options.broker_id and at in brokers]
         able = [at.broker_id for at in others if at.feature_level >= REPLICA_FETCH_LEVEL and not at.is_lost]
         return sorted(able, key=lambda member: member not in state.isr)
@@ -748,7 +754,8 @@ class ReplicaManager:
         return partition
 
     def _rate_of_move(self, key: Key, follower: int) -> int | None:
-        balancing, topic = self._image.balancing, self._image.topics.get(key[0])
+        balancing = self._image.balancing
+        topic = self._image.topics.get(key[0])
         is_moved = topic is not None and follower in topic.partitions[key[1]].adding
         if not (is_moved and balancing.guards_moves):
             return None
@@ -771,7 +778,8 @@ class ReplicaManager:
 
     def _drop_partition(self, partition: Partition) -> None:
         if partition.state is not State.CLOSED:
-            name, found = partition.name, self._state_of(partition.key)
+            name = partition.name
+            found = self._state_of(partition.key)
             error: MillpondError = UnknownTopic(topic=name.topic)
             if found is not None and found[1].leader is None:
                 # The next election may be in doubt, and this log the best that is left (rule 5).
@@ -798,7 +806,8 @@ class ReplicaManager:
         found = self._state_of(partition.key)
         if found is None:
             return False
-        repair, state = self._repair, found[1]
+        repair = self._repair
+        state = found[1]
         return repair.give_up_if_corrupt(partition, state) or repair.resign_if_files_missing(partition, state)
 
     def cannot_write(self, partition: Partition) -> None:

@@ -53,7 +53,8 @@ class ReplicaRepair:
         continued to lead, the other replicas would truncate records that they still have. Without other
         replicas it continues: the intact part is served, and nothing is appended.
         """
-        log, me = partition.log, self._broker_id
+        log = partition.log
+        me = self._broker_id
         if log is None or log.corruption is None or set(state.replicas) == {me}:
             return False
         has_seat = me in state.isr or me in state.elr
@@ -121,7 +122,8 @@ class ReplicaRepair:
         me = self._broker_id
         partition.has_lost &= (me in state.isr or me in state.elr) and set(state.replicas) != {me}
         if partition.has_lost and state.is_offline:
-            partition.has_lost, partition.lost_in = False, state.leader_epoch
+            partition.has_lost = False
+            partition.lost_in = state.leader_epoch
         if not partition.has_lost:
             return False
         if not self.gives_up(partition, state):

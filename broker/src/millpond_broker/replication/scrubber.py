@@ -101,12 +101,14 @@ class Scrubber:
 
     async def _scrub(self, partition: Partition) -> str | None:
         """Read one log. Return a description of damage that is only reported, not repaired."""
-        offset, end = 0, 0 if partition.log is None else partition.log.log_end
+        offset = 0
+        end = 0 if partition.log is None else partition.log.log_end
         while offset < end and (log := partition.log) is not None and log.failure is None:
             info = log.segment_from(offset)
             if info is None or log.corruption is not None:
                 break
-            generation, was_replacing = log.generation, log.is_replacing
+            generation = log.generation
+            was_replacing = log.is_replacing
             step = await self._scrub_segment(log.directory, info)
             offset = info.next_offset
             if (
@@ -154,7 +156,9 @@ def _is_only_appended_to(log: Log, generation: int, info: SegmentInfo) -> bool:
 def _read_next_part(
     files: Files, directory: Path, info: SegmentInfo, before: _ScrubProgress
 ) -> _ScrubProgress:
-    position, next_offset, cost_bytes = before.position, before.next_offset, BATCH_COST_BYTES
+    position = before.position
+    next_offset = before.next_offset
+    cost_bytes = BATCH_COST_BYTES
     try:
         file = files.open(segment_path(directory, info.base_offset))
         try:

@@ -144,7 +144,8 @@ class SegmentRepairer:
     async def _repair_if_due(self, partition: Partition, case: _RepairAttempts) -> None:
         if self._work.is_due(partition) or self._cases[partition] is not case:
             return
-        log, consent = case.log, self._consents.get(partition)
+        log = case.log
+        consent = self._consents.get(partition)
         if partition.log is not log or log.corruption is None or partition.state is State.CLOSED:
             del self._cases[partition]
             _answer(consent, OffsetSet())
@@ -177,7 +178,8 @@ class SegmentRepairer:
         if not self._can_repair_now(partition, log):
             return OffsetSet()
         self._repairs += 1
-        damage, generation = log.corruption, log.generation
+        damage = log.corruption
+        generation = log.generation
         repair = SegmentRepair(self._files, log, f"{self._name}-mended-{self._repairs}")
         try:
             try:
@@ -199,7 +201,8 @@ class SegmentRepairer:
     async def _fetch(
         self, partition: Partition, repair: SegmentRepair, offset: int, consent: _Consent | None
     ) -> None:
-        reasons, later = [], []
+        reasons = []
+        later = []
         for source in self._sources(partition.key) if consent is None else consent.others:
             try:
                 fetched = FetchedBatches.decode(
@@ -226,7 +229,8 @@ class SegmentRepairer:
 
     async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
         """Answer a `ReplicaFetch`, whatever the role of this replica and the state of its log."""
-        fetched, offset = NO_BATCHES, asked.offset
+        fetched = NO_BATCHES
+        offset = asked.offset
         if partition is not None:
             directory = self._work.directory_of(partition)
             near = None if partition.log is None else partition.log.index_entry_before(offset)

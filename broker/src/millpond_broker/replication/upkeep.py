@@ -72,7 +72,8 @@ class Upkeep:
         self._key_windows.tend(self._held.values())
         checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
         behind = self._clock.take_times_behind()
-        turn_until, reads_until = 0.0, self._clock.monotonic() + READS_SECONDS_MAX
+        turn_until = 0.0
+        reads_until = self._clock.monotonic() + READS_SECONDS_MAX
         for partition in list(self._held.values()):
             is_cached = partition.state is State.LEADING and await partition.preloader.wait_for_retention(
                 self._clock.retention_ms(), reads_until - self._clock.monotonic()

@@ -37,7 +37,9 @@ class AccessService:
 
     async def _identify(self, _request: pb.IdentifyRequest) -> pb.IdentifyResponse:
         caller = current()
-        name, kind, roles = caller.principal.name, caller.principal.kind, caller.principal.roles
+        name = caller.principal.name
+        kind = caller.principal.kind
+        roles = caller.principal.roles
         rights = None if (its := gate()) is None else its.caller.own_rights()
         return pb.IdentifyResponse(
             name=name,

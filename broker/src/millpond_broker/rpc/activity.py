@@ -121,7 +121,9 @@ class ActivityService:
                 return (topics is not None or not request.group) and is_shown(key.topic)
             return request.group in ("", key.group) and is_shown(key.topic) and sees_group(key.group)
 
-        history, now_ms, counted = activity.history, activity.now_ms(), self._broker.metrics.topics
+        history = activity.history
+        now_ms = activity.now_ms()
+        counted = self._broker.metrics.topics
         has_traffic = request.topic in counted if request.topic else bool(request.group) or sees_cluster()
         steps = history.steps(now_ms)
         return pb.ReadHistoryResponse(

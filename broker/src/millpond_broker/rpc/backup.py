@@ -116,7 +116,8 @@ class BackupService:
         return pb.HoldCommitsResponse(leader_epoch=leader_epoch, commits=commits)
 
     async def _restore_records(self, request: pb.RestoreRecordsRequest) -> pb.RestoreRecordsResponse:
-        restoring, key = self._broker.queues().restoring, (request.topic_id, request.partition)
+        restoring = self._broker.queues().restoring
+        key = (request.topic_id, request.partition)
         bounds: Bounds
         if request.HasField("begin_at"):
             bounds = await restoring.begin(*key, request.begin_at)

@@ -116,7 +116,8 @@ class Exchange:
     def fail(self, error: MillpondError) -> None:
         """End the stream with this error, once the request in progress is answered."""
         self._error = self._error or error
-        reading, self._reading = self._reading, None
+        reading = self._reading
+        self._reading = None
         if reading is not None:
             reading.reschedule(asyncio.get_running_loop().time())
 

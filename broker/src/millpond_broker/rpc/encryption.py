@@ -62,7 +62,8 @@ class Encryption:
         """Return a context with the current certificate."""
         if self._certificates is None:
             return None
-        now, known = self._certificates.current, self._contexts.get((protocol, verifies))
+        now = self._certificates.current
+        known = self._contexts.get((protocol, verifies))
         if known is not None and known[0] is now:
             return known[1]
         context = ssl.SSLContext(protocol)
@@ -82,7 +83,8 @@ class Encryption:
 
     def add_port(self, server: grpc.Server | grpc.aio.Server) -> Callable[[str], int]:
         """Return the function that makes the server listen on an address, and returns the port."""
-        certificates, mixed = self._certificates, self._mixed
+        certificates = self._certificates
+        mixed = self._mixed
         if certificates is None:
             return server.add_insecure_port
         if mixed is None:

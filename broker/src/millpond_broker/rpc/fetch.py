@@ -72,7 +72,8 @@ class FetchService:
 
             responses = _responses(session)
             stream = Stream(context, session, fetch_pb2.FetchRequest, take, responses, direct=self._direct)
-            session.abort, session.room_for_files = stream.abort, stream.room_for_files
+            session.abort = stream.abort
+            session.room_for_files = stream.room_for_files
             await stream.serve()
 
 

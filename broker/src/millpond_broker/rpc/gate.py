@@ -87,7 +87,9 @@ class Gate:
             request
         ):  # most messages: batches, and credit for them
             return
-        caller, method, asked = self.caller, self._context.method, dict[tuple[Operation, Resource], None]()
+        caller = self.caller
+        method = self._context.method
+        asked = dict[tuple[Operation, Resource], None]()
         if caller.prefix:
             names.add_prefix(request, caller.prefix)
         image = self._broker.metadata()
@@ -114,7 +116,8 @@ class Gate:
         """Raise Forbidden unless the caller has this right for a topic, by default the one that the method
         needs for each (`MethodRights.each`).
         """
-        caller, operation = self.caller, operation or self._row.each
+        caller = self.caller
+        operation = operation or self._row.each
         assert operation is not None, "the row says so"
         caller.check_topic(operation, topic_id, self._broker.metadata, self._context.method)
         if caller.meter is not None and operation is Operation.WRITE:
@@ -122,7 +125,9 @@ class Gate:
 
     def admit_names(self, name: str, on_topic: Operation, on_group: Operation | None = None) -> None:
         """Raise Forbidden unless the caller has these rights for the topic and the group of this name."""
-        caller, method, image = self.caller, self._context.method, self._broker.metadata()
+        caller = self.caller
+        method = self._context.method
+        image = self._broker.metadata()
         caller.check(*permission_for_name(image, on_topic, name), method)
         if on_group is not None:
             caller.check(on_group, Resource(Kind.GROUP, name), method)
@@ -131,7 +136,8 @@ class Gate:
         """Whether the caller may dead-letter messages of a topic, which needs the right to write to the topic
         or to its dead-letter topic. A refusal is logged if the right `is_needed` now.
         """
-        caller, image = self.caller, self._broker.metadata()
+        caller = self.caller
+        image = self._broker.metadata()
         if (topic := image.topics.get(topic_id)) is None:
             return False
         main = owner_of(image, topic)

@@ -47,7 +47,8 @@ class GroupService:
     # --- members --------------------------------------------------------------------------------------
 
     async def _join(self, context: Context) -> None:
-        client_id, address = current().client_id, current().address
+        client_id = current().client_id
+        address = current().address
         async with self._broker.member_stream() as stream:
 
             def take(request: pb.MemberRequest) -> None:
@@ -61,7 +62,8 @@ class GroupService:
             await Stream(context, stream, pb.MemberRequest, take, _responses(stream), direct=None).serve()
 
     async def _commit_in_transaction(self, request: pb.CommitInTransactionRequest) -> pb.CommitOffsetsResult:
-        commit, transaction = request.commit, Transaction(request.producer_id, request.producer_epoch)
+        commit = request.commit
+        transaction = Transaction(request.producer_id, request.producer_epoch)
         staged = r.Stage(
             request.group, request.member_id, commit.epoch, _positions(commit.offsets), transaction
         )
@@ -69,7 +71,8 @@ class GroupService:
         return pb.CommitOffsetsResult(fenced=_topic_partitions(refused))
 
     async def _commit_unsubscribed(self, request: pb.CommitUnsubscribedRequest) -> pb.CommitOffsetsResult:
-        groups, transaction = self._broker.groups(), None
+        groups = self._broker.groups()
+        transaction = None
         if request.HasField("producer_id"):
             transaction = Transaction(request.producer_id, request.producer_epoch)
         commit = r.CommitUnsubscribed(

@@ -105,7 +105,8 @@ async def _while_credential_is_valid(
     context: Context,
 ) -> Any:
     """Serve the call, and end it if its credential becomes invalid."""
-    clock, limit = asyncio.get_running_loop().time, asyncio.timeout(None)
+    clock = asyncio.get_running_loop().time
+    limit = asyncio.timeout(None)
     try:
         async with limit:
             with identity.watch_call(credential, lambda: limit.reschedule(clock())):

@@ -44,10 +44,13 @@ class LoginChecker:
         if request.authorization or request.tickets:
             self._check_request(request)
         # Taken first: a credential that is revoked while its password is checked counts as changed later.
-        image, logins = self._broker.metadata(), list[pb.Login]()
+        image = self._broker.metadata()
+        logins = list[pb.Login]()
         if image.access is not self._access:
-            self._access, self._changed_version = image.access, image.version
-        changed_version, identity = self._changed_version, self._broker.identity
+            self._access = image.access
+            self._changed_version = image.version
+        changed_version = self._changed_version
+        identity = self._broker.identity
         if request.authorization:
             try:
                 shown = PresentedCredentials(request.authorization, address=current().address)
@@ -73,7 +76,8 @@ class LoginChecker:
             raise InvalidRequest(reason=f"up to {TICKETS_MAX} tickets can be checked at once")
 
     def _describe(self, found: Caller, tested: Iterable[tuple[Operation, str]]) -> pb.Login:
-        login, its = pb.Login(principal=found.principal.name), gate()
+        login = pb.Login(principal=found.principal.name)
+        its = gate()
         if (credential := found.credential) is not None:
             login.ticket = ticket_of(credential)
             if isinstance(credential.value, Token) and credential.value.expires_ms is not None:

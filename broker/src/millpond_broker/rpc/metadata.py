@@ -70,7 +70,8 @@ class ControllerContact:
     def is_lost(self, now: float, *, is_in_touch: bool) -> bool:
         """Whether the watch should end at this monotonic time."""
         if is_in_touch:
-            self._had_contact, self._lost_at = True, None
+            self._had_contact = True
+            self._lost_at = None
             return False
         if self._lost_at is None:
             self._lost_at = now
@@ -186,7 +187,8 @@ class MetadataService:
         ends.
         """
         known: MetadataImage | None = None
-        contact, clock = ControllerContact(), asyncio.get_running_loop().time
+        contact = ControllerContact()
+        clock = asyncio.get_running_loop().time
         prefix = prefix_of_caller()
         pieces = Pieces(0)
         pieces.is_wanted = SIGNS_KEY in dict(context.invocation_metadata() or ())

@@ -76,7 +76,8 @@ class MixedPort:
 
     def close(self) -> None:
         """End all connections, and release the ports."""
-        loop, self._loop = self._loop, None
+        loop = self._loop
+        self._loop = None
         if loop is not None and self._thread is not None:
             loop.call_soon_threadsafe(loop.stop)
             self._thread.join(STOP_SECONDS_MAX)

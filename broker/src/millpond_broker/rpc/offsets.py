@@ -54,7 +54,8 @@ class OffsetService:
     ) -> dict[Key, MillpondError]:
         """Return the errors of partitions that the caller may not see, or whose end may be old (rule 24)."""
         keys = dict.fromkeys((query.topic_id, query.partition) for query in queries)
-        admit, refused = topics_admitted(), {}
+        admit = topics_admitted()
+        refused = {}
         for key in keys:
             try:
                 if admit is not None:

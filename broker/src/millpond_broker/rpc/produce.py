@@ -120,7 +120,8 @@ def _throttle_response(its: Meter) -> Generator[bytes | float, None, int]:
 
 
 def _encode_result(result: Result, into: produce_pb2.ProduceResult) -> None:
-    into.id, into.base_offset = result.id, result.base_offset
+    into.id = result.id
+    into.base_offset = result.base_offset
     if result.error is not None:
         into.error.CopyFrom(error_detail(result.error))
     if result.append_time is not None:

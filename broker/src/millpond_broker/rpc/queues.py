@@ -168,7 +168,8 @@ class QueueService:
         if state is None:
             raise InvalidRequest(reason=f"state {request.state} is not supported")
         start = request.after + 1 if request.HasField("after") else 0
-        queues, queue = self._broker.queues(), _queue_of(request)
+        queues = self._broker.queues()
+        queue = _queue_of(request)
         leader_epoch = queues.leader_epoch(queue)
         found = await queues.list_records(queue, state, start, request.limit, reason=request.reason)
         return pb.ListWorkResponse(messages=[_encode_listed(each, leader_epoch) for each in found])

@@ -67,7 +67,8 @@ class RightsService:
         return await self._propose_change(ChangeQuota(request.subject, limits, tuple(request.unset)))
 
     async def _describe_quotas(self, _request: pb.DescribeQuotasRequest) -> pb.DescribeQuotasResponse:
-        image, caller = self._broker.metadata(), current()
+        image = self._broker.metadata()
+        caller = current()
         own = (caller.principal.name, f"{TENANT}{caller.tenant}")
         return pb.DescribeQuotasResponse(
             limits=[
@@ -93,7 +94,8 @@ class RightsService:
                 reason=f"the operation must be one of {', '.join(Operation)}, and the resource one of"
                 f" {', '.join(Kind)}; not {request.operation!r} and {request.kind!r}"
             )
-        image, operation = self._broker.metadata(), Operation(request.operation)
+        image = self._broker.metadata()
+        operation = Operation(request.operation)
         resource = Resource(Kind(request.kind), request.name)
         if resource.kind is Kind.TOPIC:
             operation, resource = permission_for_name(image, operation, request.name)

@@ -90,7 +90,8 @@ class ScheduleService:
 
     def _is_restored(self, topic_id: bytes) -> bool:
         """Whether a message comes from a backup. It was accepted once, maybe under an earlier schema."""
-        topic, its = self._broker.metadata().topics.get(topic_id), gate()
+        topic = self._broker.metadata().topics.get(topic_id)
+        its = gate()
         is_administrator = its is None or its.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
         return topic is not None and topic.config.restoring > 0 and is_administrator
 
@@ -112,7 +113,8 @@ class ScheduleService:
         return pb.ListScheduledResponse(messages=messages)
 
     async def _scan(self, request: pb.ScanScheduledRequest) -> pb.ScanScheduledResponse:
-        image, its = self._broker.metadata(), gate()
+        image = self._broker.metadata()
+        its = gate()
 
         @cache
         def is_wanted(topic_id: bytes) -> bool:

@@ -77,7 +77,9 @@ class SchemaService:
         return pb.CheckSchemaResponse(reasons=reasons)
 
     async def _get_version(self, request: pb.GetSchemaVersionRequest) -> pb.SchemaVersion:
-        subject, number, deleted = request.subject, request.version, request.deleted
+        subject = request.subject
+        number = request.version
+        deleted = request.deleted
         return _version_message(
             await self._schemas.read(lambda schemas: schemas.version(subject, number, deleted=deleted))
         )
@@ -91,7 +93,8 @@ class SchemaService:
         return pb.GetSchemaResponse(schema=_schema_message(schema), versions=visible)
 
     async def _list(self, request: pb.ListSchemasRequest) -> pb.ListSchemasResponse:
-        subject, deleted = request.subject, request.deleted
+        subject = request.subject
+        deleted = request.deleted
 
         def find(schemas: Schemas) -> list[Found]:
             if request.using_version:

@@ -249,7 +249,8 @@ class Stream(Generic[M]):
     def _connected(self, socket: FrameSocket) -> None:
         self._socket = socket
         socket.buffer.frame_bytes_max = MESSAGE_BYTES_MAX
-        socket.on_frame, socket.on_closed = self._receive, self._lost
+        socket.on_frame = self._receive
+        socket.on_closed = self._lost
         socket.on_part = self._tell_receiving
 
     def _move(self, socket: FrameSocket) -> None:

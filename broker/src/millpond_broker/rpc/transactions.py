@@ -58,7 +58,8 @@ class TransactionService:
             raise InvalidRequest(
                 reason=f"the name of an instance must have 1 to {INSTANCE_CHARACTERS_MAX} characters"
             )
-        transactions, name = self._transactions, request.transactional_id
+        transactions = self._transactions
+        name = request.transactional_id
         taken = await transactions.of(name).take(
             r.Take(
                 name,
@@ -90,7 +91,8 @@ class TransactionService:
         if request.metadata_version > self._broker.metadata().version:
             # This broker would mistake a new topic for a deleted one, and never write its markers.
             raise BrokerNotReady(reason="this broker does not know the latest topics yet")
-        transactions, name = self._transactions, request.transactional_id
+        transactions = self._transactions
+        name = request.transactional_id
         transaction = _transaction_of(request.transaction)
         coordinator = transactions.of(name)
         for topic in request.written:
@@ -136,7 +138,8 @@ class TransactionService:
         return ""
 
     async def _delegate(self, request: pb.DelegateRequest) -> pb.DelegateResponse:
-        transactions, name = self._transactions, request.transactional_id
+        transactions = self._transactions
+        name = request.transactional_id
         identity = await transactions.of(name).delegate(
             r.Delegate(
                 name,
@@ -151,7 +154,8 @@ class TransactionService:
         return pb.DelegateResponse(identity=_transaction_name(identity))
 
     async def _add(self, request: pb.AddToTransactionRequest) -> pb.AddToTransactionResponse:
-        admit, name = topics_admitted(), request.transactional_id
+        admit = topics_admitted()
+        name = request.transactional_id
         if not request.is_check and request.metadata_version > self._broker.metadata().version:
             raise BrokerNotReady(reason="this broker does not know the latest topics yet")
         for topic in () if request.is_check else request.partitions:
@@ -175,7 +179,8 @@ class TransactionService:
         )
 
     async def _finish(self, request: pb.FinishTransactionRequest) -> pb.FinishTransactionResponse:
-        transactions, name = self._transactions, request.transactional_id
+        transactions = self._transactions
+        name = request.transactional_id
         identity = _transaction_of(request.identity)
         await transactions.of(name).finish(
             r.Finish(name, identity, _owner_name(), request.commit, transactions.new_producer_id(name))
@@ -188,7 +193,8 @@ class TransactionService:
 
     async def _list(self, request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:
         found = await self._transactions.list(request.partitions)
-        sees_all, own = sees_cluster(), _owner_name()
+        sees_all = sees_cluster()
+        own = _owner_name()
         return pb.ListTransactionsResponse(
             ids=[_transactional_id_message(each) for each in found if sees_all or each.principal == own],
             open=[
@@ -199,7 +205,8 @@ class TransactionService:
         )
 
     async def _abort(self, request: pb.AbortTransactionRequest) -> pb.AbortTransactionResponse:
-        transactions, name = self._transactions, request.transactional_id
+        transactions = self._transactions
+        name = request.transactional_id
         open_now = request.transaction if request.HasField("transaction") else None
         await transactions.of(name).abort(
             r.Abort(

@@ -44,7 +44,9 @@ class Tunnels:
     """The tunnels through one broker: at most `count_max`."""
 
     def __init__(self, broker: Broker, count_max: int = 0, locate: Locate | None = None) -> None:
-        self._broker, self._free, self._locate = broker, count_max, locate
+        self._broker = broker
+        self._free = count_max
+        self._locate = locate
         self._others = broker.new_others()
         self._held: Counter[object] = Counter()
         self._stopped = asyncio.Event()
@@ -91,7 +93,8 @@ class Tunnels:
 
     @contextmanager
     def _counted(self, peer: str, name: str) -> Iterator[None]:
-        held, user = self._held, (address_key(peer), name)
+        held = self._held
+        user = (address_key(peer), name)
         if held[user] >= HELD_PER_FREE * self._free or held[peer] >= CONNECTION_TUNNELS_MAX:
             raise BrokerNotReady(reason="it carries too many tunnels")
         self._free -= 1

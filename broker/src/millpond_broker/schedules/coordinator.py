@@ -309,7 +309,8 @@ class ScheduleCoordinator:
     def _accept_messages(self, messages: Sequence[NewMessage], guard: Guard) -> list[Message]:
         if not self._machine.has_room:
             raise BrokerNotReady(reason="this broker has seen too many topics since it became the leader")
-        now_ms, limits = self._clock.now_ms(), self.host.partition.options.limits
+        now_ms = self._clock.now_ms()
+        limits = self.host.partition.options.limits
         stored = []
         for position, new in enumerate(messages):
             try:
@@ -474,7 +475,8 @@ class ScheduleCoordinator:
             start = instant(due_ms, target), number + 1
         else:
             start = instant(due_ms + (self._number < partition), 0), 0
-        pending, targets = self._machine.pending, self._machine.targets
+        pending = self._machine.pending
+        targets = self._machine.targets
         wanted = {each for each in pending.counts if is_wanted(targets[each].topic_id)}
         return {
             (due_ms_of(entry.when), self._number, target_of(entry.when), entry.number): entry
@@ -483,7 +485,8 @@ class ScheduleCoordinator:
 
     def count(self, counts: dict[bytes, Counter[str]], now_ms: int) -> None:
         """Add to `counts`, by topic id, how many messages wait and how long the first one has been due."""
-        pending, targets = self._machine.pending, self._machine.targets
+        pending = self._machine.pending
+        targets = self._machine.targets
         for number, waiting in pending.counts.items():
             late = pending.backlog_of(number)
             found = counts.setdefault(targets[number].topic_id, Counter())

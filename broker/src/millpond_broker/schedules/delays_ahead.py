@@ -50,12 +50,14 @@ class DelaysAhead:
             if restored_ahead != self._log.restored_ahead:  # their waits may have begun only now
                 restored_ahead = self._log.restored_ahead
                 correction = LastCorrection()
-                self._found, self._searched_to_ms = [], 0
+                self._found = []
+                self._searched_to_ms = 0
             waited_ms = correction.waited_ms(
                 self._log.latest_ms, self._clock.now_ms(), self._clock.monotonic()
             )
             if waited_ms is None:
-                self._found, self._searched_to_ms = [], 0
+                self._found = []
+                self._searched_to_ms = 0
                 continue
             with suppress(MillpondError):  # the next round tries again
                 if self._searched_to_ms <= waited_ms:
@@ -89,7 +91,8 @@ class DelaysAhead:
         await log.partition.preloader.wait(entry.offset)
         if (entry := find()) is None:
             return
-        data, now_ms = log.records([entry.offset])[entry.offset], self._clock.now_ms()
+        data = log.records([entry.offset])[entry.offset]
+        now_ms = self._clock.now_ms()
         due = decode_message(data)._replace(due_ms=now_ms, number=NEW, delayed_at_ms=0)
         log.serve([CoordinatorCall(None, Replace(entry, len(data), due))])
         self._on_due(now_ms)

@@ -75,7 +75,8 @@ class Dispatcher:
 
     async def run(self) -> None:
         """Start a writer for each target with due messages, until cancelled."""
-        messages, tidied_at = self._log.messages, float("-inf")
+        messages = self._log.messages
+        tidied_at = float("-inf")
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._collect_due()
@@ -95,7 +96,8 @@ class Dispatcher:
 
     async def _collect_due(self) -> None:
         """Find all messages that are due. For a few messages the throttle's lock is not needed."""
-        pending, total = self._log.messages.pending, 0
+        pending = self._log.messages.pending
+        total = 0
         while found := pending.mark_due(self._clock.now_ms(), TOGETHER_MESSAGES):
             total += found
             while found and total > TOGETHER_MESSAGES:
@@ -119,7 +121,8 @@ class Dispatcher:
     async def _wait_for_next_check(self) -> None:
         """Wait for the next tick at which a message is due, or for a second."""
         while True:
-            now_ms, first = self._clock.now_ms(), self._log.messages.pending.later.first()
+            now_ms = self._clock.now_ms()
+            first = self._log.messages.pending.later.first()
             latest_ms = now_ms + int(POLL_SECONDS_MAX * 1000)
             due_ms = latest_ms if first is None else min(latest_ms, max(now_ms + 1, due_ms_of(first)))
             self._next_check_ms = -(-due_ms // TICK_MS) * TICK_MS

@@ -132,7 +132,8 @@ class ScheduledLog(MachineHost):
         RecordTooLarge, and ProducerFenced if the transaction has ended.
         """
         self.check_serving()
-        size_bytes, limit = sum(map(len, records)), self.partition.options.limits.batch_bytes_max
+        size_bytes = sum(map(len, records))
+        limit = self.partition.options.limits.batch_bytes_max
         if size_bytes > limit - RELEASE_BYTES:
             raise RecordTooLarge(size_bytes=size_bytes, limit_bytes=limit - RELEASE_BYTES)
         now_ms = self._clock.now_ms()
@@ -143,7 +144,8 @@ class ScheduledLog(MachineHost):
         return appended.base_offset
 
     def _track_staged_batch(self, header: BatchHeader, records: Sequence[bytes]) -> None:
-        transaction, staged = Transaction(header.producer_id, header.producer_epoch), self.messages.staged
+        transaction = Transaction(header.producer_id, header.producer_epoch)
+        staged = self.messages.staged
         if transaction not in staged:
             self._claims = {each: self._claims[each] for each in staged} | {transaction: {}}
             self._markers = {each: self._markers[each] for each in staged} | {transaction: 0}
@@ -163,7 +165,8 @@ class ScheduledLog(MachineHost):
         dropped. Raises as `check_serving`.
         """
         self.check_serving()
-        transactions, staged = self.partition.leading()[0].producers.transactions, self.messages.staged
+        transactions = self.partition.leading()[0].producers.transactions
+        staged = self.messages.staged
         while ended := self.messages.ended_transactions(transactions.open):
             transaction = min(ended, key=self._markers.__getitem__)
             offset = staged[transaction][0]
@@ -245,11 +248,14 @@ class ScheduledLog(MachineHost):
 
     def records_by_batch(self, offsets: Iterable[int]) -> Iterator[list[tuple[int, bytes]]]:
         """Like `records`, but yield (offset, record) pairs, one batch of the log at a time."""
-        wanted, at = sorted(offsets), 0
+        wanted = sorted(offsets)
+        at = 0
         while at < len(wanted):
             batch = self._batch_at(wanted[at])
-            first, end = batch.header.base_offset, bisect_left(wanted, batch.header.next_offset, at)
-            part, at = wanted[at:end], end
+            first = batch.header.base_offset
+            end = bisect_left(wanted, batch.header.next_offset, at)
+            part = wanted[at:end]
+            at = end
             values = decode_values(batch, [offset - first for offset in part])
             yield list(zip(part, _not_none(values), strict=True))
 
@@ -295,7 +301,8 @@ class ScheduledLog(MachineHost):
             await self._wait_for_partition_change()
         if not self.is_leading:
             return False
-        turn, machine = TimeSlice(self._clock), self.messages
+        turn = TimeSlice(self._clock)
+        machine = self.messages
         log = self.partition.leading()[0]
         end = log.log_end  # past the epoch's start if a host before this one failed in the same leadership
         while self.is_leading and self.leader.high_watermark < end:
@@ -343,7 +350,8 @@ class ScheduledLog(MachineHost):
     # --- trimming -------------------------------------------------------------------------------------
 
     async def _write_snapshots_when_due(self) -> None:
-        backlog_since, has_waited = self._clock.monotonic(), False
+        backlog_since = self._clock.monotonic()
+        has_waited = False
         while True:
             if self.messages.pending.backlog <= BACKLOG_MESSAGES:
                 backlog_since = self._clock.monotonic()
@@ -382,7 +390,9 @@ class ScheduledLog(MachineHost):
 
     async def _trim(self) -> None:
         """Append the live records of the log's first part again, and remove that part."""
-        offset, end, done = self.partition.bounds().log_start, self._trim_end, 0
+        offset = self.partition.bounds().log_start
+        end = self._trim_end
+        done = 0
         if not self.messages.pending and not self.messages.batches:
             offset = end  # nothing is live, so nothing has to be read
         while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):

@@ -129,7 +129,8 @@ class TargetWriter:
         # Records of the next messages, by offset.
         self._read: dict[int, bytes] = {}
         # What the topic allows. Messages that were set aside are tried again when it changes.
-        self._record_bytes_max, self._needs_keys = 0, False
+        self._record_bytes_max = 0
+        self._needs_keys = False
         self._has_set_aside = False
         # Keys for which the topic's index had no room, and when they are tried again.
         self._without_room: set[bytes | None] = set()
@@ -173,7 +174,8 @@ class TargetWriter:
         """Produce all due messages. With `is_idle`, also commit that the last batches have arrived, which
         otherwise waits for the next batches.
         """
-        failures, has_more = 0, True
+        failures = 0
+        has_more = True
         self._log.messages.pending.release_held(self._number)  # if the last run has failed
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -183,7 +185,8 @@ class TargetWriter:
                         await asyncio.wait(self._sending.values(), timeout=POLL_SECONDS)
                         self._is_waiting = False
                     try:
-                        has_more, failures = await self._produce_one_round(tasks, is_idle=is_idle), 0
+                        has_more = await self._produce_one_round(tasks, is_idle=is_idle)
+                        failures = 0
                     except (MillpondError, TimeoutError) as error:
                         # The change may or may not have been committed: the state machine knows.
                         self._producer_id = None
@@ -268,7 +271,8 @@ class TargetWriter:
         """Prefetch the records if many messages are due. They may be anywhere in the log, and one batch there
         holds messages with many due times, so it would otherwise be read once for each.
         """
-        pending, end = self._log.messages.pending, self._log.leader.high_watermark
+        pending = self._log.messages.pending
+        end = self._log.leader.high_watermark
         count = min(AHEAD_MESSAGES // len(pending.targets()), BYTES_MAX // self._average_bytes)
         entries = pending.due(self._number, count)
         self._read = {}
@@ -316,11 +320,15 @@ class TargetWriter:
 
     def _next_due_messages(self, topic: TopicImage | None) -> list[DueMessage]:
         """Return the next messages to produce. Messages that the topic does not accept are set aside."""
-        pending, limit, needs_keys = self._log.messages.pending, 0, False
+        pending = self._log.messages.pending
+        limit = 0
+        needs_keys = False
         if topic is not None:
-            limit, needs_keys = topic.config.record_bytes_max, topic.config.cleanup_policy != "delete"
+            limit = topic.config.record_bytes_max
+            needs_keys = topic.config.cleanup_policy != "delete"
         if (limit, needs_keys) != (self._record_bytes_max, self._needs_keys):
-            self._record_bytes_max, self._needs_keys = limit, needs_keys
+            self._record_bytes_max = limit
+            self._needs_keys = needs_keys
             pending.retry_set_aside(self._number)
         end = self._log.leader.high_watermark
         bytes_max = min(BYTES_MAX, self._log.partition.options.limits.batch_bytes_max // 4)
@@ -330,8 +338,11 @@ class TargetWriter:
         ahead = self._read
         records = self._log.records(entry.offset for entry in entries if entry.offset not in ahead)
         found: list[DueMessage] = []
-        size, aside, reason = 0, 0, ""
-        behind, has_held = {place.partition for place in self._sending}, False
+        size = 0
+        aside = 0
+        reason = ""
+        behind = {place.partition for place in self._sending}
+        has_held = False
         for entry in entries:
             data = ahead[entry.offset] if entry.offset in ahead else records[entry.offset]
             size += len(data)
@@ -342,7 +353,8 @@ class TargetWriter:
             is_plain = len(data) <= limit and not (message.cron or needs_keys)
             if topic is not None and not is_plain and (why := self._why_not_producible(message)):
                 pending.set_aside(entry)
-                aside, reason = aside + 1, why
+                aside = aside + 1
+                reason = why
             elif behind and topic is not None and _partition_of(message, topic) in behind:
                 pending.hold_back(entry)
                 has_held = True
@@ -380,7 +392,8 @@ class TargetWriter:
 
     def _free_partition(self, topic: TopicImage, turn: int) -> int:
         """Return a partition for messages without a key that is not behind, with a leader if any has."""
-        count, behind = len(topic.partitions), {place.partition for place in self._sending}
+        count = len(topic.partitions)
+        behind = {place.partition for place in self._sending}
         free = (at % count for at in range(turn, turn + count) if at % count not in behind)
         first = next(free)
         return next((at for at in chain([first], free) if topic.partitions[at].leader is not None), first)
@@ -421,8 +434,12 @@ class TargetWriter:
 
     async def _send(self, batch: Batch) -> None:
         """Send a batch, retrying until it has arrived or its topic was deleted."""
-        topic_id, partition = bytes.fromhex(batch.opened.produced_to), batch.opened.partition
-        failures, is_known, latest_ms, is_refused = 0, True, batch.opened.produced_ms, False
+        topic_id = bytes.fromhex(batch.opened.produced_to)
+        partition = batch.opened.partition
+        failures = 0
+        is_known = True
+        latest_ms = batch.opened.produced_ms
+        is_refused = False
         while (stored := self._log.messages.batches.get(batch.place)) is not None:
             batch = Batch(batch.opened, stored.offsets)  # its messages may have been rewritten meanwhile
             try:
@@ -435,7 +452,8 @@ class TargetWriter:
                     await self._return_to_pending(batch)
                     return
                 if not is_known:
-                    batch, is_known = await self._reopen_with_new_producer_id(batch), True
+                    batch = await self._reopen_with_new_producer_id(batch)
+                    is_known = True
                 if batch.opened.produced_ms > latest_ms:
                     produced_ms = min(latest_ms, self._clock.now_ms())
                     batch = await self._commit_reopened(batch.opened._replace(produced_ms=produced_ms))

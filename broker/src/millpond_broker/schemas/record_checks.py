@@ -65,9 +65,11 @@ class RecordChecks:
             return
         only_ids = topic.config.schema == "id"
         subject = "" if only_ids else subject_of(owner_of(image, topic).name, "value")
-        began, unregistered = self._clock.monotonic(), set[int]()
+        began = self._clock.monotonic()
+        unregistered = set[int]()
         since = int(began / CACHE_SECONDS)
-        latest, requested = await self._latest_schema_id(subject, began - FRESH_SECONDS), set[int]()
+        latest = await self._latest_schema_id(subject, began - FRESH_SECONDS)
+        requested = set[int]()
         fetched: list[LoadSchema] = []
         while True:
             question = ValidateBatch(subject, since, latest, tuple(sorted(unregistered)), only_ids, batch)

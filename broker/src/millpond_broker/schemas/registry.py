@@ -286,7 +286,8 @@ class SchemaRegistry:
 
 def run_query(schemas: Schemas, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
     """Return the id of the subject's latest schema (0 if none), and the requested schema or None."""
-    subject, schema_id = query.subject, query.id
+    subject = query.subject
+    schema_id = query.id
     versions = schemas.subjects.get(subject, {})
     live = {number: version.id for number, version in versions.items() if not version.deleted}
     latest = live[max(live)] if live else 0

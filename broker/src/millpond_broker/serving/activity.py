@@ -103,7 +103,8 @@ class Activity:
 
     def refusals(self) -> dict[str, Mapping[str, int]]:
         """Return the refusals of writes that go on, by topic and cause."""
-        topics, recent = self._image().topics, self._metrics.refusals.recent(self._clock.monotonic())
+        topics = self._image().topics
+        recent = self._metrics.refusals.recent(self._clock.monotonic())
         return {topics[key].name: counts for key, counts in recent.items() if key in topics}
 
     def size_bytes(self) -> int:

@@ -28,7 +28,9 @@ async def give_up_damaged(
     if image.feature_level < GIVING_UP_LEVEL:
         raise UnsupportedFormat(what="giving up damaged records needs all brokers to be upgraded")
     await local.reached(image.version)
-    partition, me, lost = local.find(topic_id, number), local.broker_id, OffsetSet()
+    partition = local.find(topic_id, number)
+    me = local.broker_id
+    lost = OffsetSet()
     if partition.log is None or partition.log.corruption is None or topic_id not in image.topics:
         return lost
     state = image.topics[topic_id].partitions[number]

@@ -197,7 +197,8 @@ class Replicas:
             commands = decide(self._metadata.image)
             if not commands:
                 return
-            overtaken, refused = None, None
+            overtaken = None
+            refused = None
             for command in commands:
                 items = cast("tuple[RefusedItem, ...] | None", await self._metadata.propose(command))
                 for item in items or ():

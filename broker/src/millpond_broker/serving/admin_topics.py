@@ -386,7 +386,8 @@ def _accept_losses(
     if any(before[number] > start for number, start in starts.items()):
         check_not_internal(topic_id)
     for partition in found.values():
-        partition.loss_accepted_by, partition.lost_records = partition.leading()[1], ()
+        partition.loss_accepted_by = partition.leading()[1]
+        partition.lost_records = ()
     return starts
 
 

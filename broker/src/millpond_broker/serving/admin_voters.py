@@ -106,7 +106,8 @@ class Voters:
         """If this broker's lost directory was a voter, remove that voter and add the new directory (rule 46).
         Both steps are repeated until they succeed, also after a restart.
         """
-        told, me = "", self._broker_id
+        told = ""
+        me = self._broker_id
         while (broker := self._metadata.image.brokers.get(me)) is not None and broker.regains_vote:
             try:
                 await (self.remove(me) if me in self._metadata.image.voters else self.add(me))
@@ -164,7 +165,8 @@ def running_voters(image: MetadataImage) -> set[int]:
 def check_majority(voters: Iterable[int], there: set[int], how: str) -> None:
     """Raise InvalidRequest unless `there` contains a majority of the voters."""
     all_of_them = set(voters)
-    needed, found = len(all_of_them) // 2 + 1, len(all_of_them & there)
+    needed = len(all_of_them) // 2 + 1
+    found = len(all_of_them & there)
     if found < needed:
         raise InvalidRequest(
             reason=f"{how}, only {found} of {len(all_of_them)} voters could be reached, but a majority"

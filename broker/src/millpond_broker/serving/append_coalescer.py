@@ -58,7 +58,8 @@ class AppendCoalescer:
         _append(partition, gathered)
 
     def _end(self) -> None:
-        by_partition, self._gathered = self._gathered, {}
+        by_partition = self._gathered
+        self._gathered = {}
         for partition, gathered in by_partition.items():
             _append(partition, gathered)
 

@@ -330,7 +330,8 @@ class FetchSession:
         fetched = self._collect_responses() if self._ready or self._ends else []
         if not (fetched or self._pong):
             return NOTHING
-        pong, self._pong = self._pong, 0
+        pong = self._pong
+        self._pong = 0
         return FetchMessage(fetched, pong)
 
     def _count_memory(self) -> None:
@@ -385,7 +386,9 @@ class FetchSession:
         """Return the next batches, either read or in their file, and the bounds; None while they come from
         the disk. Raises as the read.
         """
-        partition, offset, follows = subscription.partition, subscription.next_offset, subscription.follows
+        partition = subscription.partition
+        offset = subscription.next_offset
+        follows = subscription.follows
         partition.check_restored()
         end = partition.high_watermark if subscription.is_uncommitted else partition.stable_end
         log = partition.leading()[0] if follows is None else log_of_follower(partition, follows)
@@ -426,7 +429,8 @@ class FetchSession:
             self._end_subscription(subscription.handle, error)
             return None
         ends = Ends(partition.stable_end, partition.high_watermark) if subscription.is_as_stored else None
-        told_ends, subscription.told_ends = subscription.told_ends, ends
+        told_ends = subscription.told_ends
+        subscription.told_ends = ends
         is_first = subscription.told is None and subscription.follows is None
         epoch = partition.epoch_for(subscription.next_offset) if is_first else None
         if not stored and in_file is None:
@@ -443,9 +447,13 @@ class FetchSession:
                 batches = b"".join([item.batch.data for item in stored])
             else:
                 batches = b"".join(partition.without_aborted(stored))
-            next_offset, count, size_bytes = stored[-1].batch.header.next_offset, len(stored), len(batches)
+            next_offset = stored[-1].batch.header.next_offset
+            count = len(stored)
+            size_bytes = len(batches)
         else:
-            next_offset, count, size_bytes = in_file.next_offset, len(in_file.batches), in_file.size_bytes
+            next_offset = in_file.next_offset
+            count = len(in_file.batches)
+            size_bytes = in_file.size_bytes
         subscription.next_offset = next_offset
         subscription.has_large_batches = size_bytes >= count * LARGE_BYTES
         subscription.told = bounds

@@ -48,7 +48,8 @@ class FetchMemory:
 
     def room(self, share: Share, wanted_bytes: int) -> int:
         """Return how much a stream may read now. If that is 0, it is woken when its turn comes."""
-        has_turn, share.has_turn = share.has_turn, False
+        has_turn = share.has_turn
+        share.has_turn = False
         others_bytes = self.size_bytes - share.size_bytes
         if others_bytes < self._bytes_max and (has_turn or share.size_bytes or not self._line):
             if self._timer is not None:

@@ -50,7 +50,8 @@ def of_cluster(image: MetadataImage, broker_id: int) -> Iterator[Gauge]:
 def of_partitions(partitions: Iterable[Partition], image: MetadataImage, now_ms: int) -> Iterator[Gauge]:
     """Yield the metrics of each replica on this broker whose log is open."""
     for partition in partitions:
-        log, leader = partition.log, partition.leader
+        log = partition.log
+        leader = partition.leader
         if log is None:
             continue
         # One dict for all metrics of a partition, so that its labels are rendered only once.

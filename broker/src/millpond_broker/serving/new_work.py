@@ -17,7 +17,8 @@ def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch
     batch = parse_batch(data)
     if log.producers.check(batch.header, first_epoch) is not None:
         return  # it is in the log already, and its producer has to learn that
-    is_compacted, is_queue = log.options.compaction is not None, has_jobs(partition.name.topic)
+    is_compacted = log.options.compaction is not None
+    is_queue = has_jobs(partition.name.topic)
     if not (is_compacted or is_queue) or batch.header.record_count == 0:
         partition.check_space(len(data), "new work")
         return

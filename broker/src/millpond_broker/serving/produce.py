@@ -313,8 +313,10 @@ class ProduceSession:
 
     def _note_append(self, waiting: _PendingBatch, partition: Partition, appended: Appended) -> None:
         waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
-        waiting.base_offset, waiting.append_time = appended.base_offset, appended.append_time
-        waiting.log_start, waiting.topic = appended.log_start, partition.name.topic
+        waiting.base_offset = appended.base_offset
+        waiting.append_time = appended.append_time
+        waiting.log_start = appended.log_start
+        waiting.topic = partition.name.topic
         waiting.leader_epoch = partition.last_epoch
         waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - waiting.received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
@@ -397,7 +399,8 @@ class ProduceSession:
                 if self._input_ended:
                     return None
             return []
-        results, self._results = self._results, []
+        results = self._results
+        self._results = []
         if self._has_room is not None:
             self._has_room.set()
         return results
@@ -415,7 +418,8 @@ def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -
     """Raise OutOfOrderSequence if the partition would take any sequence number from a batch's producer. The
     `earlier` batch is not in the log then.
     """
-    producers, header = partition.leading()[0].producers, parse_batch(batch.data).header
+    producers = partition.leading()[0].producers
+    header = parse_batch(batch.data).header
     find = producers.get if batch.first_epoch is None else producers.next_sequence
     if find(header.producer_id) is None:
         raise OutOfOrderSequence(

@@ -151,7 +151,8 @@ class AppendingLog(Health):
     @property
     def first_offset(self) -> int:
         """The offset of the first existing batch, which is at or before the log start."""
-        first, start = self._segments.first_offset, self.log_start
+        first = self._segments.first_offset
+        start = self.log_start
         return first if first < start else start
 
     def position(self) -> Position:
@@ -571,7 +572,8 @@ class AppendingLog(Health):
         seal = self._sealing.sync() if self._sealing.waiting else None
         if (self.durable_end == self.log_end and seal is None) or self.failure is not None:
             return None
-        last, data = self._segments.last, self._unsynced
+        last = self._segments.last
+        data = self._unsynced
         unsynced = (last.size_bytes - len(data), data) if for_journal and data else None
         self._unsynced, self._unsynced_from = b"", (self.generation, self.log_end)
         file = self._segments.lend_last()

@@ -109,15 +109,19 @@ def clean(
     """
     latest, end = _latest_by_key(files, job, pace)
     rules = replace(job.rules, clean_end=end)
-    records_removed, deletions = 0, []
-    is_short, passed_over, cleaned = False, 0, 0
+    records_removed = 0
+    deletions = []
+    is_short = False
+    passed_over = 0
+    cleaned = 0
     if not job.is_dry:
         files.make_directory(job.output)
         is_short = files.free_bytes(job.output) < 2 * job.segment_bytes + job.spare_bytes
     if is_short:
         rules = rules_keeping_tombstones(rules)
     for group in _segment_groups(job, end):
-        start, next_offset = group[0].base_offset, group[-1].next_offset
+        start = group[0].base_offset
+        next_offset = group[-1].next_offset
         compaction = Compaction(latest, rules, start)
         is_cleaned = len(group) == 1 and next_offset <= job.dirty_from
         if not is_cleaned or _would_change(_read_batches(files, job, group, pace), compaction, next_offset):
@@ -169,7 +173,8 @@ def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, 
     end = job.rules.clean_end
     dirty = [info for info in job.segments if info.next_offset > job.dirty_from and info.base_offset < end]
     start = min(job.dirty_from, end) if not dirty else dirty[0].base_offset
-    latest, aborted = KeyMap(start, end - start, job.slots_max), OffsetSet(job.rules.aborted)
+    latest = KeyMap(start, end - start, job.slots_max)
+    aborted = OffsetSet(job.rules.aborted)
     for batch in _read_batches(files, job, dirty, pace):
         header = batch.header
         if header.next_offset > end:
@@ -184,7 +189,8 @@ def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, 
             continue
         if None in keys:
             pairs = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if key is not None]
-            keys, offsets = [key for key, _ in pairs], [offset for _, offset in pairs]
+            keys = [key for key, _ in pairs]
+            offsets = [offset for _, offset in pairs]
         if not latest.note(keys, offsets):  # type: ignore[arg-type]  # there is no None left
             return latest, header.base_offset
     return latest, end
@@ -203,7 +209,8 @@ def _segment_groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
             or group[-1].next_offset != info.base_offset  # records between them are lost
         ):
             yield group
-            group, size_bytes = [], 0
+            group = []
+            size_bytes = 0
         group.append(info)
         size_bytes += info.size_bytes
     if group:
@@ -216,7 +223,8 @@ def _read_batches(
     """Yield all batches. Raises LogDamaged, OSError."""
     for info in segments:
         file = files.open(segment_path(job.directory, info.base_offset))
-        intact_end, unpaced_bytes = info.base_offset, 0
+        intact_end = info.base_offset
+        unpaced_bytes = 0
         try:
             for stored in scan(file, 0, info.size_bytes):
                 yield stored.batch
@@ -331,7 +339,9 @@ class SegmentWriter:
             self._segment.note(header)
         self._pace(self._gathered_bytes)
         self._unsynced_bytes += self._gathered_bytes
-        self._headers, self._buffers, self._gathered_bytes = [], [], 0
+        self._headers = []
+        self._buffers = []
+        self._gathered_bytes = 0
         if self._unsynced_bytes >= SYNC_BYTES:
             self._segment.file.sync()
             self._unsynced_bytes = 0

@@ -74,7 +74,9 @@ class CompactingLog(AppendingLog):
             return None
         if not is_dry:
             self._sweep_if_due(options, now_ms, is_forced=is_forced)
-        compacted, last, sealed = self.compacted, self._segments.last, self._segments.sealed
+        compacted = self.compacted
+        last = self._segments.last
+        sealed = self._segments.sealed
         below = min(below, max(self.durable_end, last.base_offset))
         end = self._end_of_old_segments(below, now_ms - options.lag_ms_min)
         clean_bytes = sum(at.size_bytes for at in sealed if at.next_offset <= compacted.cleaned_to)
@@ -155,7 +157,8 @@ class CompactingLog(AppendingLog):
         if is_forced or self._is_sweep_due(options, now_ms):
             if self._segments.last.size_bytes:
                 self._seal_last_segment()
-            self._owed_to, self._swept_ms = self.log_end, now_ms
+            self._owed_to = self.log_end
+            self._swept_ms = now_ms
 
     def _is_sweep_due(self, options: CompactionOptions, now_ms: int) -> bool:
         lag_ms_max = options.lag_ms_max
@@ -223,7 +226,8 @@ class CompactingLog(AppendingLog):
 
         Raises StorageFailed, StorageFull; if it was interrupted, `reopen` completes it.
         """
-        compacted, clean_end = self.compacted, job.rules.clean_end
+        compacted = self.compacted
+        clean_end = job.rules.clean_end
         settled_below = max(compacted.settled_below, job.rules.settled_below)
         self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
         compacted_to = self._checkpoint.current.compacted_to or 0

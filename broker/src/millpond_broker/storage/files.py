@@ -233,7 +233,8 @@ class OsFile:
     def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
-            self._descriptor, self._identity = -1, None
+            self._descriptor = -1
+            self._identity = None
 
 
 def removed(path: Path) -> FileNotFoundError:

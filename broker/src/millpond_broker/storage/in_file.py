@@ -53,7 +53,9 @@ class BatchesInFile:
 
     def send(self, connection: socket.socket) -> int:
         """Send as much as the socket takes now, and return how much."""
-        sent, descriptor, send_to = 0, connection.fileno(), self._file.send_to
+        sent = 0
+        descriptor = connection.fileno()
+        send_to = self._file.send_to
         with suppress(OSError):  # also for a file system that cannot; a real fault shows again with the rest
             for header, position, size in self.batches:
                 sent += (taken := connection.send(header, MORE_FOLLOWS))
@@ -85,7 +87,9 @@ def find_in_file(
     and is left to a verified read. The indexes must be loaded. Raises NotResident, OSError.
     """
     found: list[tuple[bytes, int, int]] = []
-    file, offset, found_bytes = segment.file, offsets.start, 0
+    file = segment.file
+    offset = offsets.start
+    found_bytes = 0
     position, first_end = segment.positions_around(offset)
     end = min(segment.size_bytes, max(first_end, position + bytes_max + LARGE_BYTES))
     if not file.is_resident(position, end - position):
@@ -95,7 +99,8 @@ def find_in_file(
         if len(front) < _FRONT_BYTES:
             break
         crc, base_offset, length, magic, attributes, last_offset_delta = _FIELDS(front)
-        size, body_at = LENGTH_END + length, position + _FRONT_BYTES
+        size = LENGTH_END + length
+        body_at = position + _FRONT_BYTES
         position += FRAME_BYTES + size
         if crc32c(front[4:PREFIX_BYTES]) != crc or magic != MAGIC_COLUMNS or size < HEADER_BYTES:
             break
@@ -108,7 +113,8 @@ def find_in_file(
         if attributes & Attributes.TRANSACTIONAL and base_offset in aborted:
             break
         found.append((front[FRAME_BYTES:], body_at, size - HEADER_BYTES))
-        offset, found_bytes = offset + last_offset_delta + 1, found_bytes + size
+        offset = offset + last_offset_delta + 1
+        found_bytes = found_bytes + size
         if found_bytes + size > bytes_max:
             break  # the next one is probably as large
     return BatchesInFile(file, found, found_bytes, offset) if found_bytes >= LARGE_BYTES else None

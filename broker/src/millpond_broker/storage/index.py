@@ -99,7 +99,8 @@ class SparseIndex:
         """
         if self.is_stored:
             return
-        keys, values = self._keys[self._flushed :], self.values[self._flushed :]
+        keys = self._keys[self._flushed :]
+        values = self.values[self._flushed :]
         if _SWAP:
             keys.byteswap()
             values.byteswap()
@@ -136,7 +137,8 @@ class SparseIndex:
             return None
         if _CHECKSUM.unpack_from(data, end)[0] != crc32c(data[at:end], self._seed):
             return None
-        keys, values = array(self._keys.typecode), array(_VALUE)
+        keys = array(self._keys.typecode)
+        values = array(_VALUE)
         keys.frombytes(data[keys_at:values_at])
         values.frombytes(data[values_at:end])
         if _SWAP:

@@ -164,12 +164,14 @@ class Journal:
         """As `GroupCommit.sync`, for syncs that have their `unsynced` bytes. An error is NotJournaled."""
         pieces = [Piece(str(it.path)[self._prefix_length :], *it.unsynced) for it in pending if it.unsynced]
         assert len(pieces) == len(pending), "others sync their own files"
-        record, error = pack(pieces, self._directory.directory_id), None
+        record = pack(pieces, self._directory.directory_id)
+        error = None
         with self._writing:
             try:
                 self._write(record, [each.segment for each in pieces])
             except OSError as failed:  # a failed sync is never repeated on the same file (rule 40)
-                error, self._is_paused = NotJournaled(failed.errno, str(failed)), True
+                error = NotJournaled(failed.errno, str(failed))
+                self._is_paused = True
                 self._failed = self._latest
                 self._close_file()
         return [sync_result(each, error, is_alone=False) for each in pending]
@@ -197,7 +199,9 @@ class Journal:
         self._synced_bytes[self._latest] = self._size_bytes
 
     def _close_file(self) -> None:
-        file, self._file, self._size_bytes = self._file, None, 0
+        file = self._file
+        self._file = None
+        self._size_bytes = 0
         if file is not None:
             file.close()
 

@@ -40,7 +40,9 @@ def unpack(content: bytes, directory_id: str, synced_bytes: int = 0) -> Iterator
     is written, so only the last can be one that a crash has interrupted, and only if it ends after the
     `synced_bytes` that are known to have been durable.
     """
-    view, at, expected = memoryview(content), 0, 0
+    view = memoryview(content)
+    at = 0
+    expected = 0
     while 0 <= (at := content.find(_MARKER, at)) <= len(content) - _RECORD.size:
         _, checksum, size_bytes = _RECORD.unpack_from(content, at)
         end = at + _RECORD.size + size_bytes
@@ -49,7 +51,8 @@ def unpack(content: bytes, directory_id: str, synced_bytes: int = 0) -> Iterator
             continue
         if at != expected:
             yield None
-        at, expected = end - size_bytes, end
+        at = end - size_bytes
+        expected = end
         while at < end:
             name_bytes, position, data_bytes = _PIECE.unpack_from(content, at)
             start = at + _PIECE.size + name_bytes

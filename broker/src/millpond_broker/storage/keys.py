@@ -159,7 +159,8 @@ def expiring_keys(
 
 
 def _keys_of(versions: list[int], read: Read, is_cached: IsCached) -> Iterator[list[bytes]]:
-    reader, keys = RecordReader(read), list[bytes]()
+    reader = RecordReader(read)
+    keys = list[bytes]()
     for version in sorted(versions):
         while not (reader.has(version) or is_cached(version - 1, 1)):
             yield keys
@@ -168,5 +169,6 @@ def _keys_of(versions: list[int], read: Read, is_cached: IsCached) -> Iterator[l
             keys.append(key)
         if reader.cost_bytes >= STEP_BYTES:
             yield keys
-            reader.cost_bytes, keys = 0, []
+            reader.cost_bytes = 0
+            keys = []
     yield keys

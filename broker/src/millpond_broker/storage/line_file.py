@@ -54,7 +54,8 @@ class LineFile:
 
     def replace(self, content: Mapping[str, Any]) -> None:
         """Replace the file durably by one line, which has the whole content. Raises OSError."""
-        line, self._size_bytes = _pack(content), 0
+        line = _pack(content)
+        self._size_bytes = 0
         write_beside(self._files, self._path, line)
         put_in_place(self._files, self._path)
         self._size_bytes = self._whole_bytes = len(line)
@@ -62,7 +63,8 @@ class LineFile:
     def append(self, content: Mapping[str, Any]) -> None:
         """Add a line durably. Raises OSError; the file is then due to be replaced."""
         line = _pack(content)
-        position, self._size_bytes = self._size_bytes, 0
+        position = self._size_bytes
+        self._size_bytes = 0
         file = self._files.open(self._path)
         try:
             if file.write_at(position, [line]) != len(line):

@@ -243,7 +243,8 @@ class Log(CompactingLog):
             self._catch_up()
             self.generation += 1
             self._sealing.cut(0)
-            start, asides = self.log_start, {}
+            start = self.log_start
+            asides = {}
             if self.corruption is not None:
                 asides = aside_paths(self._files, self.directory, self._checkpoint.current, self.log_end)
                 self.has_asides |= bool(asides)
@@ -252,7 +253,8 @@ class Log(CompactingLog):
             # Recorded corruption stays on record until the damaged bytes are deleted.
             self._checkpoint.save(durable_end=start, high_watermark=start, is_cut=True)
             self._segments.empty(start, asides)
-            self.producers, self.last_epoch = Producers(offset), None
+            self.producers = Producers(offset)
+            self.last_epoch = None
             self._epochs.forget_all()
             self._producer_files.forget_from(0)
             self._checkpoint.begin_anew(offset)
@@ -332,7 +334,8 @@ class Log(CompactingLog):
         """Seal the last segment if a clock that was far ahead has begun it. Its age would never seal it, and
         so it would keep later records too (rule 35). Raises StorageFailed.
         """
-        last, is_intact = self._segments.last, self.failure is None and self.corruption is None
+        last = self._segments.last
+        is_intact = self.failure is None and self.corruption is None
         if is_intact and last.knows_first_timestamp and is_far_ahead(last.first_timestamp(), now_ms):
             self._seal_last_segment()
 

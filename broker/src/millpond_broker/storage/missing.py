@@ -62,7 +62,8 @@ def describe_loss(files: Files, directory: Path) -> str | None:
 
 def _has_known_loss(files: Files, directory: Path) -> bool:
     """Whether the checkpoint of a log records a loss, or a segment that is missing."""
-    stored, bases = Checkpoint.read(files, directory) or Checkpoint(), segment_bases(files, directory)
+    stored = Checkpoint.read(files, directory) or Checkpoint()
+    bases = segment_bases(files, directory)
     if not bases or stored.corrupt_at is not None or stored.has_lost or stored.holes:
         return True
     lacks_first = min(bases) > stored.log_start and not stored.may_have_gaps
@@ -204,7 +205,8 @@ def _record_missing_range(files: Files, log: Log, found: Corruption) -> None:
         stored = replace(stored, durable_end=end, high_watermark=min(stored.high_watermark, end))
     elif found.offset <= stored.log_start:
         start = found.resumes_at
-        high_watermark, durable_end = max(stored.high_watermark, start), max(stored.durable_end, start)
+        high_watermark = max(stored.high_watermark, start)
+        durable_end = max(stored.durable_end, start)
         stored = replace(stored, log_start=start, high_watermark=high_watermark, durable_end=durable_end)
     else:
         holes = (*stored.holes, (found.offset, found.resumes_at))

@@ -73,7 +73,8 @@ def log_options_of(
     segment_bytes_max: int | None = None,
 ) -> LogOptions:
     """Return the topic settings that concern its logs. `name` is that of the topic."""
-    is_deleted, compaction = config.cleanup_policy != "compact", None
+    is_deleted = config.cleanup_policy != "compact"
+    compaction = None
     if config.cleanup_policy != "delete":
         compaction = CompactionOptions(
             dirty_percent=config.compaction_dirty_percent,

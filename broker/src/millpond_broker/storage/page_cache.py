@@ -59,7 +59,8 @@ class ColdFile:
 
     def detach(self) -> File | None:
         """Return the open file, if any, for the caller to keep."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         return file
 
     def close(self) -> None:
@@ -106,8 +107,12 @@ class PageCache:
     def lacks(self, offsets: range, bytes_max: int, now: float, ahead_bytes: int = 0) -> Cold | None:
         """Ask for a read. Cold pages are planned with `ahead_bytes` more."""
         if now >= self._found_until or len(self._found) >= BLOCKS_MAX:
-            self._found, self._found_until = set(), now + TRUST_SECONDS
-        segments, offset, left_bytes, parts = self._segments, offsets.start, bytes_max, []
+            self._found = set()
+            self._found_until = now + TRUST_SECONDS
+        segments = self._segments
+        offset = offsets.start
+        left_bytes = bytes_max
+        parts = []
         for _ in range(segments.open_max):  # further ones would push out the indexes of the first
             if (segment := segments.at(offset)).next_offset <= offset:
                 break
@@ -151,7 +156,8 @@ class PageCache:
 
     def lacks_for_retention(self, options: LogOptions, now_ms: int) -> Cold | None:
         """Ask for the times of the segments that retention may delete, and of the next one."""
-        age_ms, bytes_max = options.retention_ms, options.retention_bytes
+        age_ms = options.retention_ms
+        bytes_max = options.retention_bytes
         if age_ms is None and bytes_max is None:
             return None
         excess_bytes = 0 if bytes_max is None else self._segments.size_bytes - bytes_max

@@ -37,7 +37,8 @@ class Demand:
         """Return how many bytes to preallocate, and reset the counters. It is 0 if a sync wrote more than a
         page on average.
         """
-        syncs, appended_bytes = self.syncs, self.appended_bytes
+        syncs = self.syncs
+        appended_bytes = self.appended_bytes
         self.syncs = self.appended_bytes = 0
         if appended_bytes > syncs * PAGE_BYTES:
             return 0

@@ -92,7 +92,8 @@ class ProducerFiles:
     def _look_up(self) -> tuple[dict[int, list[str]], set[str]]:
         """Return the snapshots with the blocks that they name, and all files of blocks."""
         names = self._files.list(self._directory)
-        present, stored = set(filter(_BLOCK.fullmatch, names)), {}
+        present = set(filter(_BLOCK.fullmatch, names))
+        stored = {}
         for offset in _snapshots(names):
             content = self._read(offset) if present else None
             stored[offset] = content["keys"]["blocks"] if content and "keys" in content else []
@@ -111,7 +112,8 @@ class ProducerFiles:
         Snapshots beyond the log end are deleted durably.
         """
         self._stored = None
-        offset, names = segments[0].base_offset, self._files.list(self._directory)
+        offset = segments[0].base_offset
+        names = self._files.list(self._directory)
         producers = Producers(offset)
         producers.keys.is_owed = offset > 0 and any(map(_BLOCK.fullmatch, names))
         stale = False
@@ -150,7 +152,9 @@ class ProducerFiles:
 
     def _keys(self, content: dict[str, Any], segments: list[Segment]) -> IdempotencyKeys:
         """Return the keys of a snapshot. Those that cannot be found shorten the window."""
-        stored, blocks, lost = content["keys"], list[KeyBlock](), []
+        stored = content["keys"]
+        blocks = list[KeyBlock]()
+        lost = []
         listed = Producers.restore([each for each in content["producers"] if each[0] >= KEYED_ID_MIN]).keys
         spare = sorted(listed.latest(listed.count), key=lambda pair: pair[1].base_offset)
         for name, end_ms in zip_longest(
@@ -178,7 +182,8 @@ class ProducerFiles:
                 block.checksum = int(checksum, 16)
                 return [block]
             self._files.unlink(path)
-        rebuilt, gone = Producers(), range(int(first), min(int(last) + 1, segments[0].base_offset))
+        rebuilt = Producers()
+        gone = range(int(first), min(int(last) + 1, segments[0].base_offset))
         for producer_id, batch in spare:
             if batch.base_offset in gone:
                 rebuilt.keys.add(producer_id, batch)

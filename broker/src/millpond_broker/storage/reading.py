@@ -70,7 +70,8 @@ class LogReader:
         batches: list[StoredBatch] = []
         if offset >= below:
             return batches
-        size_bytes, frame_bytes = 0, FRAME_BYTES if framed else 0
+        size_bytes = 0
+        frame_bytes = FRAME_BYTES if framed else 0
 
         def wants(header: BatchHeader) -> bool:
             fits = not batches or size_bytes + header.size_bytes + frame_bytes <= bytes_max

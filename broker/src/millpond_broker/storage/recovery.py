@@ -124,7 +124,8 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
 
 def _begin(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
     """Make the files of a new log. The checkpoint's sync of the directory also covers the segment's name."""
-    segment, checkpoint = Segment.planned(files, directory, 0, index_interval_bytes).create(), Checkpoint()
+    segment = Segment.planned(files, directory, 0, index_interval_bytes).create()
+    checkpoint = Checkpoint()
     try:
         checkpoint.write(files, directory)
         producers = ProducerFiles(files, directory).load([segment], 0)
@@ -199,7 +200,8 @@ def _recover_segments(
 ) -> Recovered:
     segments = _drop_below(files, directory, segments, checkpoint.log_start)
     if corruption is not None:
-        segments, report = segments[:1], Recovery(clean_epoch=None, corruption=corruption)
+        segments = segments[:1]
+        report = Recovery(clean_epoch=None, corruption=corruption)
         segments[0].restart()
     elif checkpoint.clean is not None and _closed_cleanly(segments, checkpoint):
         report = Recovery(clean_epoch=checkpoint.clean.broker_epoch)
@@ -209,7 +211,8 @@ def _recover_segments(
         segments = _drop_empty_last_segment(files, directory, segments)
         segments, report = _verify(files, directory, segments, checkpoint)
     has_lost = checkpoint.has_lost or report.cut_bytes > 0
-    log_end, checkpoint_end = segments[-1].next_offset, checkpoint.durable_end
+    log_end = segments[-1].next_offset
+    checkpoint_end = checkpoint.durable_end
     if report.corruption is not None:
         checkpoint = replace(checkpoint, clean=None, corrupt_at=report.corruption.offset)
         checkpoint.write(files, directory)
@@ -415,7 +418,8 @@ def _verify(
     if checkpoint.corrupt_at is not None:
         trusted = min(trusted, checkpoint.corrupt_at)
     first = max(at for at, segment in enumerate(segments) if at == 0 or segment.base_offset <= trusted)
-    verified_bytes, holes = 0, checkpoint.holes
+    verified_bytes = 0
+    holes = checkpoint.holes
     for at, segment in enumerate(segments[first:-1], start=first):
         walk = _verify_segment(segment, trusted, may_have_gaps=checkpoint.may_have_gaps)
         verified_bytes += segment.size_bytes
@@ -498,7 +502,8 @@ def _verify_segment(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _
 
 
 def _index_valid_batches(segment: Segment, file_size: int, *, may_have_gaps: bool) -> _ScanResult:
-    durable_seen, resumed_at = 0, segment.size_bytes
+    durable_seen = 0
+    resumed_at = segment.size_bytes
     try:
         for stored in segment.batches(resumed_at, end=file_size):
             header = stored.batch.header

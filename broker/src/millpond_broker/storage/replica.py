@@ -61,7 +61,8 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
         check_frame(rest, 0)
         header = parse_header(rest, FRAME_BYTES)
         stored_bytes = UNCOUNTED_BYTES + header.batch_length
-        view, rest = rest[FRAME_BYTES:stored_bytes], rest[stored_bytes:]
+        view = rest[FRAME_BYTES:stored_bytes]
+        rest = rest[stored_bytes:]
         _check_batch(header, view)
         if header.base_offset < next_offset or header.leader_epoch < epoch:
             where = f"{header.base_offset} of epoch {header.leader_epoch}"
@@ -69,7 +70,8 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
         has_gaps |= bool(headers) and header.base_offset > next_offset
         headers.append(header)
         views.append(view)
-        next_offset, epoch = header.base_offset + header.last_offset_delta + 1, header.leader_epoch
+        next_offset = header.base_offset + header.last_offset_delta + 1
+        epoch = header.leader_epoch
         size_bytes += stored_bytes
     if not headers:
         raise CorruptBatch(reason="a push without a batch")
@@ -109,7 +111,8 @@ def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:
         view[:CRC_START] = header.pack()[:CRC_START]
         headers.append(header)
         views.append(view)
-        next_offset, position = header.next_offset, position + len(view)
+        next_offset = header.next_offset
+        position = position + len(view)
     if not headers:
         raise CorruptBatch(reason="no batch")
     bounds = Batches(headers[0].base_offset, next_offset, leader_epoch, leader_epoch)

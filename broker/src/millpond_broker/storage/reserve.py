@@ -115,7 +115,8 @@ class Reserve:
 
     def _floor_of_results(self) -> int:
         """Return the free space below which results are refused. It is set anew after FLOOR_MS."""
-        eighth, now_ms = self.size_bytes // 8, self._now_ms()
+        eighth = self.size_bytes // 8
+        now_ms = self._now_ms()
         if not self._has_less_than(5 * eighth):
             self._floor = None
             return 4 * eighth

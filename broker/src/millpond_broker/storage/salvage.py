@@ -43,7 +43,9 @@ def walk(
 
     Raises OSError, UnsupportedFormat.
     """
-    size_bytes, epoch, intact_to = file.size(), 0, position
+    size_bytes = file.size()
+    epoch = 0
+    intact_to = position
     while position < size_bytes:
         try:
             for stored in scan(file, position, size_bytes):

@@ -91,12 +91,15 @@ def scan(
     OSError if the disk fails. The file is read in chunks; a larger batch is read as a whole, after its frame
     has confirmed its length. Raises ScanStopped instead of reading more for a batch that `wants` declines.
     """
-    chunk, origin = b"", position
+    chunk = b""
+    origin = position
     while position < end:
         at = position - origin
         if len(chunk) - at < _STORED_MIN:
             wanted = min(max(chunk_bytes, _STORED_MIN), end - position)
-            chunk, origin, at = file.read_at(position, wanted), position, 0
+            chunk = file.read_at(position, wanted)
+            origin = position
+            at = 0
         try:
             check_frame(chunk, at)
             header = parse_header(chunk, at + FRAME_BYTES)
@@ -111,7 +114,9 @@ def scan(
             if wants is not None and not wants(header):
                 raise ScanStopped
             wanted = min(max(chunk_bytes, stored_bytes), end - position)
-            chunk, origin, at = file.read_at(position, wanted), position, 0
+            chunk = file.read_at(position, wanted)
+            origin = position
+            at = 0
         framed = memoryview(chunk)[at : at + stored_bytes]
         data = framed[FRAME_BYTES:]
         if crc32c(data[CRC_START:]) != header.crc:

@@ -252,7 +252,8 @@ class Segment:
 
     def detach(self) -> File | None:
         """Return the open file, if any, for the caller to close. The next use opens another."""
-        file, self.open_file = self.open_file, None
+        file = self.open_file
+        self.open_file = None
         return file
 
     def close(self) -> None:
@@ -287,9 +288,11 @@ class Segment:
         """Write after the last batch. Return the number of bytes, which is less on a full disk. Raises
         OSError.
         """
-        file, written = self.open_file or self.open(), 0
+        file = self.open_file or self.open()
+        written = 0
         while True:
-            chunk, buffers = buffers[:BUFFERS_PER_WRITE_MAX], buffers[BUFFERS_PER_WRITE_MAX:]
+            chunk = buffers[:BUFFERS_PER_WRITE_MAX]
+            buffers = buffers[BUFFERS_PER_WRITE_MAX:]
             done = file.write_at(self.size_bytes + written, chunk)
             written += done
             if not buffers or done < sum(map(len, chunk)):
@@ -373,11 +376,13 @@ class Segment:
         """Return the end of the last batch that ends at or before `offset`, or the base offset. Raises
         LogDamaged, OSError.
         """
-        at, intact_end = offset, self.base_offset
+        at = offset
+        intact_end = self.base_offset
         try:
             while True:
                 intact_end, position = self.entry_before(at)
-                at, end = intact_end - 1, None
+                at = intact_end - 1
+                end = None
                 for stored in self.batches(position):
                     header = stored.batch.header
                     if not follows(header, intact_end, gap_ok=not stored.position == position > 0):
@@ -440,7 +445,8 @@ class Segment:
     def twin(self) -> Segment:
         """Return the same sealed segment with nothing open, for another thread."""
         twin = self.planned(self._files, self.path.parent, self.base_offset, self._index_interval_bytes)
-        twin.size_bytes, twin.next_offset = self.size_bytes, self.next_offset
+        twin.size_bytes = self.size_bytes
+        twin.next_offset = self.next_offset
         return twin
 
     def adopt_indexes(self, twin: Segment) -> bool:
@@ -450,8 +456,10 @@ class Segment:
         if self._indexed or twin.size_bytes != self.size_bytes:
             return False
         twin.end_time_index()
-        self._offsets, self._times = twin._offsets, twin._times
-        self._max_timestamp, self._indexed = twin._max_timestamp, True
+        self._offsets = twin._offsets
+        self._times = twin._times
+        self._max_timestamp = twin._max_timestamp
+        self._indexed = True
         return not self._offsets.is_stored
 
     def _load_whole_indexes(self) -> bool:
@@ -467,7 +475,8 @@ class Segment:
 
     def _rebuild_indexes(self) -> None:
         """Rebuild both indexes from the batches. Raises BadBatch at the first invalid one."""
-        size_bytes, next_offset = self.size_bytes, self.next_offset
+        size_bytes = self.size_bytes
+        next_offset = self.next_offset
         self.restart()
         try:
             for stored in scan(self.file, 0, size_bytes):
@@ -478,7 +487,8 @@ class Segment:
             self._reset_indexes()
             raise
         finally:
-            self.size_bytes, self.next_offset = size_bytes, next_offset
+            self.size_bytes = size_bytes
+            self.next_offset = next_offset
 
     def store_rebuilt_indexes(self) -> None:
         """Write the index files if that is possible. Nothing is durable."""

@@ -85,11 +85,13 @@ class SegmentRepair:
 
     def begin(self) -> None:
         """Open both files. Raises Unrepairable."""
-        files, directory = self._files, self._directory
+        files = self._files
+        directory = self._directory
         self._postponed.catch_up()
         if self._postponed.is_due:
             raise Unrepairable("its small files are not written yet")
-        checkpoint, epochs = Checkpoint.read(files, directory), stored_epochs(files, directory)
+        checkpoint = Checkpoint.read(files, directory)
+        epochs = stored_epochs(files, directory)
         if checkpoint is not None and self._is_cut_short and checkpoint.durable_end <= self._damaged_at:
             epochs = self._with_late_epochs(epochs or LeaderEpochs(), may_have_gaps=checkpoint.may_have_gaps)
         if checkpoint is None or epochs is None:
@@ -122,7 +124,8 @@ class SegmentRepair:
 
     def _with_late_epochs(self, epochs: LeaderEpochs, *, may_have_gaps: bool) -> LeaderEpochs:
         """Add the epochs of the intact batches, which a crash may have kept out of their file (rule 70)."""
-        end, path = self._base_offset, segment_path(self._directory, self._base_offset)
+        end = self._base_offset
+        path = segment_path(self._directory, self._base_offset)
         with suppress(FileNotFoundError), closing(self._files.open(path)) as file:
             for found in walk(file, end, None, may_have_gaps=may_have_gaps):
                 if not isinstance(found, Hole):
@@ -152,7 +155,8 @@ class SegmentRepair:
         return max(self._offset, self._damaged_log.log_start)
 
     def _begin_hole(self, hole: Hole) -> None:
-        self._hole, self._filled_bytes = hole, 0
+        self._hole = hole
+        self._filled_bytes = 0
         if self._next_offset is None and hole.first_offset == hole.next_offset:
             self._hole = hole._replace(next_offset=max(hole.first_offset, self._checkpoint.durable_end))
             if next(self._found, None) is not None:
@@ -167,7 +171,8 @@ class SegmentRepair:
         If they are, the batch at which the hole seemed to end is not part of this log, but lies within the
         value of one of its records.
         """
-        hole, self._hole = self._hole, None
+        hole = self._hole
+        self._hole = None
         if hole is not None and not self._damaged_log.may_have_gaps and self._filled_bytes > hole.size_bytes:
             raise Unrepairable(f"the damage from offset {hole.first_offset} on has no certain end")
 
@@ -271,7 +276,8 @@ class SegmentRepair:
         """Replace the damaged segment. Durable when it returns. The damage stays on record until then, so a
         start after a crash verifies whichever file it finds.
         """
-        files, directory = self._files, self._directory
+        files = self._files
+        directory = self._directory
         checkpoint = replace(self._checkpoint, clean=None, corrupt_at=self._damaged_at)
         checkpoint.write(files, directory)
         if self._has_lost_batches or (self._has_fetched_transactions and any(self._damaged_log.marks)):

@@ -140,7 +140,8 @@ class Segments:
         or missing one, ScanStopped as `scan`, and OSError.
         """
         for segment in self._from(offset):
-            intact_end, position = segment.base_offset, 0
+            intact_end = segment.base_offset
+            position = 0
             try:
                 with suppress(BadBatch):  # if the index cannot be rebuilt, read from the start of the segment
                     intact_end, position = segment.entry_before(offset)
@@ -316,7 +317,8 @@ class Segments:
         """Add a new last segment. If the caller has synced the previous one, so that it `is_sealed`, that is
         durable. If this raises OSError, nothing has changed.
         """
-        full, new = self.last, self._plan_segment(self.last.next_offset)
+        full = self.last
+        new = self._plan_segment(self.last.next_offset)
         self.last = new.make() if is_sealed else new.create()
         self._list.append(self.last)
         if not is_sealed:
@@ -349,7 +351,8 @@ class Segments:
 
     def move_to(self, offset: int, record: Callable[[], None]) -> None:
         """Let a log without batches begin at `offset`, which `record` stores. The writes are postponed."""
-        old, made = self._list, self._plan_segment(offset)
+        old = self._list
+        made = self._plan_segment(offset)
         self._forget(self.last)
         self._set_list([self._plan_segment(offset)])
         self.last.restart()
@@ -413,7 +416,8 @@ class Segments:
         if not old or (old[0].base_offset, old[-1].next_offset) != (base_offset, next_offset):
             return False
         cleaned = Segment.planned(self._files, new.parent, base_offset, self._index_interval_bytes)
-        cleaned.size_bytes, cleaned.next_offset = size_bytes, next_offset
+        cleaned.size_bytes = size_bytes
+        cleaned.next_offset = next_offset
         try:
             cleaned.open()
             cleaned.load_indexes()

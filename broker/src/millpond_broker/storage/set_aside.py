@@ -26,7 +26,8 @@ from millpond_broker.storage.segment import segment_bases, segment_path
 
 NAME_CHARACTERS_MAX: Final = 180
 """Of the log's name, so that the file's stays below 255."""
-_DIRECTORY, _SUFFIX = "set-aside", ".jsonl"
+_DIRECTORY = "set-aside"
+_SUFFIX = ".jsonl"
 DAMAGED_JOURNAL: Final = "journal.damaged"
 
 

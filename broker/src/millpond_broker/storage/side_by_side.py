@@ -28,12 +28,14 @@ class SideBySide:
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(THREADS - 1, "syncs")
         self._is_slow = False
-        self._dirty_bytes, self._dirty_known_until = 0, 0.0
+        self._dirty_bytes = 0
+        self._dirty_known_until = 0.0
 
     def is_cheaper_than_syncfs(self, files: int) -> bool:
         """Whether a sync of the whole file system may have to write much more than these files."""
         if (now := time.monotonic()) >= self._dirty_known_until:
-            self._dirty_bytes, self._dirty_known_until = dirty_bytes(), now + DIRTY_KNOWN_SECONDS
+            self._dirty_bytes = dirty_bytes()
+            self._dirty_known_until = now + DIRTY_KNOWN_SECONDS
         return self._dirty_bytes > files * DIRTY_BYTES_PER_FILE
 
     def map(self, call: Callable[[T], R], items: Sequence[T]) -> list[R]:
@@ -46,7 +48,8 @@ class SideBySide:
                 results[at] = call(items[at])
 
         if items:
-            others, began = [self._pool.submit(share, first) for first in range(1, width)], time.monotonic()
+            others = [self._pool.submit(share, first) for first in range(1, width)]
+            began = time.monotonic()
             share(0)
             self._is_slow = (time.monotonic() - began) * width > SLOW_SECONDS * len(items)
             for other in others:

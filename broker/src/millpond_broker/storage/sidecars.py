@@ -89,7 +89,8 @@ def can_wait_for_room(files: Files, directory: Path, epochs: LeaderEpochs, error
     """
     if error.errno not in DISK_FULL:
         return False
-    stored, entries = stored_epochs(files, directory) or LeaderEpochs(), epochs.entries()
+    stored = stored_epochs(files, directory) or LeaderEpochs()
+    entries = epochs.entries()
     untrimmed = [each for each in stored.entries() if not entries or each[0] >= entries[0][0]]
     return untrimmed == entries[: len(untrimmed)]
 
@@ -99,7 +100,8 @@ def headers_from(segments: list[Segment], offset: int) -> Iterator[BatchHeader]:
     for segment in segments:
         if segment.next_offset <= offset:
             continue
-        intact_end, was_open = max(offset, segment.base_offset), segment.open_file is not None
+        intact_end = max(offset, segment.base_offset)
+        was_open = segment.open_file is not None
         try:
             for stored in segment.batches_from(offset):
                 intact_end = stored.batch.header.next_offset

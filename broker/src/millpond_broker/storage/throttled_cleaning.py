@@ -46,7 +46,8 @@ class Pacer:
 
 def clean_throttled(job_line: bytes) -> Iterator[bytes]:
     """Run a compaction job at a limited rate, and yield the encoded `CleanerMessage`s for the broker."""
-    files, job = OsFiles(), from_line(job_line, CleaningJob)
+    files = OsFiles()
+    job = from_line(job_line, CleaningJob)
     try:
         for result in clean(files, job, Pacer()):
             if isinstance(result, CleanedSegment) and not job.is_dry:

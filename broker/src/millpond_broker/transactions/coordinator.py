@@ -167,7 +167,8 @@ class TransactionCoordinator:
     async def _forget_idle_ids(self) -> None:
         while True:
             await asyncio.sleep(FORGET_SECONDS)
-            used, self._used = frozenset(self._used), {}
+            used = frozenset(self._used)
+            self._used = {}
             with suppress(MillpondError):  # the next check finds the ids again
                 await self._ask(r.ForgetIdleIds(self._clock.calendar_ms(IDLE_MS_MAX), used))
 
@@ -265,7 +266,8 @@ class TransactionCoordinator:
 
         If there are `topic_ids`, the partitions and queues of other topics are not waited for.
         """
-        passed, partition = self._gate.passed, self.host.partition
+        passed = self._gate.passed
+        partition = self.host.partition
         self._gate.hold(holder, seconds)
         try:
             async with asyncio.timeout(TELL_SECONDS_MAX):
@@ -375,7 +377,9 @@ class TransactionCoordinator:
         self._tasks.create_task(self._announce_to_all(decision), name="markers")
 
     async def _announce_to_all(self, decision: Decision) -> None:
-        left, groups, failures = self._markers.of(decision), decision.groups, 0
+        left = self._markers.of(decision)
+        groups = decision.groups
+        failures = 0
         while True:
             left, told = await asyncio.gather(
                 self._markers.write(left, decision.metadata_version),

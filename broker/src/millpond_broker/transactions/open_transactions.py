@@ -83,8 +83,10 @@ class OpenTransactions:
         while True:
             await event_or_tick(self._wake, POLL_SECONDS)
             self._wake.clear()
-            looked, self._scanned = self._scanned, asyncio.get_running_loop().create_future()
-            found, now = self.find_all(), self._clock.monotonic()
+            looked = self._scanned
+            self._scanned = asyncio.get_running_loop().create_future()
+            found = self.find_all()
+            now = self._clock.monotonic()
             if due := [each for each in found if each.ask_at <= now]:
                 await self._resolve(due, now)
             looked.set_result(None)
@@ -135,8 +137,11 @@ class OpenTransactions:
 
     def find_all(self) -> list[OpenTransaction]:
         """Return all transactions that are open in partitions that this broker leads, oldest first."""
-        known, now, ended = self._known, self._clock.monotonic(), self._ended
-        self._known, self._ended = {}, {}
+        known = self._known
+        now = self._clock.monotonic()
+        ended = self._ended
+        self._known = {}
+        self._ended = {}
         for partition, transaction, start in self._open_in_led_partitions():
             key = (*partition.key, transaction)
             found = known.get(key)

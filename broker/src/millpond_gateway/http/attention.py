@@ -217,7 +217,8 @@ def _subject_of(topic: TopicFigures) -> str:
 
 
 def _of_topic(topic: TopicFigures) -> Iterator[Finding]:
-    finding, name = partial(Finding, topic=topic.name), _capital(_subject_of(topic))
+    finding = partial(Finding, topic=topic.name)
+    name = _capital(_subject_of(topic))
     if count := topic.offline:
         text = f"{name} has {_counted(count, 'partition')} without a leader."
         yield finding("partitions_offline", "critical", text, "No replica with all records runs.", count)
@@ -279,7 +280,8 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
 
 
 def _of_group(group: GroupFigures) -> Iterator[Finding]:
-    finding, records = partial(Finding, group=group.group), group.lag_records or 0
+    finding = partial(Finding, group=group.group)
+    records = group.lag_records or 0
     if count := group.stuck:
         text = f"Group {group.group} has {_counted(count, 'stuck member')}."
         yield finding("group_stuck", "critical", text, "It commits nothing, although its lag grows.", count)

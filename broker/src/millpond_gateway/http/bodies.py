@@ -61,7 +61,8 @@ class Body(AbstractContextManager["Body"]):
 
     async def read(self, request: Request) -> None:
         """Read the whole body into `data`, decompressed. Raises MillpondError and Refusal."""
-        length, transfer = header_of(request, b"content-length"), header_of(request, b"transfer-encoding")
+        length = header_of(request, b"content-length")
+        transfer = header_of(request, b"transfer-encoding")
         if length is None and transfer is None:
             return
         if transfer is not None and transfer.lower() != "chunked":
@@ -99,7 +100,8 @@ class Body(AbstractContextManager["Body"]):
     def _decompress(self, packed: bytes) -> bytes:
         self._bodies.bytes -= self._bytes  # the result takes its place
         self._bytes = 0
-        found, position = bytearray(), 0
+        found = bytearray()
+        position = 0
         for _ in range(GZIP_MEMBERS_MAX):
             member = zlib.decompressobj(16 + zlib.MAX_WBITS)
             while not member.eof:

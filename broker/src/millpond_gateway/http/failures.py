@@ -57,7 +57,9 @@ class Tally:
             )
         group.count += 1
         if at_ms > group.last:
-            group.message, group.last, group.example = first_line(message), at_ms, example
+            group.message = first_line(message)
+            group.last = at_ms
+            group.example = example
 
     def groups(self) -> list[FailureGroup]:
         """Return the groups, the most frequent first."""

@@ -57,7 +57,8 @@ def _punctuation_of(text: bytes) -> bytes:
     if b"\\" in text:
         text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = text.translate(_BRACES_AS_BRACKETS, _OTHER_BYTES).replace(b'""', b"")
-    outside, is_in_string = [], 0
+    outside = []
+    is_in_string = 0
     for start in range(0, len(marks), _STEP_BYTES):  # in steps, since each part becomes an object
         parts = marks[start : start + _STEP_BYTES].split(b'"')
         outside.append(b"".join(parts[is_in_string::2]))

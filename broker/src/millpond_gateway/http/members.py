@@ -226,7 +226,8 @@ class Members:
 
     async def close(self) -> None:
         """Let all members leave at the same time. The client would close them one after another."""
-        members, self._members = self._members.values(), {}
+        members = self._members.values()
+        self._members = {}
         await asyncio.gather(*(each.consumer.close() for each in members), return_exceptions=True)
 
     async def expire_silent(self) -> None:

@@ -137,7 +137,8 @@ class RequestSender:
 
     def _could_overtake(self, ways: Mapping[SendOptions, Sequence[int]], priority: Priority | None) -> bool:
         """Whether messages that name no partition could reach one in different batches, out of order."""
-        unplaced, keys = ways.get(SendOptions(None, priority)), self._columns.keys
+        unplaced = ways.get(SendOptions(None, priority))
+        keys = self._columns.keys
         if unplaced is None:
             return False
         if any(way.priority == priority and way.partition is not None for way in ways):
@@ -294,7 +295,8 @@ async def send_one(
     for encoded in (await converter.from_json(topic, [value], is_text=lambda _: is_text)).values():
         if isinstance(encoded, MillpondError):
             raise encoded
-        value, headers = encoded, _without_content_type(headers)
+        value = encoded
+        headers = _without_content_type(headers)
     producer = await gateway.cluster.producer()
     if idempotency_key is None:
         try:

@@ -43,7 +43,8 @@ class _CoalescingTransport:
     def write(self, data: bytes) -> None:
         """Send bytes. The head of an answer with a Content-Length is held back until its body follows."""
         if self._head:
-            head, self._head = self._head, b""
+            head = self._head
+            self._head = b""
             if len(data) > JOINED_BYTES_MAX:
                 self._transport.write(head)
             else:
@@ -56,7 +57,8 @@ class _CoalescingTransport:
     def flush(self) -> None:
         """Send a head that is still held back."""
         if self._head:
-            head, self._head = self._head, b""
+            head = self._head
+            self._head = b""
             self._transport.write(head)
 
     def close(self) -> None:
@@ -168,7 +170,8 @@ class _Connection(HttpToolsProtocol):
 
     def _parse_again_without_upgrade(self, unparsed: bytes) -> None:
         """Read the current request as if it offered no upgrade, which RFC 9110 allows in section 7.8."""
-        method, version = self.parser.get_method(), self.parser.get_http_version().encode()
+        method = self.parser.get_method()
+        version = self.parser.get_http_version().encode()
         lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
         if len(lines) == len(self.headers):  # the method CONNECT needs no such header
             self.send_400_response("This is not a proxy.")
@@ -192,7 +195,8 @@ class _Connection(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         self._cancel_header_timeout()
-        self._is_in_head, self._bytes_without_body = True, 0
+        self._is_in_head = True
+        self._bytes_without_body = 0
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:

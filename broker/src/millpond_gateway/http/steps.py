@@ -133,7 +133,8 @@ class Walk(Generic[T]):
 
     async def page(self, limit: int, rows_of: Callable[[list[T]], Awaitable[Iterable[R | None]]]) -> list[R]:
         """Return up to `limit` rows. `rows_of` gives a row for each item, or None to skip the item."""
-        rows, size_bytes = list[R](), 0
+        rows = list[R]()
+        size_bytes = 0
         async with aclosing(self._steps(limit)) as steps:
             async for step in steps:
                 for taken, row in enumerate(await rows_of(step.items), 1):

@@ -90,7 +90,8 @@ class Connection:
 
     def set_partial_bytes(self, size: int) -> None:
         """Record that this many bytes of an incomplete request have arrived."""
-        more, self._arrived = size - self._arrived, size
+        more = size - self._arrived
+        self._arrived = size
         self._caller.gateway.backlog.add(more)
         self._pause_or_resume_reading()
 
@@ -287,7 +288,8 @@ class Connection:
         self._complete_answer(pending, await call.gateway.large.run(write) if is_large else write())
 
     def _complete_answer(self, pending: _PendingAnswer, data: bytes) -> None:
-        pending.data, pending.is_done = data, True
+        pending.data = data
+        pending.is_done = True
         answers = self._pending_answers
         while answers and answers[0].is_done:
             first = answers.popleft()

@@ -50,7 +50,8 @@ class KafkaLink(Link):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        peer = transport.get_extra_info("peername")
+        own = transport.get_extra_info("sockname")
         is_encrypted = transport.get_extra_info("ssl_object") is not None
         try:
             caller = Caller(

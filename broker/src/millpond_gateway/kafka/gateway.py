@@ -59,7 +59,8 @@ class Backlog:
         was_full = self.is_full
         self._bytes += size
         if was_full and not self.is_full:
-            waiting, self._waiting = self._waiting, {}
+            waiting = self._waiting
+            self._waiting = {}
             for go_on in waiting:
                 go_on()
 

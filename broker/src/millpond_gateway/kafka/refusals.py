@@ -99,7 +99,8 @@ class RefusalLog:
 
     def warn(self, line: str) -> None:
         """Log a line, unless it is a repetition or one too many. The next line counts those."""
-        line, now = _printable(line), self._clock()
+        line = _printable(line)
+        now = self._clock()
         if now >= self._window_began_at + WINDOW_SECONDS:
             self._window_began_at = now
             self._logged.clear()

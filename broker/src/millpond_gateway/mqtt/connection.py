@@ -264,7 +264,8 @@ class Connection:
         self._unsent.append(data)
 
     def _flush(self) -> None:
-        unsent, self._unsent = self._unsent, []
+        unsent = self._unsent
+        self._unsent = []
         if unsent:
             self._link.write(unsent[0] if len(unsent) == 1 else b"".join(unsent))
 
@@ -468,7 +469,8 @@ class Connection:
             may_subscribe(login, each) for each in self.session.subscriptions
         )
         if self.will is not None and not may_publish(login, self.will.topic):
-            self.will, is_allowed = None, False
+            self.will = None
+            is_allowed = False
         if not is_allowed:
             self.end(Answer(ReasonCode.NOT_AUTHORIZED, "the rights of this client have changed"))
 
@@ -526,7 +528,8 @@ class Connection:
 
     def _could_overtake(self, publish: Publish) -> bool:
         """Whether a message has to wait, because earlier ones are under way on another path."""
-        path, logged = path_of(publish, is_persistent=self.session.is_persistent), self.order.logged
+        path = path_of(publish, is_persistent=self.session.is_persistent)
+        logged = self.order.logged
         if not self.order.changes_path(path):
             return False
         if self._is_storing:
@@ -580,16 +583,19 @@ class Connection:
             outcome = await stored
             if isinstance(outcome, Ack):
                 self.order.logged = outcome.partition, outcome.offset + 1
-            answer, is_final = self.pool.answer_of(outcome), True
+            answer = self.pool.answer_of(outcome)
+            is_final = True
             if answer.reason == 0 or (self.is_v5 and publish.qos):
                 return answer  # otherwise only the log can tell that it was refused
         except Unavailable as error:
-            answer, is_final = Answer(ReasonCode.SERVER_BUSY, str(error)), False
+            answer = Answer(ReasonCode.SERVER_BUSY, str(error))
+            is_final = False
         except MillpondError as error:
             answer, is_final = answer_for_error(error), is_permanent_refusal(error, is_v5=self.is_v5)
         except Exception:  # a fault of ours, which must not leave the client without an answer for ever
             _log.exception("a message of MQTT client %r could not be stored", self.id)
-            answer, is_final = Answer(ReasonCode.UNSPECIFIED_ERROR), False
+            answer = Answer(ReasonCode.UNSPECIFIED_ERROR)
+            is_final = False
         if is_final or not publish.qos:
             if not self._has_lost:
                 self._has_lost = True
@@ -702,7 +708,8 @@ class Connection:
 
     def _wake_senders(self) -> None:
         """Wake the tasks that are waiting for room to send."""
-        waiting, self._room = self._room, []
+        waiting = self._room
+        self._room = []
         for room in waiting:
             if not room.done():
                 room.set_result(None)
@@ -726,8 +733,10 @@ class Connection:
 
     async def _save_session_and_send(self) -> None:
         while self._unsaved and not self.is_ended:
-            unsaved, self._unsaved = self._unsaved, []
-            needs_saving, self._needs_saving = self._needs_saving, False
+            unsaved = self._unsaved
+            self._unsaved = []
+            needs_saving = self._needs_saving
+            self._needs_saving = False
             try:
                 if needs_saving:
                     await self.pool.sessions.save(self)

@@ -71,10 +71,12 @@ class Logins:
         their rights. Raises MillpondError if the pool's own rights change, so that it starts anew.
         """
         loop = asyncio.get_running_loop()
-        version, asked_at = -1, 0.0
+        version = -1
+        asked_at = 0.0
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            own, seen = self.own, view_of(self._client).version
+            own = self.own
+            seen = view_of(self._client).version
             try:
                 if seen > version or loop.time() > asked_at + ASK_SECONDS:
                     own, _, self._changed_version = await check_logins(self._client)

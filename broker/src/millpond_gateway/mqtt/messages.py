@@ -193,7 +193,10 @@ def message_of(
     """Return the message of a record, which any program may have written. Headers that MQTT cannot express
     are left out.
     """
-    sender, qos, retain, served = "", 1, False, frozenset[str]()
+    sender = ""
+    qos = 1
+    retain = False
+    served = frozenset[str]()
     after: Mark | None = None
     found: dict[str, Any] = {}
     users: list[tuple[str, str]] = []
@@ -217,7 +220,8 @@ def message_of(
         elif name == CORRELATION:
             found["correlation_data"] = value if len(value) <= STRING_BYTES_MAX else None
         elif name.startswith(USER) or not name.startswith(HEADER_PREFIX):
-            key, text = _to_mqtt_string(name.removeprefix(USER).encode()), _to_mqtt_string(value)
+            key = _to_mqtt_string(name.removeprefix(USER).encode())
+            text = _to_mqtt_string(value)
             if key is not None and text is not None:
                 users.append((key, text))
     properties = Properties(**found, user_properties=tuple(users)) if found or users else NO_PROPERTIES
@@ -232,7 +236,8 @@ def message_of(
         partition=partition,
         offset=offset,
     )
-    message.served, message.after = served, after
+    message.served = served
+    message.after = after
     return message
 
 
@@ -267,7 +272,8 @@ def encode_message(message: Message) -> bytes:
 
 def decode_message(value: bytes) -> Message:
     """Decode a value from `encode_message`. Raises ValueError for anything else."""
-    at_ms, length = int.from_bytes(value[:8]), int.from_bytes(value[8:10])
+    at_ms = int.from_bytes(value[:8])
+    length = int.from_bytes(value[8:10])
     packets = list(Reader(_STORED_BYTES_MAX, Version.V5_0).feed(value[10 + length :]))
     if len(packets) != 1 or not isinstance(packets[0], Publish):
         raise ValueError("this is not a stored message")

@@ -262,7 +262,8 @@ class SessionPool:
             if key.startswith(POOL):
                 self._peers.record_heartbeat(key.removeprefix(POOL).decode(), value, self._loop.time())
             return
-        kind, name = key[:2], key[2:].decode(errors="replace")
+        kind = key[:2]
+        name = key[2:].decode(errors="replace")
         if kind == CLIENT:
             self.sessions.on_session_changed(name, value)
             self._keeper.reschedule(name, value)
@@ -317,7 +318,8 @@ class SessionPool:
         value = encode_heartbeat(tuple(settled), self._shares.names, epochs)
         self._beats += 1
         if value != self._said or self._beats >= BEATS_MAX:
-            self._said, self._beats = value, 0
+            self._said = value
+            self._beats = 0
             await self.sessions.table.set(POOL + self._own.encode(), value)
 
     # --- messages -----------------------------------------------------------------------------------------
@@ -526,7 +528,8 @@ class SessionPool:
         """Handle SUBSCRIBE, and return an answer for each filter. Subscriptions that are due retained
         messages are queued in the session.
         """
-        session, answers = client.session, list[Answer]()
+        session = client.session
+        answers = list[Answer]()
         properties = NO_PROPERTIES
         if packet.properties is not NO_PROPERTIES:
             properties = Properties(
@@ -559,7 +562,8 @@ class SessionPool:
         """Add one subscription. It joins the session before the first await, so a disconnect removes it
         too.
         """
-        topic_filter, session = held.subscription.filter, client.session
+        topic_filter = held.subscription.filter
+        session = client.session
         answer = self._refusal_for_filter(held.subscription) or self._refusal_by_rights(client, topic_filter)
         if answer is not None:
             return answer

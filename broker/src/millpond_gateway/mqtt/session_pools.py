@@ -121,7 +121,8 @@ class SessionPoolRunner:
             self._decided.set()
 
     async def _run_pool(self, admit: Admit) -> None:
-        pools, cluster = self._pools, self._cluster
+        pools = self._pools
+        cluster = self._cluster
         try:
             async with cluster.running(admit):
                 await cluster.client()

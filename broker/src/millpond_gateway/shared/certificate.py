@@ -58,7 +58,8 @@ async def reloading_certificate(context: ssl.SSLContext | None, files: Sequence[
 
 
 async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str], seen: list[int]) -> None:
-    refused, failures = seen, 0
+    refused = seen
+    failures = 0
     while True:
         await asyncio.sleep(RENEW_SECONDS)
         now = await asyncio.to_thread(_modification_times, files)

@@ -99,7 +99,8 @@ class Cluster:
             producer = await client.producer(delivery_timeout=self._delivery_s)
             if admit():
                 unless_admitted.pop_all()
-                self._client, self._producer = client, producer
+                self._client = client
+                self._producer = producer
                 self._decided.set()
                 return
         self._mark_refused(pool_full_error())

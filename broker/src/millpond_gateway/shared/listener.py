@@ -70,7 +70,8 @@ class Link(asyncio.Protocol):
         """
         if self._transport is None or self.is_encrypted:
             return
-        descriptor, size = self._transport.get_extra_info("socket").fileno(), 1 << 18
+        descriptor = self._transport.get_extra_info("socket").fileno()
+        size = 1 << 18
         with suppress(OSError):  # nothing more has arrived, or the connection was reset after that
             for _ in range(UNREAD_BYTES_MAX // size):
                 if self._is_closing or not (data := os.read(descriptor, size)):

@@ -45,7 +45,8 @@ def _without_scheme(text: str) -> str:
     match = _SCHEME.fullmatch(text)
     if match is None:
         return text
-    scheme, rest = match[1].lower(), match[2].removesuffix("/")
+    scheme = match[1].lower()
+    rest = match[2].removesuffix("/")
     if scheme not in _SCHEMES:
         raise _invalid_address_error(
             text, f"begins with {match[1]}://, which is not supported; {HOW_TO_WRITE}"

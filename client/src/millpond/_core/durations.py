@@ -49,7 +49,9 @@ class Backoff(tuple[float, ...]):
         total: Duration = 43_200.0,
     ) -> Self:
         """Compute the delays. Raises InvalidConfig, which names the invalid argument."""
-        first, maximum, total = in_seconds(first), in_seconds(maximum), in_seconds(total)
+        first = in_seconds(first)
+        maximum = in_seconds(maximum)
+        total = in_seconds(total)
         for key, value, least in (
             ("first", first, 0.001),
             ("factor", factor, 1.0),
@@ -59,7 +61,8 @@ class Backoff(tuple[float, ...]):
             if not is_number(value) or value < least:
                 raise InvalidConfig(key=key, reason=f"{value!r} is not a number of at least {least:g}")
         delays: list[float] = []
-        delay, left = min(first, maximum), total
+        delay = min(first, maximum)
+        left = total
         while delay <= left:
             if len(delays) == RETRIES_MAX:
                 raise InvalidConfig(key="total", reason=f"makes more than {RETRIES_MAX} retries")

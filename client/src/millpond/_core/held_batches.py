@@ -61,7 +61,8 @@ class HeldBatches:
 
     def hold(self, item: FetchedBatch, now: float) -> bool:
         """Take a partition's next batch, unless it can be shown at once. Return whether it is held."""
-        header, key = item.batch.header, item.cursor.key
+        header = item.batch.header
+        key = item.cursor.key
         transaction = transaction_of(header)
         if may_hide_transaction(header, item.start, item.cursor.compacted_to):
             self.doubt()
@@ -91,7 +92,9 @@ class HeldBatches:
     def begin_round(self) -> None:
         """Note that the leaders are about to be asked for their high watermarks."""
         self._asked = {each.transaction for held in self._held.values() for each in held}
-        self._doubts_asked, self.is_due, self.round_bytes = self._doubts, False, 0
+        self._doubts_asked = self._doubts
+        self.is_due = False
+        self.round_bytes = 0
 
     def end_round(self, read_to: Offsets, written_to: Offsets, now: float) -> list[FetchedBatch]:
         """Return the batches to show in one step. All up to `written_to` was read, or seen ahead."""
@@ -101,7 +104,8 @@ class HeldBatches:
             if any(end > read_to[key] for key, end in ends.items())
         }
         if self._doubts_asked > self._doubts_settled:
-            self._doubts_settled, self._together_to = self._doubts_asked, written_to
+            self._doubts_settled = self._doubts_asked
+            self._together_to = written_to
         if self._doubts > self._doubts_settled:
             return []
         is_in_order = all(now - held[0].since < IN_ORDER_SECONDS for held in self._held.values())
@@ -117,7 +121,8 @@ class HeldBatches:
         shown_to = {**read_to, **{key: held[0].item.start for key, held in kept.items()}}
         if any(shown_to[key] < end for key, end in self._together_to.items()):
             return []
-        self._held, self._together_to = kept, {}
+        self._held = kept
+        self._together_to = {}
         self._held_bytes -= sum(map(_cost, released))
         self.is_due &= bool(kept)
         return released
@@ -126,7 +131,8 @@ class HeldBatches:
         """Return the transactions that wait, and in each partition the index from which everything does."""
         followed_from = self._find_followers(is_in_order=is_in_order)
         left = [each for each in followed_from if each not in self._asked or each in self.ahead]
-        waiting, barriers = set(left), {key: len(held) for key, held in self._held.items()}
+        waiting = set(left)
+        barriers = {key: len(held) for key, held in self._held.items()}
         while left:
             for key, index in followed_from[left.pop()].items():
                 for each in self._held[key][index : barriers[key]]:

@@ -70,7 +70,8 @@ def has_field(field: str, value: bytes | None) -> bool:
     if not field:
         return True
     path, has_value, wanted = (part.strip() for part in field.partition("="))
-    wanted, value = _folded(wanted), value or b""
+    wanted = _folded(wanted)
+    value = value or b""
     with suppress(ValueError, RecursionError):  # it is no JSON, or too much
         whole = value.decode(json.detect_encoding(value), "surrogatepass")
         check_size(whole)

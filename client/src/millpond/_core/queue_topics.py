@@ -89,7 +89,8 @@ def _is_companion_of(name: str, owner: str, known: Mapping[str, TopicView]) -> b
 def revived(letter: Record[K, V]) -> Record[K, V]:
     """Turn a dead letter back into its message (rule Q10), without its expiry and reply headers."""
     headers = letter.headers
-    partition, offset = headers.get(f"{DEAD}partition", b""), headers.get(f"{DEAD}offset", b"")
+    partition = headers.get(f"{DEAD}partition", b"")
+    offset = headers.get(f"{DEAD}offset", b"")
     if not (partition.isdigit() and offset.isdigit()):
         return letter
     kept = tuple(item for item in headers.multi_items() if item[0] not in (EXPIRES, REPLY_TO, REQUEST_ID))

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     Key = typing_extensions.TypeVar("Key", default=bytes)
     Value = typing_extensions.TypeVar("Value", default=bytes)
 else:
-    Key, Value = TypeVar("Key"), TypeVar("Value")
+    Key = TypeVar("Key")
+    Value = TypeVar("Value")
 
 
 class SerdeContext(NamedTuple):

@@ -77,7 +77,8 @@ class TableValues:
 
     def without_superseded(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
         """Return the records that are still in the log, and that no applied one has superseded."""
-        early, start = self._early.of(batch.partition), self.log_starts.get(batch.partition, 0)
+        early = self._early.of(batch.partition)
+        start = self.log_starts.get(batch.partition, 0)
         if early or batch.offsets[0] < start:
             pairs = zip(batch.keys, batch.offsets, strict=True)
             batch = _only(batch, [offset >= start and offset > early.get(key, -1) for key, offset in pairs])
@@ -108,7 +109,8 @@ class TableValues:
                 gone += (key for key in keys if self.last_partition_of(key) in (None, partition))
         if any(key in self._superseded for key in gone):
             return None  # an older value in another partition may count again
-        self.log_starts, dropped = log_starts, []
+        self.log_starts = log_starts
+        dropped = []
         for key in gone:
             self._ahead.pop(key, None)
             if self._newest is not None:
@@ -120,7 +122,8 @@ class TableValues:
 
     def apply(self, batch: RecordBatch[Any, Any]) -> None:
         """Apply records that were read."""
-        keys, values = batch.keys, batch.values
+        keys = batch.keys
+        values = batch.values
         self.version += 1
         # By identity: the values may be arrays, which compare in their own way.
         if not (self._ahead or any(value is None for value in values) or any(key is None for key in keys)):

@@ -45,7 +45,8 @@ class Json(Generic[T]):
         self._dump: Callable[[Any], bytes]
         self._load: Callable[[bytes], T]
         if is_pydantic(annotation):
-            self._dump, self._load = partial(_dump_pydantic, annotation), _adapter(annotation).validate_json
+            self._dump = partial(_dump_pydantic, annotation)
+            self._load = _adapter(annotation).validate_json
             return
         self._dump = msgspec.json.Encoder(enc_hook=_encode_nested).encode
         self._load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
@@ -158,7 +159,8 @@ def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
         raise ValueError(f"a secret is written as asterisks unless it has a serializer - at `{path}`")
     if hasattr(sent, "model_fields_set") and hasattr(read, "model_fields_set"):
         _check_pydantic_fields(sent, read, path)
-    sent_parts, read_parts = _parts_of(sent), _parts_of(read)
+    sent_parts = _parts_of(sent)
+    read_parts = _parts_of(read)
     for name, part in sent_parts.items():
         if name in read_parts:
             _check_nothing_lost(part, read_parts[name], f"{path}.{name}")

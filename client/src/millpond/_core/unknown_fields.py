@@ -33,11 +33,13 @@ def _in_object(sent: dict[str, Any], value: Any, again: Any, path: str) -> str |
         if isinstance(again, dict) and again.keys() == sent.keys():
             value = dict(zip(again, value.values(), strict=True))
         else:  # the keys were converted, and none is lost
-            value, again = dict(zip(sent, value.values(), strict=True)), None
+            value = dict(zip(sent, value.values(), strict=True))
+            again = None
     parts = value if isinstance(value, Mapping) else _fields_of(value)
     if parts is None and not isinstance(again, dict):  # a validator has made something else of it
         return None
-    parts, again = parts or {}, again if isinstance(again, dict) else {}
+    parts = parts or {}
+    again = again if isinstance(again, dict) else {}
     for name, part in sent.items():
         if name in parts or name in again:
             if found := unknown_field(part, parts.get(name), again.get(name), f"{path}.{name}"):
@@ -52,7 +54,8 @@ def _in_array(sent: list[Any], value: Any, again: list[Any], path: str) -> str |
         items = list((_fields_of(value) or {}).values())
         if len(sent) > len(items) and not _opts_out(value):
             return f"{path}[{len(items)}]"
-        pairs, is_in_order = list(zip_longest(items, again)), True
+        pairs = list(zip_longest(items, again))
+        is_in_order = True
     else:
         pairs = list(zip_longest(value if isinstance(value, Collection) else (), again))
         is_in_order = len(pairs) == len(sent) and not isinstance(value, set | frozenset)

@@ -76,7 +76,8 @@ class Exporter:
         return found | {key: part for key, part in parts.items() if part}
 
     def _queue(self, name: str, settings: QueueSettings, usual: QueueSettings) -> dict[str, Any]:
-        own, inherited = queue_settings(settings), queue_settings(usual)
+        own = queue_settings(settings)
+        inherited = queue_settings(usual)
         found: dict[str, Any] = {}
         for key in sorted(own | inherited):
             if key not in own:

@@ -43,7 +43,8 @@ class Managers:
 
     def of(self, name: str) -> str | None:
         """Return who manages the topic of this name, whether or not it exists. None: the administrator."""
-        image, own = self._image, within_tenant(name)
+        image = self._image
+        own = within_tenant(name)
         if name in image.topic_ids:
             owner = owner_of(image, image.topics[image.topic_ids[name]]).name
             if owner != name:

@@ -115,7 +115,8 @@ def document_of(text: str) -> Value:
             reason = "a tab; use spaces"
         line = mark.line + 1 if mark else 1
         if found := _NO_BREAK_SPACE.search("\n".join(text.split("\n")[:line])):
-            line, reason = text.count("\n", 0, found.end()) + 1, "a no-break space; use an ordinary one"
+            line = text.count("\n", 0, found.end()) + 1
+            reason = "a no-break space; use an ordinary one"
         raise Unreadable(line, f"not valid YAML: {reason}") from None
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1

@@ -45,11 +45,13 @@ def plan_queue(plan: Plan, name: str, group: str, settings: Settings, consumers:
     """Create or change a queue. `consumers` has the names of consumer groups. Raises refusals."""
     topic = topic_named(plan.image, name)
     assert topic is not None, "it exists, or is planned"
-    there, usual = topic.queues.get(group), new_settings(plan.image.queue_defaults, name)
+    there = topic.queues.get(group)
+    usual = new_settings(plan.image.queue_defaults, name)
     if there is None and group in consumers:
         raise InvalidRequest(reason="a consumer group has this name")
     _check_variables(settings, there)
-    title, now = f"{group} of {name}", queue_settings(there or usual)
+    title = f"{group} of {name}"
+    now = queue_settings(there or usual)
     after = _checked(plan, plan.wanted(f"queue {title}", now, settings.given, queue_settings(usual)))
     wanted = queue_settings(after)
     if there is not None and wanted == now:

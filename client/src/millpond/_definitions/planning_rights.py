@@ -65,7 +65,8 @@ def _check_leavers(plan: Plan, file: Definitions) -> None:
     """Refuse to give back what brokers take from a principal that leaves its tenant and joins none. The line
     that meant the tenant's topics would mean everyone's.
     """
-    before, now = plan.before.image.access.rights, plan.image.access.rights
+    before = plan.before.image.access.rights
+    now = plan.image.access.rights
     confined = {
         name
         for members in (now.members, file.members)

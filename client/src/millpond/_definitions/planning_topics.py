@@ -90,7 +90,8 @@ def _create(plan: Plan, name: str, topic: Topic, numbers: Mapping[str, int]) -> 
 
 
 def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None) -> None:
-    name, majority = there.name, there.replicas // 2 + 1
+    name = there.name
+    majority = there.replicas // 2 + 1
     now = topic_settings(there.config, dict(there.config_set))
     wanted = plan.wanted(f"topic {name}", now, topic.config, {})
     config = TopicConfig.parse(wanted)
@@ -120,7 +121,8 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
 
 def plan_dead_letters(plan: Plan, name: str, settings: Settings) -> None:
     """Set the retention of a topic's dead letters, and create their topic for that. Raises refusals."""
-    letters, owner = name + DEAD_LETTERS, topic_named(plan.image, name)
+    letters = name + DEAD_LETTERS
+    owner = topic_named(plan.image, name)
     assert owner is not None, "it exists, or is planned"
     exists = letters in plan.image.topic_ids
     if exists and settings.given and plan.before.managers.of(letters) is None:

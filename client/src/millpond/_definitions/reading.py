@@ -111,7 +111,8 @@ class _Reader(Walker):
 
     def _topic(self, name: str, value: Value) -> None:
         known = (*NUMBERS, "config", "dead_letters", "queues")
-        parts, numbers = self.entries(value), {}
+        parts = self.entries(value)
+        numbers = {}
         for key, each in parts.items():
             with self.at(each.place):
                 if key in NUMBERS:

@@ -68,7 +68,8 @@ async def _has_celery_results(client: Client, topic: TopicImage) -> bool:
     if not topic.name.endswith(".results") or topic.config.key_index != "true":
         return False
     admin = client.admin
-    starts, ends = await admin.list_offsets(topic.name), await admin.list_offsets(topic.name, at="end")
+    starts = await admin.list_offsets(topic.name)
+    ends = await admin.list_offsets(topic.name, at="end")
     cursor = cursor_of({key: (starts[key], end) for key, end in ends.items()})
     while cursor is not None:
         step = await admin.scan_records(cursor)

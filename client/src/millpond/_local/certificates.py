@@ -192,7 +192,8 @@ class Authority:
             raise InvalidConfig(
                 key=names[0], reason="cannot be the name of a file; choose another first name"
             )
-        path, key_path = self._directory / f"{stem}.crt", self._directory / f"{stem}.key"
+        path = self._directory / f"{stem}.crt"
+        key_path = self._directory / f"{stem}.key"
         key = _read_key(key_path) if key_path.exists() else _create_key_file(key_path)
         left = self._own.not_valid_after_utc - dt.datetime.now(dt.UTC)
         builder = (

@@ -205,7 +205,8 @@ def _with_machines(layout: Layout, hosts: Sequence[str]) -> Layout:
     machines = list(layout.machines)
     for names in map(_names_of, hosts):
         machine = Machine(id=max((each.id for each in machines), default=0) + 1, names=names)
-        host, is_alone = machine.host, len(layout.machines) + len(hosts) == 1
+        host = machine.host
+        is_alone = len(layout.machines) + len(hosts) == 1
         if host in _UNREACHABLE or host.startswith("*") or (host == "localhost" and not is_alone):
             raise InvalidConfig(key=host, reason="is not a name by which other machines can reach one")
         if machine.folder == ADMIN:

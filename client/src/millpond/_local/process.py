@@ -96,7 +96,9 @@ class BrokerProcess:
         """Start the process without waiting."""
         assert self.pid is None, "one process at a time"
         self._close_pipes()
-        self._output, self._is_sigterm_sent, self.is_paused = b"", False, False
+        self._output = b""
+        self._is_sigterm_sent = False
+        self.is_paused = False
         with _deferring_ctrl_c(), self._log.open("ab") as log:
             _lock_log(log)
             self._process = subprocess.Popen(  # noqa: S603 - our own module, by our own interpreter

@@ -130,7 +130,8 @@ class _Child:
 
     async def run(self, handler: Any, arounds: tuple[Any, ...], on_start: Any) -> None:
         """Run jobs until the worker closes the connection."""
-        loop, setup = asyncio.get_running_loop(), self._setup
+        loop = asyncio.get_running_loop()
+        setup = self._setup
         self._waiters, self._ended = Waiters(loop), asyncio.Event()
         work = Work(
             handler,

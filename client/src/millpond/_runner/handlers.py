@@ -196,7 +196,8 @@ class Handlers:
             now = self._loop.time()
             due = now + limit_s
             for executor in list(self.executors):
-                message, began = executor.message, executor.began
+                message = executor.message
+                began = executor.began
                 if message is None or message is executor.overdue:
                     continue
                 if began + limit_s <= now:

@@ -98,7 +98,8 @@ def call_with_hooks(call: Handler, arounds: Sequence[Around], message: Message[A
 @contextmanager
 def logged(message: Message[Any, Any]) -> Iterator[None]:
     """A hook that logs a line for each job."""
-    began, has_failed = time.monotonic(), True
+    began = time.monotonic()
+    has_failed = True
     try:
         yield
         has_failed = False

@@ -240,7 +240,9 @@ class ProcessHandlers(Handlers):
                 self._tasks.start(self._answer_child_request(child, question, number, reply), what)
             case "ready", (cancels,):
                 child.cancels = cancels
-                child.is_ready, self._has_started, self._failed_starts = True, True, 0
+                child.is_ready = True
+                self._has_started = True
+                self._failed_starts = 0
                 self.progress()
             case "unable", (why,):
                 child.unable = why
@@ -272,7 +274,8 @@ class ProcessHandlers(Handlers):
         self, child: _Child, question: int, number: int, reply: list[Any]
     ) -> None:
         """Send a reply on behalf of a process, or wait until an outcome is durable."""
-        job, error = child.jobs.get(number), None
+        job = child.jobs.get(number)
+        error = None
         message = child.earlier.get(number) if job is None else job.message
         try:
             if message is None:

@@ -76,7 +76,8 @@ async def made(source: Source, work: Work) -> Handlers:
 
         return ProcessHandlers(source, work)
     if work.on_start is not None and may_block(work.handler, work.on_start):
-        context, on_start = copy_context(), work.on_start
+        context = copy_context()
+        on_start = work.on_start
         await finished(await _call_in_daemon_thread(lambda: context.run(on_start)))
         return context.run(ThreadHandlers, source, work)  # jobs begin with the variables that it has set
     if work.on_start is not None:

@@ -50,7 +50,8 @@ def setup_of(work: Work, concurrency: int) -> Setup:
     if not has_method:  # that call has fixed it, and the program may want to choose
         multiprocessing.set_start_method(None, force=True)
     main: dict[str, Any] = {name: found[name] for name in _OF_MAIN if name in found}
-    has_requests, tells_memory = work.reply is not None, work.pool.memory_bytes_max is not None
+    has_requests = work.reply is not None
+    tells_memory = work.pool.memory_bytes_max is not None
     return Setup(main, functions, concurrency, work.limit_s, has_requests, tells_memory)
 
 
@@ -114,7 +115,8 @@ class Process:
 
     async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
         """Pass on the process's messages until it has ended. Return how, as in "was killed by SIGSEGV"."""
-        frames, poll_timer = Frames(), self._loop.call_later(POLL_SECONDS, lambda: None)
+        frames = Frames()
+        poll_timer = self._loop.call_later(POLL_SECONDS, lambda: None)
 
         def poll_process() -> None:
             nonlocal poll_timer

@@ -62,9 +62,13 @@ class TaskHandlers(Handlers):
         return self._is_finishing or (self._owner is not None and self._owner.cancelling() > self._cancelling)
 
     async def _run(self, executor: Executor) -> None:
-        source, loop, handler = self._source, self._loop, self._handler
+        source = self._source
+        loop = self._loop
+        handler = self._handler
         assert executor.task is not None, "it runs as one"
-        is_cancelled, fresh, forks = executor.task.cancelling, copy_context(), self._forks
+        is_cancelled = executor.task.cancelling
+        fresh = copy_context()
+        forks = self._forks
         try:
             while not (self._is_finishing or source.is_over):
                 now = loop.time()
@@ -76,7 +80,8 @@ class TaskHandlers(Handlers):
                     await source.wait()
                     self._yield_at = loop.time() + YIELD_SECONDS
                     continue
-                executor.began, executor.message = now, message
+                executor.began = now
+                executor.message = message
                 if message.bad is not None:
                     await self._on_handler_ended(executor, message, None, message.bad)
                     continue

@@ -62,10 +62,13 @@ class ThreadHandlers(Handlers):
         """Fill the inbox with as many messages as the threads can start soon."""
         if self._is_finishing:
             return
-        now, done, concurrency = self._loop.time(), self._count_done(), self._work.concurrency
+        now = self._loop.time()
+        done = self._count_done()
+        concurrency = self._work.concurrency
         if now - self._counted_at >= AHEAD_SECONDS:
             self._ahead = int((done - self._counted) * AHEAD_SECONDS / (now - self._counted_at))
-            self._counted, self._counted_at = done, now
+            self._counted = done
+            self._counted_at = now
         room = concurrency + (self._ahead and min(self._ahead, self._source.ahead_max)) - (self._given - done)
         while room > 0 and (message := self._source.take()) is not None:
             room -= 1
@@ -135,7 +138,10 @@ class ThreadHandlers(Handlers):
 
     def _run(self, executor: Executor) -> None:
         executor.thread = threading.get_ident()
-        work, fresh, claims, forks = self._work, self._context.copy, executor.claims, process.forks
+        work = self._work
+        fresh = self._context.copy
+        claims = executor.claims
+        forks = process.forks
         call = partial(call_with_hooks, self._call, work.arounds) if work.arounds else self._call
         failure: BaseException | None = None
         try:

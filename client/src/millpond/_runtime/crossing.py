@@ -88,7 +88,8 @@ class Crossing:
         self._ended.setdefault(call.future.get_loop(), []).append(call)
 
     def _tell_callers(self) -> None:
-        ended, self._ended = self._ended, {}
+        ended = self._ended
+        self._ended = {}
         for loop, calls in ended.items():
             with suppress(RuntimeError):  # that loop is closed, so nobody waits
                 loop.call_soon_threadsafe(_settle, calls)
@@ -101,7 +102,8 @@ def _cancel(call: _CrossingCall) -> None:
 
 def _settle(calls: list[_CrossingCall]) -> None:
     for call in calls:
-        future, task = call.future, call.task
+        future = call.future
+        task = call.task
         assert task is not None, "it has ended"
         if future.done():
             continue

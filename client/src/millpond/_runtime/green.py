@@ -60,7 +60,8 @@ class Selector(GeventSelector):  # type: ignore[misc] # gevent has no types
         self._forks = process.forks
 
     def select(self, timeout: float | None = None) -> Any:
-        me, own = greenlet.getcurrent(), (asyncio.get_running_loop(), sys.get_asyncgen_hooks())
+        me = greenlet.getcurrent()
+        own = (asyncio.get_running_loop(), sys.get_asyncgen_hooks())
         ready = super().select(timeout)
         while self._forks != process.forks:  # unlike a thread, a greenlet goes on in a forked child
             self.close()  # its watchers would keep the child busy

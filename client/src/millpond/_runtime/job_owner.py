@@ -98,7 +98,10 @@ class _Input:
 
     def __init__(self, work: Callable[[Change], Any], done: Done, key: str = "", until: float = 0.0) -> None:
         """`key`, `until`: for a command, which waits there for so long if its answer is `Later`."""
-        self.work, self.done, self.key, self.until = work, done, key, until
+        self.work = work
+        self.done = done
+        self.key = key
+        self.until = until
         self.result: Any = None
         self.is_outdated = False
         """Whether a later input of the same change has written its key."""
@@ -205,7 +208,8 @@ class JobOwner:
     def _decide_batch(self, batch: _Batch, partition: Partition) -> list[Write]:
         """Decide some inputs. In a directory, this runs in a thread while `_decide_inputs` waits."""
         change = Change(partition, self._host.now_ms(), self._host.new_id)
-        self._partition, self._due_keys = partition, []
+        self._partition = partition
+        self._due_keys = []
         put_off: list[tuple[_Input, Write | None]] = []
         while self._inbox and len(batch.inputs) < CHANGE_INPUTS and change.size_bytes < CHANGE_BYTES:
             batch.inputs.append(each := self._inbox.popleft())
@@ -214,7 +218,8 @@ class JobOwner:
                 put_off.append((each, change.written.get(each.key)))
         for each, write in put_off:
             each.is_outdated = change.written.get(each.key) is not write
-        batch.written, batch.tokens = list(change.written), change.tokens
+        batch.written = list(change.written)
+        batch.tokens = change.tokens
         for key in (*batch.written, *self._due_keys):
             with suppress(Cold, ValueError, MillpondError):  # the record stays due
                 batch.effects[key] = effects_for(change, key)
@@ -331,7 +336,8 @@ class JobOwner:
         after = last_ms = 0
         while True:
             self._has_changed.clear()
-            was_set_back, last_ms = self._host.now_ms() < last_ms - AGAIN_MS, self._host.now_ms()
+            was_set_back = self._host.now_ms() < last_ms - AGAIN_MS
+            last_ms = self._host.now_ms()
             if was_set_back:
                 with suppress(MillpondError):
                     await self._run(lambda change: change.partition.index.make_postponed_due())
@@ -346,7 +352,8 @@ class JobOwner:
                 versions = await self._run(partial(self._take_due, after))
                 await _side_by_side([self._run(partial(self._tick, version)) for version in versions])
             except MillpondError:
-                versions, self._has_failed = [], True
+                versions = []
+                self._has_failed = True
             after = versions[-1] if len(versions) == DUE_TOGETHER else 0
             if self._has_failed or not after:  # effects that keep failing must not take all the time
                 await asyncio.sleep(5 * least_s if self._has_failed else least_s)
@@ -371,7 +378,8 @@ class JobOwner:
             latest_ms = self._partition.index.latest_ms
             waited_ms = correction.waited_ms(latest_ms, self._host.now_ms(), self._loop.time())
             if waited_ms is None:
-                waits, searched_to = [], 0
+                waits = []
+                searched_to = 0
                 continue
             with suppress(MillpondError):  # the next round goes on from there
                 while versions := await self._run(partial(_waiting_after, searched_to)):
@@ -429,7 +437,8 @@ class JobOwner:
 
     async def _check_round(self, last: int, least: int, pause_s: float) -> None:
         """Check the records up to the version `last`: slowly, unless something is wrong."""
-        after, width = 0, least
+        after = 0
+        width = least
         while True:
             try:
                 versions = await self._run(partial(_checked_between, after, last, width))
@@ -438,7 +447,8 @@ class JobOwner:
                 return
             if len(versions) < width:
                 return
-            after, width = versions[-1], min(2 * width, CHECKS_MAX) if has_found else least
+            after = versions[-1]
+            width = min(2 * width, CHECKS_MAX) if has_found else least
             await asyncio.sleep(0 if has_found else pause_s)
 
     async def _check(self, version: int) -> bool:

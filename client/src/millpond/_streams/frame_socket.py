@@ -233,7 +233,9 @@ class FrameSocket:
                 self._loop.call_soon(self._read)
 
     def _read(self) -> None:
-        unread, buffer, tls = self._unread, self.buffer, self._tls
+        unread = self._unread
+        buffer = self.buffer
+        tls = self._tls
         try:
             while unread and not self._is_paused:
                 self.on_frame(memoryview(unread.popleft()))
@@ -245,7 +247,8 @@ class FrameSocket:
                 except _NOT_NOW:
                     return
                 except (OSError, ValueError):  # the latter for a frame that is too long
-                    count, frames = 0, []
+                    count = 0
+                    frames = []
                 if not count:
                     self.close()
                     return
@@ -282,7 +285,8 @@ class FrameSocket:
         if self._tls is not None:
             forget_tls_errors()
         # The callbacks refer to the owner. That cycle would keep its gRPC call, and the buffer, alive.
-        on_closed, self.buffer = self.on_closed, FrameBuffer(0)
+        on_closed = self.on_closed
+        self.buffer = FrameBuffer(0)
         self.on_frame = self.on_part = self.on_writable = self.on_closed = _ignore
         if is_ours:
             on_closed()
@@ -295,7 +299,8 @@ class FrameSocket:
     def detach(self) -> tuple[socket.socket, FrameBuffer]:
         """Give up an idle connection without closing it. This object then counts as closed."""
         self.pause()
-        buffer, self.buffer = self.buffer, FrameBuffer(0)
+        buffer = self.buffer
+        self.buffer = FrameBuffer(0)
         self.is_closed = True
         self.is_writable = False
         self.on_frame = self.on_part = self.on_writable = self.on_closed = _ignore
@@ -311,7 +316,8 @@ class FrameSocket:
             self.pause()
             done.set()
 
-        self.on_frame, self.on_closed = take, done.set
+        self.on_frame = take
+        self.on_closed = done.set
         self.resume()
         if not self.is_closed:
             await done.wait()
@@ -387,7 +393,9 @@ async def framed(
 
 
 async def _shake_hands(connection: ssl.SSLSocket) -> None:
-    loop, descriptor, ready = asyncio.get_running_loop(), connection.fileno(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    descriptor = connection.fileno()
+    ready = asyncio.Event()
     while True:
         try:
             connection.do_handshake()

@@ -59,7 +59,8 @@ class MessageWriter:
 
     def flush(self) -> None:
         """Write within this call if possible. The caller holds nothing that `messages` needs."""
-        socket, messages = self._socket, self._messages
+        socket = self._socket
+        messages = self._messages
         self._is_flush_due = False
         if socket is None or messages.gi_running:  # type: ignore[attr-defined]  # every generator has it
             self.wake()
@@ -109,7 +110,8 @@ class MessageWriter:
     def stop(self, error: Exception | None = None) -> None:
         """Take no more messages, and let `run` return or raise this error."""
         if not self._has_ended:
-            self._has_ended, self._error = True, error
+            self._has_ended = True
+            self._error = error
             self._changed.set()
 
     @property
@@ -156,8 +158,10 @@ class MessageWriter:
         """Set the timer to an earlier time. It is never put off, since waking in vain costs less."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_at = self._loop.call_at(at, self._on_timer, context=self._context), at
+        self._timer = self._loop.call_at(at, self._on_timer, context=self._context)
+        self._timer_at = at
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
         self.flush()

@@ -71,12 +71,14 @@ class Pieces:
             self._reported_at = now
             tell(RECEIVING)
         if now - self._sample_at > SAMPLE_SECONDS:
-            self._sample_at, self._sample_bytes = now, 0
+            self._sample_at = now
+            self._sample_bytes = 0
         elif self._sample_bytes < SAMPLE_BYTES:
             self._sample_bytes += len(data)
             if self._sample_bytes >= SAMPLE_BYTES:
                 tell(FAST)
         if piece.startswith(PIECE):
             return None
-        message, self._joined = bytes(self._joined), bytearray()
+        message = bytes(self._joined)
+        self._joined = bytearray()
         return message

@@ -16,10 +16,12 @@ def why_clients_refuse(certificate: str, key: str, host: str | None = None) -> s
     The client checks dates, purposes and the strength of keys, and the name if there is a `host`. This blocks
     for some milliseconds. Raises OSError if the files cannot be read.
     """
-    serving, trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = host is not None
     trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the root is seldom in the file
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     try:
         serving.load_cert_chain(certificate, key, password="")  # without one, OpenSSL asks at the terminal
         trusting.load_verify_locations(certificate)

@@ -66,7 +66,8 @@ class Steps(Buffer):
 
     async def commit(self) -> None:
         writes = self.check_open()
-        self.is_decided, self._takes_changes = True, False
+        self.is_decided = True
+        self._takes_changes = False
         deadline = self.transactional.deadline(self._timeout)
         try:
             await self._stage(Commit(self.producer, writes, self.draft, deadline))

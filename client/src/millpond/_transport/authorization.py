@@ -130,7 +130,8 @@ def _bearer_header(key: str, text: str, flaw: str) -> str:
 
 
 def _basic_header_from_environ(environ: Mapping[str, str]) -> str | None:
-    name, password = environ.get(USER_VARIABLE, ""), environ.get(PASSWORD_VARIABLE, "")
+    name = environ.get(USER_VARIABLE, "")
+    password = environ.get(PASSWORD_VARIABLE, "")
     if name and not password:
         raise InvalidConfig(key=PASSWORD_VARIABLE, reason=f"is not set, but {USER_VARIABLE} is")
     return _basic_header(name, password) if name else None

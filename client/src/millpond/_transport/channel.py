@@ -177,7 +177,10 @@ class Link:
         return twin
 
     def _leave_tunnel_behind(self) -> None:
-        self.is_tunnelled, self._tunnel, self._callables, self._is_lost = False, None, {}, False
+        self.is_tunnelled = False
+        self._tunnel = None
+        self._callables = {}
+        self._is_lost = False
         self.on_unreached = lambda _: None
 
     def _open(self) -> Any:
@@ -299,7 +302,8 @@ class Link:
 
     async def connect_directly(self, offer: Offer) -> FrameSocket:
         """Return the connection that the broker has offered for a stream. Raises OSError."""
-        host, tls = self.address.rpartition(":")[0].strip("[]"), self._tls
+        host = self.address.rpartition(":")[0].strip("[]")
+        tls = self._tls
         self.direct_address = f"{host}:{offer.port}"
         connection = await connect(host, offer.port)
         socket = await framed(connection, TICKET_BYTES, None if tls is None else tls.context, host)
@@ -367,9 +371,11 @@ class Link:
             if isinstance(told, Unauthenticated) and self._token_file and self._token_file.is_renewed():
                 return BrokerNotReady(reason="the token of this client was renewed")
             return told
-        code, details = error.code(), error.details() or ""
+        code = error.code()
+        details = error.details() or ""
         if code is grpc.StatusCode.INTERNAL and details == _WRITE_FAILED:
-            code, details = grpc.StatusCode.UNAVAILABLE, BROKEN
+            code = grpc.StatusCode.UNAVAILABLE
+            details = BROKEN
         self._is_lost = code is grpc.StatusCode.UNAVAILABLE
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             return OperationTimeout(what=f"{what} at {self.address}", timeout=timeout)
@@ -405,7 +411,8 @@ class Link:
             self._reload_certificates()
         channel = self._tunnel if self.is_tunnelled else self._channel
         if isinstance(channel, CoreChannels):
-            channel, self._is_late = channel.current(is_late=self._is_late), False
+            channel = channel.current(is_late=self._is_late)
+            self._is_late = False
         key = channel, service.full_name, method, is_raw
         if (found := self._callables.get(key)) is None:
             descriptor = service.methods_by_name[method]

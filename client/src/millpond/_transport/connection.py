@@ -532,7 +532,9 @@ class Connection:
         """
         tried: dict[str, str] = {}
         unanswered = [] if unanswered is None else unanswered
-        rounds, stretch, began = 0, 1, self._loop.time()
+        rounds = 0
+        stretch = 1
+        began = self._loop.time()
         kinds: dict[str, type] = {}
         # Reading metadata changes nothing.
         with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
@@ -696,6 +698,7 @@ class Connection:
         self._wake_view_waiters()
 
     def _wake_view_waiters(self) -> None:
-        changed, self._changed = self._changed, self._loop.create_future()
+        changed = self._changed
+        self._changed = self._loop.create_future()
         if not changed.done():
             changed.set_result(None)

@@ -67,7 +67,8 @@ class CoreChannels:
         if self._chosen is self._patient and len(self._left) < LEFT_MAX:
             self._left.append(self._patient)
             self._patient = None
-        self._quick, self._is_slow = None, False
+        self._quick = None
+        self._is_slow = False
 
     async def close_left(self) -> None:
         """Close the channels that were left, unless they still carry calls."""

@@ -46,7 +46,10 @@ class Detours:
         addresses: Callable[[], Sequence[str]],
     ) -> None:
         """`entry` returns the link to a broker that answers directly, and `addresses` all known ones."""
-        self._tasks, self._view, self._entry, self._new_link = tasks, view, entry, new_link
+        self._tasks = tasks
+        self._view = view
+        self._entry = entry
+        self._new_link = new_link
         self._running: dict[Link, asyncio.Event] = {}
         """The links that a task looks after. The event is set once it has decided on a way."""
         self._is_told = False
@@ -79,7 +82,8 @@ class Detours:
         """
         if link.is_tunnelled or self._entry() is None:
             return await link.call(service, method, request, timeout)
-        clock, errors = asyncio.get_running_loop().time, list[MillpondError]()
+        clock = asyncio.get_running_loop().time
+        errors = list[MillpondError]()
         until = clock() + timeout
 
         async def attempt(way: str) -> Any:
@@ -153,12 +157,14 @@ class Detours:
 
     async def _dial_beside(self, entry: Link, broker: int) -> socket.socket | None:
         """Open a tunnel on a connection of its own. The addresses take turns until one gives a tunnel."""
-        view, clock = self._view(), asyncio.get_running_loop().time
+        view = self._view()
+        clock = asyncio.get_running_loop().time
         spent = {entry.address, *(link.address for link in self._running)}
         others = [each for each in self._addresses() if each not in spent or may_be_balancer(view, each)]
         if not others or clock() < self._other_entry_at.get(broker, 0.0):
             return None
-        turn, ended = self._turns[broker], asyncio.Event()
+        turn = self._turns[broker]
+        ended = asyncio.Event()
         link = self._new_link(others[turn % len(others)])
         link.cluster_id = view.cluster_id
         self._tasks.start(_close_after(link, ended), "entry")

@@ -100,7 +100,8 @@ class KeyStreams:
         """
         if not calls:
             return
-        done, left = self._loop.create_future(), len(calls)
+        done = self._loop.create_future()
+        left = len(calls)
 
         def count_down() -> None:
             nonlocal left
@@ -213,7 +214,8 @@ class KeyStreams:
                 pump.start_writer(stream.writer)
                 stream.pump = pump
             while stream.writer is not None and pump.is_running:
-                stream.has_heard, progress_at = False, pump.progress_at
+                stream.has_heard = False
+                progress_at = pump.progress_at
                 await pump.wait(timeout=PING_SECONDS)
                 if stream.pooled is not None:
                     await pump.wait(stream.pooled)

@@ -104,7 +104,9 @@ async def receive(
 def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, Record[Any, Any]], str]:
     """Return the records of the batches that can be read, and the error of any that cannot."""
     found: dict[int, Record[Any, Any]] = {}
-    view, at, error = memoryview(data), 0, ""
+    view = memoryview(data)
+    at = 0
+    error = ""
     while at < len(view):
         start, at = at, len(view)  # nothing can be found after a bad header
         try:

@@ -30,7 +30,9 @@ async def silence_limit(link: Link, seconds: float | None) -> AsyncIterator[None
 
 class _Alarm:
     def __init__(self, link: Link, seconds: float, limit: asyncio.Timeout) -> None:
-        self._link, self._seconds, self._limit = link, seconds, limit
+        self._link = link
+        self._seconds = seconds
+        self._limit = limit
         self._loop = asyncio.get_running_loop()
         self.timer = self._loop.call_later(seconds, self._check_progress, self._loop.time())
 
@@ -45,7 +47,8 @@ class WholeMessages:
     """Reads a stream whose broker may send pieces. `can_write`: whether it is open for requests."""
 
     def __init__(self, call: Any, link: Link, *, can_write: bool) -> None:
-        self.call, self.link = call, link
+        self.call = call
+        self.link = link
         self._can_write = can_write
         self._pieces = Pieces(MESSAGE_BYTES_MAX)
 

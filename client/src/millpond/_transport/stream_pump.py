@@ -126,7 +126,9 @@ class StreamPump:
         if self._socket is not None:
             self._socket.close()
         # A cancelled task refers to this object. That cycle would keep the call, and gRPC's thread, alive.
-        tasks, self._running, self._moving = (*self._running, *self._moving), [], []
+        tasks = (*self._running, *self._moving)
+        self._running = []
+        self._moving = []
         await end(*tasks)
 
     @property
@@ -239,10 +241,14 @@ class StreamPump:
         return reading.result() if has_result else None
 
     async def _read(self) -> MillpondError | None:
-        call, link, error, has_worked = self.call, self._link, None, False
+        call = self.call
+        link = self._link
+        error = None
+        has_worked = False
         try:
             while (message := await call.read()) is not grpc.aio.EOF:
-                link.heard_at, self._probes = self._loop.time(), 0
+                link.heard_at = self._loop.time()
+                self._probes = 0
                 has_worked = has_worked or message != ALIVE
                 if not message.startswith(NOTICE):
                     self._receive(self._parse(message))

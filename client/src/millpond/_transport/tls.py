@@ -75,7 +75,8 @@ def tls_files(
     if tls is False:
         return None
     if certificate is None and key is None:
-        certificate, key = environ.get(CERTIFICATE_VARIABLE), environ.get(KEY_VARIABLE)
+        certificate = environ.get(CERTIFICATE_VARIABLE)
+        key = environ.get(KEY_VARIABLE)
     paths = (ca or environ.get(CA_VARIABLE), certificate, key)
     files = TlsFiles(*(os.fspath(path) if path else None for path in paths))
     if files.key and not files.certificate:
@@ -112,7 +113,8 @@ class ClientTls:
         return tuple(map(_file_version, self.files))
 
     def _read(self) -> None:
-        files, seen = self.files, self._file_versions()
+        files = self.files
+        seen = self._file_versions()
         roots = _read("ca", files.ca) if files.ca else _system_authorities()
         certificate = _read("certificate", files.certificate) if files.certificate else None
         key = _read("key", files.key) if files.key else certificate
@@ -277,13 +279,15 @@ def _has_expired(certificate: str, key: str | None) -> bool:
     """Whether a certificate has expired. Python's TLS tells that only of the other side's certificate, so two
     sides talk to each other in memory.
     """
-    client, server = _unverified_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = _unverified_context()
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_REQUIRED
     server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust it whatever has signed it
     server.load_verify_locations(certificate)
     for context in (client, server):
         context.load_cert_chain(certificate, key)
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     ends = client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)
     for end in ends * _FLIGHTS:
         try:

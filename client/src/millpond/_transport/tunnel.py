@@ -31,7 +31,8 @@ TunnelledCall: TypeAlias = tuple[ServiceDescriptor, str, Any, float]
 
 async def call_through(entry: Link, link: Link, call: TunnelledCall) -> Any:
     """Make one call to the member of `link`, in a temporary tunnel on `entry`."""
-    far, tasks = link.for_other_loop(link.broker_id), Tasks("client")
+    far = link.for_other_loop(link.broker_id)
+    tasks = Tasks("client")
     async with AsyncExitStack() as opened:
         opened.push_async_callback(tasks.stop)
         opened.push_async_callback(far.close)

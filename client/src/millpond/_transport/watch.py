@@ -93,8 +93,12 @@ class Watch:
         on_greeting: Callable[[], None],
         on_misdirected: Callable[[], None],
     ) -> None:
-        self._addresses, self._link, self._view = addresses, link, view
-        self._on_update, self._on_greeting, self._on_misdirected = on_update, on_greeting, on_misdirected
+        self._addresses = addresses
+        self._link = link
+        self._view = view
+        self._on_update = on_update
+        self._on_greeting = on_greeting
+        self._on_misdirected = on_misdirected
         self._loop = asyncio.get_running_loop()
         self.search = Search(addresses, tasks, link, new_link, self._ask_cluster_id)
         self.address: str | None = None
@@ -128,7 +132,8 @@ class Watch:
 
     async def run(self) -> None:
         """Keep a watch open to some broker until cancelled."""
-        failures, began = 0, self._loop.time()
+        failures = 0
+        began = self._loop.time()
         last: str | None = None
         search = self.search
         with suppress(ClientClosed):  # a closing client stops its tasks a moment later
@@ -143,7 +148,9 @@ class Watch:
                     found = await search.again(known, self._view().cluster_id)
                 before, last = last, last if found is None else found.address
                 if found is not None and await self._watch(found):
-                    failures, self._is_warned, search.refusal = 0, False, None
+                    failures = 0
+                    self._is_warned = False
+                    search.refusal = None
                     search.tried.clear()
                     self._extra_s = 0.0
                     if last != before and len(self.known_addresses()) > 1:
@@ -182,9 +189,12 @@ class Watch:
 
     async def _watch(self, found: Found) -> bool:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
-        address, heard, is_useless = found.address, False, True
+        address = found.address
+        heard = False
+        is_useless = True
         timeout_s: float | None = WATCH_FIRST_SECONDS + self._extra_s
-        version, current_at = -1, self._loop.time()
+        version = -1
+        current_at = self._loop.time()
         link = self._link(address)
         call = link.raw_watch(METADATA, "Watch", _WATCH)
         updates = WholeMessages(call, link, can_write=False)
@@ -202,7 +212,8 @@ class Watch:
                         break
                     self._on_update(update, address, whole=not heard)
                     version = update.changed.version
-                heard, self.address = True, address
+                heard = True
+                self.address = address
                 if version >= self._view().version:
                     current_at = self._loop.time()
                 elif self._loop.time() - current_at >= WATCH_BEHIND_SECONDS:

@@ -162,14 +162,17 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
         answers, is_complete = await calls.measure(
             connection, deadline, topics=topics, queues=queues, groups=groups
         )
-        of_topics, of_queues, of_groups = defaultdict(list), defaultdict(list), dict[str, Any]()
+        of_topics = defaultdict(list)
+        of_queues = defaultdict(list)
+        of_groups = dict[str, Any]()
         for answer in answers.values():
             for topic in answer.of_topics:
                 of_topics[topic.topic].append(topic)
             for queue in answer.of_queues:
                 of_queues[queue.topic, queue.group].append(queue)
             of_groups |= {group.group: group for group in answer.of_groups}
-        known, consumers = connection.view.topics, []
+        known = connection.view.topics
+        consumers = []
         try:
             if groups:
                 consumers = await self.list_groups(

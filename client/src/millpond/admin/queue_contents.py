@@ -333,7 +333,8 @@ class QueueContents(QueueAdmin):
 
     async def _purge_all(self, topic: str, wanted: _MessageFilter, *, dry_run: bool) -> int:
         """Purge whole offset ranges without listing their messages, of which there may be millions."""
-        group, deadline = wanted.group, wanted.deadline
+        group = wanted.group
+        deadline = wanted.deadline
         queue = await self._require_queue(topic, group, deadline)
         keys = self._partitions_of(tiers(topic, self._connection.view.topics))
         if queue.settings.filter:
@@ -460,11 +461,13 @@ class QueueContents(QueueAdmin):
         self, key: TopicPartition, state: State, start: int, wanted: _MessageFilter, *, has_letters: bool
     ) -> list[_FoundMessage]:
         found: list[_FoundMessage] = []
-        size, is_dead = PAGE, state == "dead"
+        size = PAGE
+        is_dead = state == "dead"
         if has_letters:
             size = LETTERS
         elif wanted.id is not None:
-            size, start = 1, max(start, _parse_message_id(wanted.id)[1])
+            size = 1
+            start = max(start, _parse_message_id(wanted.id)[1])
         elif wanted.limit is not None:
             size = min(PAGE, wanted.limit)
         while wanted.limit is None or len(found) < wanted.limit:
@@ -494,7 +497,8 @@ class QueueContents(QueueAdmin):
         self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _MessageFilter
     ) -> list[_FoundMessage]:
         """Return the page's matching dead letters of this group. All groups share the dead-letter topic."""
-        found, by_offset = [], {each.offset: each for each in page}
+        found = []
+        by_offset = {each.offset: each for each in page}
         for record in await self._read_records(key, list(by_offset), wanted.deadline):
             letter = dead_letter(record, self._connection.view.full_name(""))
             if letter is None or letter.group != wanted.group:

@@ -175,7 +175,8 @@ class RebalanceAdmin:
 
     def _blocked_moves(self, moving: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
         """Return the moves that are blocked, each with the reason."""
-        view, found = self._connection.view, {}
+        view = self._connection.view
+        found = {}
         for key in filter(self._is_moving, moving):
             state = view.topics[key.topic].partitions[key.partition]
             absent = sorted({*state.replicas} - _running_broker_ids(view))
@@ -212,8 +213,10 @@ class RebalanceAdmin:
         on_progress: Callable[[RebalanceProgress], None] | None,
         deadline: Deadline,
     ) -> None:
-        waiting, done = [*moves], 0
-        furthest, since = (0, 0.0), time.monotonic()
+        waiting = [*moves]
+        done = 0
+        furthest = (0, 0.0)
+        since = time.monotonic()
         moving: dict[TopicPartition, Move] = {}
         while waiting or moving:
             if not self._connection.left_s(deadline):
@@ -235,7 +238,8 @@ class RebalanceAdmin:
             if on_progress is not None:
                 copied = await self._copied_fraction(moving)
                 if (done, copied) > furthest:
-                    furthest, since = (done, copied), time.monotonic()
+                    furthest = (done, copied)
+                    since = time.monotonic()
                 on_progress(
                     RebalanceProgress(
                         done=done,
@@ -312,7 +316,8 @@ class RebalanceAdmin:
         replicas. No broker is marked as leaving afterwards.
         """
         deadline = self._connection.deadline(timeout)
-        cancelled, topics = [], await calls.describe(self._connection, (), deadline)
+        cancelled = []
+        topics = await calls.describe(self._connection, (), deadline)
         await self._set_throttle({topic.name: topic for topic in topics}, None)
         await self._set_leaving(set())
         for topic in topics:

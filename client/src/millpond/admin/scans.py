@@ -51,7 +51,8 @@ class ScanAdmin(QueueContents):
 
         `cursor_of` makes the first cursor from the offsets to read.
         """
-        spans, deadline = spans_of(after), self._connection.deadline(timeout)
+        spans = spans_of(after)
+        deadline = self._connection.deadline(timeout)
 
         async def read(key: TopicPartition, span: Span, count: int) -> tuple[list[Stored], Span]:
             start, end = span
@@ -186,7 +187,8 @@ class ScanAdmin(QueueContents):
         records, reached = await self._read_span(
             key, (min(listed), stop), listed, reading.partitions, reading.deadline
         )
-        messages, prefix = [], self._connection.view.full_name("")
+        messages = []
+        prefix = self._connection.view.full_name("")
         for record in records:
             _, attempts, reason, due, worker, _ = listed[record.offset]
             if not reading.has_letters:
@@ -196,7 +198,8 @@ class ScanAdmin(QueueContents):
             else:
                 name = letter.id
                 if state == "dead":
-                    attempts, reason = letter.attempts, letter.reason
+                    attempts = letter.attempts
+                    reason = letter.reason
             messages.append(
                 QueueMessage(
                     id=name,
@@ -223,7 +226,8 @@ class ScanAdmin(QueueContents):
         """
         start, end = span
         found: list[Stored] = []
-        room, until = STEP_BYTES // partitions, time.monotonic() + STEP_SECONDS
+        room = STEP_BYTES // partitions
+        until = time.monotonic() + STEP_SECONDS
         async with Consumer[bytes | None, bytes | None](
             self._connection,
             key.topic,
@@ -276,7 +280,8 @@ async def _of_each(
     """Read a piece of each partition, some at a time."""
     if each < 1:
         raise InvalidConfig(key="each", reason=f"must be at least 1, not {each}")
-    count, turns = min(each, max(1, STEP_MESSAGES // max(1, len(spans)))), asyncio.Semaphore(AT_ONCE)
+    count = min(each, max(1, STEP_MESSAGES // max(1, len(spans))))
+    turns = asyncio.Semaphore(AT_ONCE)
 
     async def read_in_turn(key: TopicPartition) -> T:
         async with turns:

@@ -298,12 +298,14 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         self, partition: TopicPartition, key: bytes, log: OffsetAnswer, deadline: Deadline
     ) -> Stored | None:
         """Return a partition's last record with this key, searching backwards one range at a time."""
-        end, size = log.high_watermark, FIRST_SEARCH_RECORDS
+        end = log.high_watermark
+        size = FIRST_SEARCH_RECORDS
         while end > log.log_start:
             start = max(log.log_start, end - size)
             if (found := await self._find_last_in_range(partition, key, start, end, deadline)) is not None:
                 return found
-            end, size = start, min(4 * size, SEARCH_RECORDS_MAX)
+            end = start
+            size = min(4 * size, SEARCH_RECORDS_MAX)
         return None
 
     async def _find_last_in_range(

@@ -170,11 +170,13 @@ class MomentFinder:
 
     async def _read_scheduled(self) -> tuple[tuple[Piece, ...], int]:
         """Write the scheduled messages to files. Return their pieces, and how many there are."""
-        pieces, waiting = [], 0
+        pieces = []
+        waiting = 0
         there = SCHEDULED_TOPIC in self._connection.view.topics
         ids = {topic.id for topic in self._scope.topics.values()}
         for number in range(PARTITIONS if there else 0):
-            key, offset = TopicPartition(SCHEDULED_TOPIC, number), None
+            key = TopicPartition(SCHEDULED_TOPIC, number)
+            offset = None
             with self._scope.outage.tolerated(key):
                 while key not in self._scope.outage.down:
                     data, messages, offset = await calls.read_scheduled(self._connection, number, offset, ids)

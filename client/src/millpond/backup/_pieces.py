@@ -59,5 +59,6 @@ class PieceWriter:
         await self._store.write(self.name, b"".join(self._parts))
         self.written_bytes += self._size
         self._number += 1
-        self._parts, self._size = [], 0
+        self._parts = []
+        self._size = 0
         await self._on_written()

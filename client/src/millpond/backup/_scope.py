@@ -61,7 +61,8 @@ class Scope:
         """The topics of these names and their companions, or all. Those that are being restored are left
         out.
         """
-        known, chosen = self._connection.view.topics, found
+        known = self._connection.view.topics
+        chosen = found
         if names:
             if missing := [name for name in names if name not in found or name not in known]:
                 raise UnknownTopic(topic=missing[0])

@@ -173,7 +173,9 @@ class ObjectStore:
 
     async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Retry a request while the store is unavailable. Errors are raised with a one-line reason."""
-        loop, failures, until = asyncio.get_running_loop(), 0, 0.0
+        loop = asyncio.get_running_loop()
+        failures = 0
+        until = 0.0
         while True:
             try:
                 answer = await ask()

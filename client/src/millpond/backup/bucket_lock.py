@@ -94,7 +94,8 @@ class BucketLock:
     async def _acquire(self) -> None:
         loop = asyncio.get_running_loop()
         data, self._version = first = await self._read()
-        since, is_told = loop.time(), False
+        since = loop.time()
+        is_told = False
         while not data.startswith(_FREE) and loop.time() - since < LEASE_SECONDS:
             await asyncio.sleep(POLL_SECONDS)
             data, self._version = now = await self._read()

@@ -114,7 +114,8 @@ async def restore(
         names = {old: as_name + old.removeprefix(topics[0]) for old in _select_topics(chosen, topics)}
         for name in names.values():
             check_topic_name(name)
-        chosen, topics = renamed(chosen, names), [as_name]
+        chosen = renamed(chosen, names)
+        topics = [as_name]
     run = _RestoreRun(client, store, chosen, progress or Silent(), is_beside=as_name is not None)
     restored = await run.run(topics, is_dry=dry_run)
     return replace(restored, notes=(*notes, *restored.notes))
@@ -128,10 +129,12 @@ async def restore_rights(
     that exist keep their secrets. Raises as `restore`.
     """
     found = await _require_snapshot_ids(store, snapshot)
-    chosen, connection = await read_snapshot(store, snapshot or found[-1]), client.connection
+    chosen = await read_snapshot(store, snapshot or found[-1])
+    connection = client.connection
     present = await read_metadata(connection, connection.deadline(None))
     rights, moved = without_moved(chosen.requests, present.requests)
-    added, notes = absent(rights, present.requests, _now_ms()), _notes_on_moved_principals(moved)
+    added = absent(rights, present.requests, _now_ms())
+    notes = _notes_on_moved_principals(moved)
     if not dry_run:
         notes += await _replay_requests(client, rights, RIGHTS)
         present = await read_metadata(connection, connection.deadline(None))
@@ -408,7 +411,8 @@ class _RestoreRun:
                 continue  # from an earlier run
             request = topic.request
             config = {**request.get("config", {}), "restoring": self._restoring_marker(topic)}
-            replicas, min_insync = min(request["replicas"], brokers), request["min_insync"]
+            replicas = min(request["replicas"], brokers)
+            min_insync = request["min_insync"]
             if replicas < request["replicas"]:
                 min_insync = min(min_insync, replicas // 2 + 1)
                 self._notes.append(f"{name} has {replicas} replicas instead of {request['replicas']}")
@@ -497,7 +501,8 @@ class _RestoreRun:
 
     async def _restore_rights_and_defaults(self, *, is_dry: bool) -> None:
         """Restore queue defaults and access rights, except rights that may have been revoked since."""
-        connection, snapshot = self._connection, self._snapshot
+        connection = self._connection
+        snapshot = self._snapshot
         present = await read_metadata(connection, connection.deadline(None))
         rights: Mapping[str, Any] = {}
         if present.cluster.hex() != snapshot.cluster and not present.has_withdrawals:

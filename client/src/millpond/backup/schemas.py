@@ -21,7 +21,8 @@ Stored = Mapping[str, Any]
 
 async def read_schemas(client: Client) -> dict[str, Any]:
     """Return all versions, by id, and the settings by subject; the subject "" has the defaults."""
-    admin, found = client.admin, []
+    admin = client.admin
+    found = []
     for each in await admin.list_schemas(deleted=True):
         with suppress(UnknownSchema):  # deleted for good meanwhile
             found.append((await admin.get_schema(each.subject, each.version, deleted=True)).as_dict())
@@ -53,11 +54,13 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     """Register schemas with the ids that they had, and restore settings: all, or those of some topics. Return
     why some schemas were refused. Subjects that were there keep their settings, as does the cluster.
     """
-    schemas, settings = _select_schemas(stored, topics), stored.get("schema_settings", {})
+    schemas = _select_schemas(stored, topics)
+    settings = stored.get("schema_settings", {})
     if not settings:
         return []
     there = {each.subject for each in await admin.list_schemas(deleted=True)}
-    old, common = settings[""], (await admin.schema_settings()).as_dict()
+    old = settings[""]
+    common = (await admin.schema_settings()).as_dict()
     after = {}
     if not topics and not any(common.values()) and there <= {each["subject"] for each in schemas}:
         after[""] = common = old
@@ -75,7 +78,8 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
             after[subject] = {**own, "compatibility": own.get("compatibility") or inherited}
         if subject in with_versions:
             await admin.set_schema_settings(subject, mode="IMPORT", force=True)
-    refusals, registered = [], []
+    refusals = []
+    registered = []
     try:
         for each in schemas:
             try:

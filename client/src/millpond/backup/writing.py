@@ -190,7 +190,8 @@ async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
     needed: set[str] = set()
     with suppress(FileNotFoundError, CorruptBatch):
         needed |= decode(await store.read(UNFINISHED)).files
-    old, has_complete = [], False
+    old = []
+    has_complete = False
     for name in reversed(await snapshots(store)):
         try:
             snapshot = await read_snapshot(store, name)
@@ -248,7 +249,9 @@ class _BackupRun:
         stored = await calls.read_metadata(connection, connection.deadline(None))
         self._scope.begin(stored)
         moments = MomentFinder(connection, self._scope, self._writer, self._earlier)
-        new_records, rounds, has_begun = 0, 0, False
+        new_records = 0
+        rounds = 0
+        has_begun = False
         while True:
             rounds += 1
             moment, hold = await moments.find(is_dry=is_dry)
@@ -277,7 +280,8 @@ class _BackupRun:
                 )
         moments.report(hold)
         positions = await moments.resumed_positions(moment)
-        requests, queues = {**moment.stored.requests}, moment.queues
+        requests = {**moment.stored.requests}
+        queues = moment.queues
         if not is_dry:
             self._scope.leave_out_deleted()
             wanted = {key: each for key, each in wanted.items() if key.topic in self._scope.topics}
@@ -333,7 +337,8 @@ class _BackupRun:
 
     async def _read_earlier_snapshots(self) -> None:
         """Read earlier snapshots and any unfinished run, to find which records are already copied."""
-        found, names = self._earlier, await snapshots(self._store)
+        found = self._earlier
+        names = await snapshots(self._store)
         # Snapshots are numbered, because clocks can be set back, and two may be made in one second.
         number = 1 + (int(names[-1].partition("-")[0]) if names else 0)
         self._id = f"{number:06}-{self._id}"
@@ -347,7 +352,8 @@ class _BackupRun:
                 break  # the newer snapshots covered only some of the topics
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
-        copies, sizes = merged(found), await sizes_in(self._store, FILES)
+        copies = merged(found)
+        sizes = await sizes_in(self._store, FILES)
         if lost := lacking(copies.values(), sizes):
             which = min(lost) + (" and others" if len(lost) > 1 else "")
             self._scope.notes.append(
@@ -379,7 +385,8 @@ class _BackupRun:
             if (own := self._copies.get(key)) is not None and answer.log_start <= own.end:
                 wanted[key] = _CopyPlan(own.from_here_on(answer.log_start), answer.high_watermark)
                 continue
-            topic, copied = known[key.topic], self._before.get(known[key.topic].topic_id.hex())
+            topic = known[key.topic]
+            copied = self._before.get(known[key.topic].topic_id.hex())
             has_copy = copied is not None and key.partition < len(copied.partitions)
             copy = usable(
                 copied.partitions[key.partition] if copied is not None and has_copy else None,
@@ -430,7 +437,8 @@ class _BackupRun:
         topic = calls.topic_of(self._connection, key.topic)
         term = topic.partitions[key.partition].leader_epoch
         while True:
-            copy, now = self._copies[key], self._connection.loop.time()
+            copy = self._copies[key]
+            now = self._connection.loop.time()
             if copy.end >= end and copy.term == term:
                 return
             try:
@@ -474,14 +482,16 @@ class _BackupRun:
             size += len(taken.data)
             if size >= PIECE_BYTES:
                 await self._store_piece(key, parts, start, reader)
-                parts, size = [], 0
+                parts = []
+                size = 0
         if parts:
             await self._store_piece(key, parts, start, reader)
 
     async def _store_piece(
         self, key: TopicPartition, parts: Sequence[bytes], start: int, reader: RecordReader
     ) -> None:
-        end, epoch = reader.offset, -1 if reader.last_epoch is None else reader.last_epoch
+        end = reader.offset
+        epoch = -1 if reader.last_epoch is None else reader.last_epoch
         piece = (await self._writer.add(parts, start, end))._replace(epoch=epoch)
         copy = self._copies[key]
         self._copies[key] = replace(copy, end=end, pieces=(*copy.pieces, piece))

@@ -42,7 +42,8 @@ def _count_lost_members(**_: Any) -> None:
         return  # without it, Celery runs the task again or fails it, and both count
 
     def counting(request: Any) -> Any:
-        meta, backend = stored_success(request), request.task.backend
+        meta = stored_success(request)
+        backend = request.task.backend
         if meta and request.chord and isinstance(backend, Backend):
             context = request._context  # noqa: SLF001 - what Celery itself gives to backends
             try:

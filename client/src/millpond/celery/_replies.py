@@ -112,7 +112,9 @@ class Replies:
         return None
 
     def close(self) -> None:
-        reader, self._reader, self._next = self._reader, None, None
+        reader = self._reader
+        self._reader = None
+        self._next = None
         if reader is not None:
             reader.close()
 
@@ -265,7 +267,8 @@ class ReplyFeed:
         self._is_awake = False
         if self._is_stopped:
             return False
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         try:
             if error is not None and not self._replies.is_reading:
                 fail(error)

@@ -49,7 +49,8 @@ class Stalls:
 
     def postponement(self, due: float) -> float:
         """Return the seconds after which to look again at a limit, or 0 if the task has exceeded it."""
-        number, now = self._cell[0], time.monotonic()
+        number = self._cell[0]
+        now = time.monotonic()
         left = due + (number + now if number < 0 else number) - now
         return max(left, CHECK_SECONDS) if number and left > 0 else 0
 
@@ -73,7 +74,8 @@ def extend_prefork() -> None:
         child.millpond_stalls = Stalls(RawArray("d", 1))  # shared, whether the child is forked or spawned
         return child
 
-    make_child, AsynPool.WorkerProcess = AsynPool.WorkerProcess, make_watched
+    make_child = AsynPool.WorkerProcess
+    AsynPool.WorkerProcess = make_watched
     for timer, limit in (("_on_soft_timeout", "_soft_timeout"), ("_on_hard_timeout", "_timeout")):
         setattr(AsynPool, timer, _postponing(getattr(AsynPool, timer), limit))
 

@@ -237,7 +237,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         self._with_table(lambda table: self._chord(table, chord_id).add_member())
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
-        group_id, task_id = request.group, request.id
+        group_id = request.group
+        task_id = request.id
         if not group_id or not task_id:
             return
         part = ensure_bytes(self.encode([task_id, state, self.encode_result(result, state)]))

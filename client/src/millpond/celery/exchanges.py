@@ -127,7 +127,8 @@ def _broadcast(session: CelerySession, exchange: str, routing_key: str, message:
     producer = session.producer
     is_awaited = exchange == DEFAULT or not _is_event(message)
     send = producer.send if is_awaited else partial(producer.enqueue, timeout=_event_seconds())
-    value, key = queues.encode(message), routing_key.encode()
+    value = queues.encode(message)
+    key = routing_key.encode()
     ttl = None if queues.is_task(message) else queues.ttl_of(message)
     _with_topic(session, exchange, lambda topic: send(topic, value, key=key, ttl=ttl))
 

@@ -87,7 +87,8 @@ class Inbox:
         with self._changed:
             for each in self._sockets or ():
                 each.close()
-            self._sockets, self._is_readable = None, False
+            self._sockets = None
+            self._is_readable = False
 
 
 class Window:

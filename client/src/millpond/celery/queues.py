@@ -62,7 +62,8 @@ def warn_of_stranded(session: CelerySession, queue: str) -> None:
     """Say if tasks wait in the queue without the prefix, to which earlier releases send them."""
     if not session.address.prefix:
         return
-    admin, topic = session.client.admin, replace(session.address, prefix="").queue_topic(queue)
+    admin = session.client.admin
+    topic = replace(session.address, prefix="").queue_topic(queue)
     with suppress(Forbidden, UnknownTopic, UnknownGroup):
         found = admin.describe_queue(topic, session.address.namespace)
         if found.ready or found.waiting or admin.list_scheduled(topic, limit=1):
@@ -70,7 +71,8 @@ def warn_of_stranded(session: CelerySession, queue: str) -> None:
 
 
 def _create(session: CelerySession, queue: str) -> None:
-    admin, topic = session.client.admin, session.address.queue_topic(queue)
+    admin = session.client.admin
+    topic = session.address.queue_topic(queue)
     # One partition keeps tasks in their order, and carries far more of them than Celery can run.
     admin.create_topic(topic, partitions=1, exist_ok=True)
     with suppress(Forbidden):  # then the first worker creates the queue, with the cluster's defaults
@@ -89,7 +91,9 @@ def send(session: CelerySession, queue: str, message: dict[str, Any], *, creates
 
 
 def _send(session: CelerySession, queue: str, message: dict[str, Any]) -> None:
-    topic, value, headers = session.address.queue_topic(queue), encode(message), message["headers"]
+    topic = session.address.queue_topic(queue)
+    value = encode(message)
+    headers = message["headers"]
     options: dict[str, Any] = {"priority": _priority_of(message, session.address.most_urgent)}
     if session.address.fair and (fair := headers.get(session.address.fair)) is not None:
         options["headers"] = {FAIR: str(fair).encode(errors="replace")}
@@ -151,7 +155,8 @@ def receive(session: CelerySession, queue: str) -> Arrival | None:
     counts = describe(session, queue)
     if counts is None or not counts.ready + counts.waiting:
         return None
-    receipts, address = session.client.receipts, session.address
+    receipts = session.client.receipts
+    address = session.address
     found = receipts.receive(address.queue_topic(queue), address.namespace, wait=RECEIVE_SECONDS)
     if not found:
         return None
@@ -165,7 +170,9 @@ def receive(session: CelerySession, queue: str) -> Arrival | None:
 
 def purge(session: CelerySession, queue: str) -> int:
     """Discard the messages that no worker has, also those with a countdown, and return their number."""
-    admin, topic, count = session.client.admin, session.address.queue_topic(queue), 0
+    admin = session.client.admin
+    topic = session.address.queue_topic(queue)
+    count = 0
     with suppress(UnknownTopic, UnknownGroup):
         while True:
             page = admin.list_scheduled(topic, limit=PAGE_MESSAGES)

@@ -119,8 +119,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
 
     @waiting()
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        queue, session, ready = queue or f"amq.gen-{uuid()}", self._session, 0
-        follows_fanout, self._follows_fanout = self._follows_fanout, False
+        queue = queue or f"amq.gen-{uuid()}"
+        session = self._session
+        ready = 0
+        follows_fanout = self._follows_fanout
+        self._follows_fanout = False
         is_passing = bool(options.get("auto_delete") or options.get("exclusive"))
         if queue in session.temporary_queues:
             pass
@@ -150,7 +153,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
 
     @waiting()
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        session, exchange, key = self._session, exchange or "amq.direct", routing_key or ""
+        session = self._session
+        exchange = exchange or "amq.direct"
+        key = routing_key or ""
         kind = self.state.exchanges.get(exchange, {}).get("type")
         if kind == "fanout" and self._declared.get(queue):  # kombu's `Broadcast`
             del self._declared[queue]
@@ -167,7 +172,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         self.state.binding_declare(queue, exchange, key, None)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        session, exchange, key = self._session, exchange or "amq.direct", routing_key or ""
+        session = self._session
+        exchange = exchange or "amq.direct"
+        key = routing_key or ""
         if (temporary := session.temporary_queues.get(queue)) is None:
             exchanges.change(
                 session, exchange, lambda old: old._replace(bindings=old.bindings - {(key, queue)})
@@ -206,7 +213,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
 
     @waiting()
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
-        body, properties = message["body"], message["properties"]
+        body = message["body"]
+        properties = message["properties"]
         # Text stays text, so that people can read it in the console.
         body, encoding = self.encode_body(body, None if isinstance(body, str) else "base64")
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
@@ -379,8 +387,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         self.address: Final = _address_of(client)
         # `celery inspect stats` shows all but the password. Alternates have become bootstrap addresses.
         client.hostname = replace(self.address, secret="").url()
-        client.userid, client.password = self.address.user or None, self.address.secret or None
-        client.alt, client.cycle = [], None
+        client.userid = self.address.user or None
+        client.password = self.address.secret or None
+        client.alt = []
+        client.cycle = None
         self.inbox = Inbox()
         self._pid = os.getpid()
         self._hub: Any = None

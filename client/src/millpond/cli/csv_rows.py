@@ -102,7 +102,8 @@ class CsvRows:
 
     def _choose_layout(self) -> None:
         if stated := _STATED_DELIMITER.match(self._text):
-            self._text, self._lines = self._text[stated.end() :], 1
+            self._text = self._text[stated.end() :]
+            self._lines = 1
         self._delimiter = stated[1] if stated else _guess_delimiter(self._text)
         self._is_spaced = _is_spaced(self._text, self._delimiter)
         rows = _sample_rows(self._text, self._delimiter)

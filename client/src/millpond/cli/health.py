@@ -347,7 +347,8 @@ def _missing_controller_problems(brokers: Sequence[BrokerDescription]) -> list[P
 
 def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
     """Report each broker with a problem once."""
-    silent, not_ready = status.silent, status.not_ready
+    silent = status.silent
+    not_ready = status.not_ready
     left = {each.id for each in _retired_brokers(status)}
     ready = [each for each in status.brokers if each.id not in not_ready and each.id not in left]
 

@@ -33,7 +33,8 @@ def import_named(module: str, name: str) -> Any:
 
 
 def _reason_of(error: BaseException) -> str:
-    reason, django = str(error) or repr(error), sys.modules.get("django.apps")
+    reason = str(error) or repr(error)
+    django = sys.modules.get("django.apps")
     if django and not django.apps.ready and type(error).__module__ == "django.core.exceptions":
         return f"{reason} (Django is not set up here; `python manage.py millpond_work` runs its tasks)"
     return reason

@@ -275,7 +275,8 @@ class _NewlineConverter:
         piece = self._held + piece
         self._held = b""
         if piece.endswith(b"\r") and not is_end:  # a newline may follow
-            piece, self._held = piece[:-1], b"\r"
+            piece = piece[:-1]
+            self._held = b"\r"
         return piece.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
 
 

@@ -60,7 +60,8 @@ class Interrupts:
         wake.setblocking(False)
         signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
         loop.add_reader(heard, heard.recv, 4096)
-        untold, self._undelivered_signals = self._undelivered_signals, 0
+        untold = self._undelivered_signals
+        self._undelivered_signals = 0
         for _ in range(untold):
             loop.call_soon(call)
 

@@ -54,7 +54,8 @@ class JsonValues:
 
     def _parse_values(self, *, is_end: bool) -> list[bytes]:
         found: list[bytes] = []
-        text, at = self._text, 0
+        text = self._text
+        at = 0
         while self.wrong is None:
             at = _end_of_space(text, at)
             if at == len(text):
@@ -75,7 +76,8 @@ class JsonValues:
                 self.wrong = "is not JSON that can be read"
                 break
             found.append(text[at:end].encode())
-            at, self._needs_comma = end, self._is_in_array
+            at = end
+            self._needs_comma = self._is_in_array
         self._lines += text.count("\n", 0, at)
         self._text = text[at:]
         # A long value is not parsed again for each piece of it.

@@ -73,7 +73,8 @@ def objects_of(
     batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()
 ) -> Iterator[dict[str, Any]]:
     """Return each record of the batch as an object for JSON and YAML."""
-    topic, partition = batch.topic, batch.partition
+    topic = batch.topic
+    partition = batch.partition
     rows = zip(batch.offsets, batch.timestamps, batch.keys, batch.values, batch.headers, strict=True)
     objects: Iterator[dict[str, Any]] = (
         {

@@ -145,7 +145,8 @@ class ScheduledSender(Sender):
     async def _schedule(self, columns: Columns, part: range) -> None:
         if self._times.id is not None and self.tally.sent + len(part) > 1:
             raise BadInput("--id names one message, and the input has more; --input file makes it one")
-        keys, headers = columns.keys, columns.headers
+        keys = columns.keys
+        headers = columns.headers
         answers = await asyncio.gather(
             *(
                 self._producer.schedule(

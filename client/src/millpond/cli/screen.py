@@ -80,7 +80,8 @@ class Screen:
         said = [self._said.popleft() for _ in range(len(self._said))]
         tails = self._tails  # `follow` may replace them meanwhile
         width = max(map(len, tails), default=0)
-        shown, has_read = list[str](), False
+        shown = list[str]()
+        has_read = False
         for (name, tail), colour in zip(tails.items(), itertools.cycle(PREFIX_COLOURS), strict=False):
             lines = self._format_new_lines(tail, self._colourize(f"{name:<{width}} |", colour))
             shown += (line for level, line in lines if self._is_verbose or level not in ("debug", "info"))

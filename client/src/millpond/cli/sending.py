@@ -198,7 +198,8 @@ class Sender:
 
     def _invalid_records_error(self, columns: Columns, error: PartialDelivery) -> BadInput | None:
         """Return the error to report if only invalid records were refused, or None for other failures."""
-        count, indexes = len(columns.values), sorted(error.failed)
+        count = len(columns.values)
+        indexes = sorted(error.failed)
         are_refused = all(isinstance(each, InvalidRecord) for each in error.failed.values())
         if not columns.numbers or not are_refused or len(indexes) == count > 1:
             return None

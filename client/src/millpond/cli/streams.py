@@ -145,7 +145,8 @@ class Lines:
     def end(self) -> list[bytes]:
         """Return the text after the last newline, if there is any."""
         last = b"".join(self._rest)
-        self._rest, self._rest_bytes = [], 0
+        self._rest = []
+        self._rest_bytes = 0
         return [last] if last else []
 
 

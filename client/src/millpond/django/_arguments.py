@@ -50,7 +50,8 @@ class DjangoSignature(Signature):
     def __init__(self, own: tasks.Task[Any, Any], task: Task[Any, Any]) -> None:
         super().__init__(own.name, own.function)
         self._outer = signature_of(task, follow_wrapped=False)
-        info, limit = own.settings.info, own.settings.limit
+        info = own.settings.info
+        limit = own.settings.limit
         templates = info.unique, info.fair, None if limit is None else limit.key
         self._keyed = {path[0] for each in templates for path in fields_of(each or "")}
         self._unwarned = set(self._keyed if hasattr(task.func, "__wrapped__") else ())

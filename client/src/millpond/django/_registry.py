@@ -80,7 +80,8 @@ def django_task(name: str) -> Task[Any, Any] | None:
 
 def counted_together(call: TaskCall, task: Task[Any, Any]) -> TaskCall:
     """Give a call the unique key and the rate that it would have on the task's usual backend."""
-    own, first = app.tasks[call.task].info, app.tasks[task.module_path].info
+    own = app.tasks[call.task].info
+    first = app.tasks[task.module_path].info
     if own is not first and own.unique and own.unique == first.unique:
         keys = [key_of(own, own.unique, bytes(call.arguments), it) for it in (first.name, *first.aliases)]
         call = replace(call, key=keys[0], former_keys=tuple(keys[1:]))

@@ -70,7 +70,8 @@ class Backend(Registering):
     ) -> TaskResult[Any]:
         self.validate_task(task)
         own = self.own_task(task)
-        at, priority = _aware(task.run_after), priority_of(task.priority)
+        at = _aware(task.run_after)
+        priority = priority_of(task.priority)
         prepared = own.using(at=at, priority=priority, queue=str(task.queue_name)).prepare(*args, **kwargs)
         call = replace(counted_together(prepared.call, task), notes=notes_of(task, len(args)))
         job = own.using(**self._following).submit(call)

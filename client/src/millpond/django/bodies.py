@@ -94,7 +94,9 @@ class _Attempt:
 
     async def note_start(self, jobs: Jobs) -> Status:
         """Store that the attempt has begun, and return the job's status. The job runs even if that fails."""
-        job, known, limit = self._job, None, self._settings.time_limit
+        job = self._job
+        known = None
+        limit = self._settings.time_limit
         with suppress(MillpondError):
             ttl_ms = _START_MS if limit is None else round(limit * 1000) + 1000
             await jobs.port.put([Put(_STARTED + job.id, encode(self._start), None, ttl_ms)])
@@ -135,10 +137,8 @@ class _Attempt:
             error = error if stop is None else stop.error or error
         if not is_last or isinstance(error, Snooze) or (self._job.cancelled and not self._is_late):
             return False
-        path, trace = (
-            f"{type(error).__module__}.{type(error).__qualname__}",
-            traceback.format_exception(error),
-        )
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        trace = traceback.format_exception(error)
         self._result.errors.append(TaskError(exception_class_path=path, traceback="".join(trace)))
         changed(self._result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
         return True

@@ -34,7 +34,8 @@ def notes_of(task: Task[Any, Any], positional: int) -> dict[str, Any]:
 
 def result_of(task: Task[Any, Any], status: Status, start: Start | None = None) -> TaskResult[Any]:
     """Describe a job. `start`: its attempt, if one is running."""
-    call, attempts = status.call, status.attempts if start is None else start.attempt
+    call = status.call
+    attempts = status.attempts if start is None else start.attempt
     workers = {each.attempt: each.worker for each in status.errors}
     workers[attempts] = status.worker if start is None else start.worker
     starts = [each.started_ms for each in status.errors] + [status.started_ms, start and start.at_ms]

@@ -90,7 +90,8 @@ class DeadLetters:
         self._copies = 0
         self._swept_to = 0
         """Where a sweep goes on that has run out of time."""
-        self._unwanted, self._unwanted_bytes = OffsetSet(), 0
+        self._unwanted = OffsetSet()
+        self._unwanted_bytes = 0
         """What it has found so far. That is deleted once it is worth the copy of a segment."""
         self._warned = ""
         self._offsets: defaultdict[str, OffsetSet] = defaultdict(OffsetSet)
@@ -124,7 +125,8 @@ class DeadLetters:
         log itself tells which letters it has.
         """
         assert letters.producer is not None, "the caller has stored a producer id"
-        waiting, log = letters.after([], TOGETHER_MAX), self.created()
+        waiting = letters.after([], TOGETHER_MAX)
+        log = self.created()
         if (ids := self._produced_since(letters.producer)) is not None:
             topic, number = source.log.partition
             if found := [each for each in waiting if f"{topic}-{number}-{each[0]}" in ids]:
@@ -167,7 +169,8 @@ class DeadLetters:
         bytes_max = 1  # most scans end at the first letter
         while records := self.read(offset, bytes_max):
             yield from records
-            offset, bytes_max = records[-1].offset + 1, _SCAN_BYTES
+            offset = records[-1].offset + 1
+            bytes_max = _SCAN_BYTES
 
     @property
     def has_deleted(self) -> bool:
@@ -185,7 +188,8 @@ class DeadLetters:
             return self._offsets.get(group, OffsetSet()).copy()
 
     def _deleted_among(self, offsets: OffsetSet) -> OffsetSet:
-        deleted, read_to = offsets.copy(), 0
+        deleted = offsets.copy()
+        read_to = 0
         for start, end in offsets:
             while read_to < end and (records := self.read(max(start, read_to), 1)):
                 for part in ranges_of(record.offset for record in records):
@@ -251,10 +255,12 @@ class DeadLetters:
                 if not count and self._open_days is not None:
                     self._open_days.count_today(_now_ms())
                 if not self._may_go(record, state_of(record)):
-                    start, stays = record.offset, record
+                    start = record.offset
+                    stays = record
                     break
                 if count and time.monotonic() >= until:
-                    start, self._trim_due = record.offset, 0.0
+                    start = record.offset
+                    self._trim_due = 0.0
                     break
             if start > log.bounds()[0]:  # after a power loss, deleted letters would otherwise come back
                 progress.sync_with(log)
@@ -270,18 +276,22 @@ class DeadLetters:
         """Delete the old letters behind one that stays."""
         if (first := self._settings.letters_expire_from) is None or self._copies:
             return
-        state_of, unwanted, start = self.states(progress), self._unwanted, max(first, self._swept_to)
+        state_of = self.states(progress)
+        unwanted = self._unwanted
+        start = max(first, self._swept_to)
         self._swept_to, self._sweep_due = 0, time.monotonic() + SWEEP_SECONDS
         for record in takewhile(self._is_out_of_time, self._from(min(start, log.readable_end))):
             if self._may_go(record, state_of(record)):
                 unwanted.add(record.offset, record.offset + 1)
                 self._unwanted_bytes += len(record.key or b"") + len(record.value or b"") + RECORD_BYTES
             if time.monotonic() >= until:
-                self._swept_to, self._sweep_due = record.offset + 1, 0.0
+                self._swept_to = record.offset + 1
+                self._sweep_due = 0.0
                 break
         if not unwanted or (self._swept_to and self._unwanted_bytes < _SEGMENT_BYTES):
             return
-        self._unwanted, self._unwanted_bytes = OffsetSet(), 0
+        self._unwanted = OffsetSet()
+        self._unwanted_bytes = 0
         progress.sync_with(log)
         with log.lock:
             job = log.log.plan_removal(unwanted, secrets.token_hex(16))

@@ -56,7 +56,8 @@ class ReadAhead:
 
     def chunk_at(self, place: int, offset: int, *, is_scattered: bool = False) -> Chunk | None:
         """Return the chunk with this offset; None at the end of the log. Raises as `Partition.read`."""
-        chunks, read_bytes = self._chunks, 1
+        chunks = self._chunks
+        read_bytes = 1
         share = max(SCATTERED_BYTES, BYTES_MAX // (4 * len(chunks) + 4))
         for at, chunk in enumerate(chunks):
             if chunk.place == place and chunk.start <= offset <= chunk.end:

@@ -13,7 +13,8 @@ from millpond_broker.storage.reserve import Reserve, default_reserve_bytes, segm
 
 def open_with_reserve(path: Path, config: Mapping[str, str | int]) -> Queue:
     """Open a queue of one partition. On a short disk, it deletes finished messages before their retention."""
-    size_bytes, config = default_reserve_bytes(disk_bytes_of(path)), dict(config)
+    size_bytes = default_reserve_bytes(disk_bytes_of(path))
+    config = dict(config)
     if (segment_bytes := segment_bytes_max(size_bytes)) is not None:
         config["segment_bytes"] = segment_bytes
     check_open_files(1)

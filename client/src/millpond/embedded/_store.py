@@ -140,7 +140,8 @@ class Store:
         was_whole = False  # the remaining logs are created on demand
         inventory.begin()
         self.data = self._partitions[: settings.partitions]
-        self._files, self._offsets_log = files, offsets
+        self._files = files
+        self._offsets_log = offsets
         self.offsets = GroupOffsets(files, offsets, self.commits, _now_ms)
         self.offsets.clamp([each.log for each in self.data])
 

@@ -94,7 +94,8 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
 
 def _copy_settings(files: Files, source: Path, path: Path) -> None:
     """Bring the copy's settings up to date. Raises NotADataDirectory if it belongs to another queue."""
-    settings, found = stored_settings(files, source), stored_settings(files, path)
+    settings = stored_settings(files, source)
+    found = stored_settings(files, path)
     assert settings is not None, "the queue is open"
     if found is not None and found.topic_id != settings.topic_id:
         raise NotADataDirectory(path=str(path), reason="it has a copy of another queue")

@@ -58,7 +58,8 @@ class Commits:
                     # Add its own partitions again: an interrupted sync may have removed them without syncing
                     # them.
                     self._wanted.update(dict.fromkeys(ticket.partition for ticket in waiting))
-                    partitions, self._wanted = list(self._wanted), {}
+                    partitions = list(self._wanted)
+                    self._wanted = {}
                     self._syncer = threading.get_ident()
                 self._run_sync(partitions)
             finally:

@@ -234,7 +234,8 @@ class Keys:
         results: dict[int, KeyResult],
     ) -> None:
         """Add the results of those writes that are decided now. The caller holds the lock."""
-        positions, writes = list(round_), list(round_.values())
+        positions = list(round_)
+        writes = list(round_.values())
         too_many = partial(self._too_many, partition)
         self._delete_expired(partition, index, (write.key for write in writes))
         runs, others = decide(writes, index, first_id=0, keys_max=self._keys_max, too_many=too_many)
@@ -304,7 +305,8 @@ def _all_of(partition: Partition) -> PendingAppend:
 
 
 def _with_values(partition: Partition, results: list[KeyResult]) -> list[KeyResult]:
-    reader, found = RecordReader(partial(_read, partition)), []
+    reader = RecordReader(partial(_read, partition))
+    found = []
     for result in sorted(results, key=lambda each: each.version):
         value = reader.value(result.version) if result.version else b""
         assert value is not None, "compaction keeps the latest record of a key"

@@ -50,7 +50,8 @@ def producer(path: str | os.PathLike[str], *, files: Files | None = None) -> Pro
     If there is no queue yet, one is created with the defaults of `millpond.embedded.open`. `files` is for
     tests. Raises NotADataDirectory, InvalidConfig, StorageFull, StorageFailed.
     """
-    files, home = files or OsFiles(), Path(path).absolute()
+    files = files or OsFiles()
+    home = Path(path).absolute()
     deadline = time.monotonic() + LOCKED_SECONDS_MAX
     while (settings := stored_settings(files, home)) is None:
         try:
@@ -198,7 +199,8 @@ class _SpoolWriter:
         self._reset_file_state()
 
     def _write(self, file: File, columns: dict[int, Column]) -> None:
-        position, sequences = file.size(), dict(self._sequences)
+        position = file.size()
+        sequences = dict(self._sequences)
         now_ms = time.time_ns() // 1_000_000
 
         def numbered(partition: int, records: int) -> wire.Producer:
@@ -267,7 +269,8 @@ class _SpoolWriter:
     def _reset_file_state(self) -> None:
         if self._file is not None:
             self._file.close()
-        self._file, self._sequences = None, {}
+        self._file = None
+        self._sequences = {}
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
 
     def _switch_to_next_file(self) -> None:

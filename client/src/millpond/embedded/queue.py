@@ -339,7 +339,9 @@ class Queue:
         CorruptBatch if the log of message outcomes is damaged.
         """
         check_group_name(group)
-        waits, limit_s, weights = waits_of(retries), in_seconds(time_limit), weights_of(priorities)
+        waits = waits_of(retries)
+        limit_s = in_seconds(time_limit)
+        weights = weights_of(priorities)
         check_options(concurrency, limit_s, rate)
         reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=True)
 

@@ -211,7 +211,8 @@ class Scheduler:
         """Correct the next runs of recurring messages, and return the messages whose delays end too late."""
         from millpond._core.tasks.delays import wait_left_ms  # noqa: PLC0415 - msgspec
 
-        delayed, corrected = list[tuple[int, int]](), list[Batch]()
+        delayed = list[tuple[int, int]]()
+        corrected = list[Batch]()
         for number, waiting in self._waiting.items():
             if waiting.due_ms <= now_ms:
                 continue
@@ -239,7 +240,8 @@ class Scheduler:
         if (due := headers.get(DUE)) is not None:
             due_ms, priority = due.decode().split()
             number = int(headers.get(_NUMBER) or record.offset)
-            place, count = place_of(priority), len(self._places.partitions)
+            place = place_of(priority)
+            count = len(self._places.partitions)
             if place is None:
                 place = number % count if record.key is None else partition_for(record.key, count)
             size_bytes = len(record.key or b"") + len(record.value or b"") + sum(map(len, headers.values()))
@@ -279,7 +281,8 @@ class Scheduler:
 
     def _take_due(self) -> dict[int, list[int]]:
         """The numbers of the next messages that are due, by place, in the order of their times."""
-        now_ms, due = _now_ms(), dict[int, list[int]]()
+        now_ms = _now_ms()
+        due = dict[int, list[int]]()
         taken, size_bytes = set[int](), 0  # `_follow_clock_ahead` adds a number for the second time
         while self._due and self._due[0][0] <= now_ms:
             if len(taken) >= MESSAGES_MAX or size_bytes >= BATCH_BYTES_MAX:
@@ -318,7 +321,8 @@ class Scheduler:
         spent = self._read_to - self._first_offset() - len(self._waiting)
         is_held_back = spent > len(self._waiting) + SPARE_RECORDS
         if is_held_back or (is_forced and self._waiting):
-            moved, size_bytes = list[Batch](), 0
+            moved = list[Batch]()
+            size_bytes = 0
             for number, waiting in islice(self._waiting.items(), 2 * MESSAGES_MAX):
                 record = self._read_message(log, number)
                 headers = Headers([*_headers_without(record, _NUMBER), (_NUMBER, b"%d" % number)])

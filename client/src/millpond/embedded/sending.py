@@ -54,7 +54,8 @@ def at_once(priority: str | None, ttl: Duration | None, headers: HeadersLike | N
 
 def later(when: When, name: str | None, priority: str | None, headers: HeadersLike | None) -> SendOptions:
     """The options for a scheduled record with this id. Raises TypeError, ValueError and InvalidRequest."""
-    now_ms, priority = _now_ms(), _check_priority(priority)
+    now_ms = _now_ms()
+    priority = _check_priority(priority)
     if name is not None and not (isinstance(name, str) and 0 < len(name.encode()) <= ID_BYTES_MAX):
         raise ValueError(f"id must be a str of 1 to {ID_BYTES_MAX} bytes, not {name!r}")
     items = [(GIVEN + key, value) for key, value in Headers(headers or ()).multi_items()]

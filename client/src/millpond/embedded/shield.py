@@ -104,7 +104,8 @@ class Arrivals:
     def notify(self) -> None:
         """Advance `count` and wake all waiting threads."""
         self.count = next(self._numbers)
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             waiter.release()
 

@@ -133,7 +133,9 @@ class SingleMessages:
 
     def cancel(self, group: str, key: bytes, wait_s: float) -> Cancellation | None:
         """Cancel the message with this key, and wait up to `wait_s` for its handler to end."""
-        found, until, is_cancelled = self.find(group, key), time.monotonic() + wait_s, False
+        found = self.find(group, key)
+        until = time.monotonic() + wait_s
+        is_cancelled = False
         while found is not None:
             cancel = partial(_cancel, found.record.offset)
             state, has_effect, never_ran = self._work.change(group, self._place_of(found), cancel)
@@ -180,7 +182,8 @@ class SingleMessages:
         return count
 
     def _change(self, group: str, place: int, offsets: OffsetSet, action: _Action) -> int:
-        count, left = 0, iter(offsets)
+        count = 0
+        left = iter(offsets)
         while page := list(islice(left, PAGE)):
             count += self._work.change(group, place, partial(_change, page, action))
         return count
@@ -263,7 +266,8 @@ class SingleMessages:
     def _list_at(
         self, group: str, place: int, state: State, start: int, size: int
     ) -> Iterator[MessageStatus]:
-        partition, records = self._work.sources()[place], dict[int, RawRecord]()
+        partition = self._work.sources()[place]
+        records = dict[int, RawRecord]()
         listing = partial(administration.list_records, state=state, now_ms=_now_ms())
         listing = partial(listing, end=partition.readable_end)  # a purge must not follow producers for ever
         while page := self._work.read(group, place, partial(listing, start=start, limit=min(size, PAGE))):
@@ -276,7 +280,8 @@ class SingleMessages:
                 record = records.get(listed.offset)
                 if record is not None and (place != LETTERS or _is_letter_of(record, group)):
                     yield _status_of(record, Located(state, listed), place)
-            start, size = max(start, page[-1].offset + 1), PAGE
+            start = max(start, page[-1].offset + 1)
+            size = PAGE
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
@@ -311,7 +316,8 @@ def _is_letter_of(record: RawRecord, group: str) -> bool:
 
 
 def _status_of(record: RawRecord, located: Located, place: int) -> MessageStatus:
-    listed, letter = located.listed, dead_letter(record) if place == LETTERS else None
+    listed = located.listed
+    letter = dead_letter(record) if place == LETTERS else None
     if letter is not None and located.state is State.DEAD:
         listed = listed._replace(failures=letter.attempts, reason=letter.reason)
     return MessageStatus(

@@ -119,7 +119,9 @@ class _Spool:
         for name in self._positions.keys() - names:
             del self._positions[name]
         new = [name for name in names if found[name] > self._positions.get(name, 0)]
-        before, tickets, last_error = dict(self._positions), list[PendingAppend](), None
+        before = dict(self._positions)
+        tickets = list[PendingAppend]()
+        last_error = None
         for name in new:
             try:
                 self._append_from_file(name, tickets)
@@ -193,7 +195,8 @@ class _Spool:
 
     def _is_fully_read(self, name: str, file: File) -> bool:
         """Whether a locked file has nothing left to take in. Skips batches that cannot be read."""
-        position, size_bytes = self._positions.get(name, 0), file.size()
+        position = self._positions.get(name, 0)
+        size_bytes = file.size()
         if position >= size_bytes:
             return True
         try:

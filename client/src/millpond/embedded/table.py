@@ -85,7 +85,8 @@ class Table(Mapping[Key, Value]):
         self._on_change: OnChange | None = None
         while self._apply_new_records():
             pass
-        self._on_change, self._compacted_at_first = on_change, None
+        self._on_change = on_change
+        self._compacted_at_first = None
         self._thread = threading.Thread(target=self._follow_queue, name="millpond-table", daemon=True)
         self._thread.start()
 
@@ -182,7 +183,8 @@ class Table(Mapping[Key, Value]):
 
     def _apply_new_records(self) -> bool:
         """Apply some new records of each partition. Return whether there were any."""
-        has_read, is_raw = False, self._reading == Reading()
+        has_read = False
+        is_raw = self._reading == Reading()
         for number, partition in enumerate(self._partitions):
             end = partition.readable_end
             try:
@@ -198,7 +200,8 @@ class Table(Mapping[Key, Value]):
                 else:
                     self._apply(record)
             has_read |= bool(records)
-            position, at_first = self._positions[number], self._compacted_at_first
+            position = self._positions[number]
+            at_first = self._compacted_at_first
             reached = records[-1].offset + 1 if records else max(end, position)  # none may be left
             is_compacted = partition.log.compacted_to > max(position, at_first[number] if at_first else 0)
             with self._applied:
@@ -228,7 +231,8 @@ class Table(Mapping[Key, Value]):
         for key in gone:
             self._store(key, None)
         with self._applied:
-            self._starts, self._is_doubtful = starts, False
+            self._starts = starts
+            self._is_doubtful = False
             self._applied.notify_all()
 
     def _apply(self, record: RawRecord) -> None:
@@ -286,7 +290,8 @@ def _deadline(timeout: Duration | None) -> Deadline:
 
 def _stored_records(partition: Partition) -> Iterator[RawRecord]:
     """Yield the records that a partition has now, or those that replace them meanwhile."""
-    position, end = 0, partition.readable_end
+    position = 0
+    end = partition.readable_end
     while position < max(end, partition.log.compacted_to):
         try:
             records = partition.read(position, _READ_BYTES)

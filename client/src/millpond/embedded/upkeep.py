@@ -210,7 +210,8 @@ class Upkeep:
 
     def _compact_to_end(self, partition: Partition) -> None:
         """Compact a partition to its end. That takes several passes if the table of keys is too small."""
-        log, before = partition.log, -1
+        log = partition.log
+        before = -1
         while before < log.compacted.cleaned_to < log.log_end:
             before = log.compacted.cleaned_to
             self._try_to_compact(partition, is_forced=True)

@@ -228,7 +228,8 @@ class Group:
         """Load the lease tables. `begun`: the messages that the last process was handling. `terms`: those of
         the first worker, which are assumed for that process too.
         """
-        now, now_ms = time.monotonic(), _now_ms()
+        now = time.monotonic()
+        now_ms = _now_ms()
         ends = {number: partition.bounds()[1] for number, partition in logs.items()}
         replies = self._home.log.ask(
             [LoadProgress(self._key(number), ((0, 0),), end) for number, end in ends.items()]
@@ -333,7 +334,8 @@ class Group:
             except (MillpondError, OSError) as error:
                 if not self._is_failing:
                     _logger.warning("work queue %s waits: %s", self._name, str(error))
-                self._is_failing, is_busy = True, False
+                self._is_failing = True
+                is_busy = False
                 if self._is_closing:
                     return  # messages whose outcomes are not stored are redelivered
                 time.sleep(FAILURE_SECONDS)
@@ -349,7 +351,9 @@ class Group:
 
     def _step(self) -> bool:
         """Process outcomes, leases and dead letters once. Returns whether there may be more to do."""
-        home, now, now_ms = self._home, time.monotonic(), _now_ms()
+        home = self._home
+        now = time.monotonic()
+        now_ms = _now_ms()
         self._connect_new_workers(now)
         leaving = [worker for worker in self._workers if worker.is_leaving]
         is_wanted = any(worker.is_idle for worker in self._workers)
@@ -383,7 +387,8 @@ class Group:
         self._tell_cancelled()
         for worker in served:
             worker.discount_step(time.monotonic())
-        unreadable, self._unreadable = self._unreadable, None
+        unreadable = self._unreadable
+        self._unreadable = None
         if unreadable is not None:
             raise unreadable
         return is_busy
@@ -460,8 +465,10 @@ class Group:
         """Prefetch messages for a worker up to its limit, from its priorities by weight. Return whether it
         got any.
         """
-        worker.is_fair, self._leased_bytes = any(table.placement.source for table in self._tables.values()), 0
-        room, count = worker.room(now), len(self._home.places.partitions)
+        worker.is_fair = any(table.placement.source for table in self._tables.values())
+        self._leased_bytes = 0
+        room = worker.room(now)
+        count = len(self._home.places.partitions)
         if worker.terms.rate:
             room = max(0, min(room, self._bucket.room(worker.terms.rate, now)))
         self._turn += 1
@@ -546,7 +553,8 @@ class Group:
         table = self._tables[number]
         if number in self._damaged or not table.available(now):
             return []
-        due, end = table.first_due(now), table.high_watermark
+        due = table.first_due(now)
+        end = table.high_watermark
         with suppress(MillpondError, OSError):  # `_read` meets it again, and knows what to do
             offset = table.next_offset if due is None else due
             if chunk := self._ahead.chunk_at(number, offset, is_scattered=due is not None):
@@ -583,7 +591,8 @@ class Group:
         damaged partition wait until the queue is opened again.
         """
         found: list[RawRecord] = []
-        position, unread_from = records.start, records.end
+        position = records.start
+        unread_from = records.end
         try:
             while position < records.end and (chunk := self._ahead.chunk_at(number, position)):
                 found += chunk.between(position, records.end)
@@ -594,7 +603,8 @@ class Group:
             unread_from = position
             self._mark_damaged(number, error)
         except (MillpondError, OSError) as error:
-            unread_from, self._unreadable = position, error
+            unread_from = position
+            self._unreadable = error
         return found, unread_from
 
     def _mark_damaged(self, number: int, error: CorruptBatch) -> None:
@@ -608,7 +618,9 @@ class Group:
         for number, table in self._tables.items():
             if number not in self._storing and (change := table.next_change()) is not None:
                 self._steps[number] += 1
-                key, load, step = self._key(number), self._loads[number], self._steps[number]
+                key = self._key(number)
+                load = self._loads[number]
+                step = self._steps[number]
                 self._storing[number] = StoreProgress(key, load, step, change, WEIGHTS[priority_at(number)])
         if not self._storing:
             return False
@@ -620,8 +632,10 @@ class Group:
             for number, step in self._storing.items()
             if step.change.claims
         }
-        stored, self._storing = self._storing, {}
-        now, now_ms = time.monotonic(), _now_ms()
+        stored = self._storing
+        self._storing = {}
+        now = time.monotonic()
+        now_ms = _now_ms()
         told: dict[WorkerState, None] = {}
         for number in stored:
             table = self._tables[number]
@@ -644,7 +658,8 @@ class Group:
 
     def _produce_dead_letters(self) -> bool:
         """Produce the next batch of dead letters of each partition, and delete old ones."""
-        home, is_busy = self._home, False
+        home = self._home
+        is_busy = False
         # While their log is damaged, the letters stay in the progress, and other jobs go on.
         for number, table in () if home.letters.is_damaged else self._tables.items():
             if not table.letters.has_next or number in self._damaged:
@@ -710,7 +725,8 @@ class _LeaseHolder:
     def defer(self, message: Message[Any, Any]) -> None:
         """Free the message's row in the `Running` file."""
         assert isinstance(message, Job), "it was made here"
-        row, message.running_row = message.running_row, 0
+        row = message.running_row
+        message.running_row = 0
         if row:
             self._worker.begun.pop(row, None)
             if message.is_in_work and message.outcome is None:
@@ -732,7 +748,8 @@ class _LeaseHolder:
     async def settled(self, message: Message[Any, Any]) -> None:
         """Wait until the message's outcome is durable, without blocking the event loop. Raises as `wait`."""
         assert isinstance(message, Job), "it was made here"
-        loop, news = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        news = asyncio.Event()
 
         def listen() -> None:
             with suppress(RuntimeError):  # the loop has ended

@@ -37,14 +37,17 @@ class WorkLog:
     def _load(self) -> None:
         self._machine = QueueMachine(level=lambda: FEATURE_LEVEL)
         offset, _ = self._partition.bounds()
-        state, is_empty = StoredState(offset), True
+        state = StoredState(offset)
+        is_empty = True
         while records := self._partition.read(offset, _READ_BYTES):
             _, _, offsets, times, keys, values, _ = zip(*records, strict=True)
             state.add(DecodedBatch(values, keys, None, times, offsets))
-            offset, is_empty = records[-1].offset + 1, False
+            offset = records[-1].offset + 1
+            is_empty = False
         if not is_empty:  # otherwise it is new or was removed, and all groups start from scratch
             load(self._machine, state.records())
-        self._snapshot_bytes, self._event_bytes = state.snapshot_bytes, state.event_bytes
+        self._snapshot_bytes = state.snapshot_bytes
+        self._event_bytes = state.event_bytes
         self._matches_log = True
 
     def groups(self) -> list[str]:

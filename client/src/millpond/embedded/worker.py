@@ -158,7 +158,8 @@ class Worker(Generic[Key, Value]):
         """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
         if self._state.is_ending:
             raise ClientClosed(what="worker")
-        state, group = self._state, self._group
+        state = self._state
+        group = self._group
         state.wanted = max(self._concurrency, min(max_messages, READY_MAX))
         if not state.ready:
             group.wake()

@@ -84,7 +84,9 @@ class LazyTable(Closing, Generic[K, V]):
             return self._thread.run(
                 lambda: self._inner.set(key, value, if_version=if_version, ttl=ttl, timeout=timeout)
             )
-        deadline, write, lost = self._connection.deadline(timeout), Write(key, value, if_version, ttl), None
+        deadline = self._connection.deadline(timeout)
+        write = Write(key, value, if_version, ttl)
+        lost = None
         coded = self._coding.write(write, BODY_BYTES_MAX)  # the topic's own limit is checked by its broker
         if (route := self._check_out_route(key, size_bytes, deadline)) is not None:
             fast = FastWrite(route, coded)

@@ -72,7 +72,8 @@ class Delivery:
         return self._result(timeout, 0.0)
 
     def _result(self, timeout: Duration | None, used_s: float) -> Ack:
-        batch, index = self._batch, self._index
+        batch = self._batch
+        index = self._index
         if not batch.settled:
             self._wait(in_seconds(timeout), used_s)
         elif batch.error is not None:
@@ -81,7 +82,9 @@ class Delivery:
         return batch.ack(index)
 
     def _wait(self, timeout: float | None, used_s: float) -> None:
-        batch, index, shared = self._batch, self._index, self._shared
+        batch = self._batch
+        index = self._index
+        shared = self._shared
         shared.thread.check()
         shared.thread.refuse_itself(Outcome.UNKNOWN)  # the record is on its way
         done = threading.Lock()
@@ -427,7 +430,8 @@ class BoundTopic(Generic[K, V]):
 
     def _learn_topic(self, timeout: Duration | None) -> float:
         """Ask the cluster for the topic if it is not known. Returns the seconds of a send's timeout."""
-        inner, given = self._inner, in_seconds(timeout)
+        inner = self._inner
+        given = in_seconds(timeout)
         self._thread.check()
         seconds = inner.pipeline.delivery_timeout if given is None else given
         if not inner.view.topic_id:
@@ -435,7 +439,8 @@ class BoundTopic(Generic[K, V]):
         return seconds
 
     def _enqueue(self, record: Record, partition: Where | None, timeout: float, began: float) -> Delivery:
-        inner, accumulator = self._inner, self._inner.accumulator
+        inner = self._inner
+        accumulator = self._inner.accumulator
         done = threading.Lock()
         done.acquire()
         writes = None

@@ -194,7 +194,8 @@ class _Builder:
 
     def _of_model(self, node: _Node) -> Schema:
         """Describe a model, a dataclass or a TypedDict."""
-        config, inner = node.get("config", _UNKNOWN_CONFIG), node.get("schema", node)
+        config = node.get("config", _UNKNOWN_CONFIG)
+        inner = node.get("schema", node)
         if node.get("custom_init"):  # which may convert anything
             return ANY
         if node.get("root_model"):

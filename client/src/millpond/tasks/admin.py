@@ -136,7 +136,8 @@ class JobCalls:
         idempotency_key: str | None = None,
     ) -> bool:
         """Add a message to a channel, as `Job.send_message` does."""
-        encoded, request = converter_of(type(value)).encode(value), self._jobs.port.new_id()
+        encoded = converter_of(type(value)).encode(value)
+        request = self._jobs.port.new_id()
         return await self._jobs.send_message(
             id, channel=channel, value=encoded, request=request, idempotency_key=idempotency_key
         )
@@ -186,7 +187,8 @@ class JobCalls:
                 return action == "retry" or await self.cancel(job) not in ("done", "failed", "expired")
             return False
 
-        ids, before = list[str](), None
+        ids = list[str]()
+        before = None
         while True:
             page = await self.jobs(state=state, queue=queue, limit=LIST_MAX, before=before)
             ids += [info.id for info in page if chooses(info)]
@@ -277,7 +279,8 @@ class TaskAdmin(JobCalls):
         self._port = ClusterPort(client, app, producer=producer)
         super().__init__(Jobs(self._port))
         self._scans = JobScans(client, app, self._jobs)
-        self._client, self._app = client, app
+        self._client = client
+        self._app = app
 
     async def demand(self, measured: Sequence[QueueDemand] | None = None) -> AppDemand:
         """Count the jobs that run, plus those that could start now, for an autoscaler.
@@ -318,7 +321,8 @@ class TaskAdmin(JobCalls):
     async def _change_in(
         self, state: State, action: Action, queue: str | None, chooses: Chooser, dry_run: bool
     ) -> int:
-        count, cursor = 0, None
+        count = 0
+        cursor = None
         while True:
             step = await self.scan(state=state, queue=queue, after=cursor, each=CHANGE_EACH)
             jobs = [job for job in step.items if job is not None and chooses(job.info)]

@@ -247,7 +247,8 @@ def outcome_of_error(kind: Any, error: BaseException) -> AttemptOutcome:
 
 def time_limit_outcome(task: Task[Any, Any], remark: str = "") -> AttemptOutcome:
     """The outcome of an attempt that took too long. It is retried, unless the task retries no error."""
-    seconds, kind = task.settings.time_limit, "fail" if BaseException in task.settings.fail_on else "error"
+    seconds = task.settings.time_limit
+    kind = "fail" if BaseException in task.settings.fail_on else "error"
     error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s{remark}")
     return outcome_of_error(kind, error)._replace(cause="time_limit")
 
@@ -292,7 +293,8 @@ def _start_process(
     """Find the app, whose modules have been imported with the arguments, and begin its lifespans."""
     global _pool  # noqa: PLW0603 - one per process
     app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
-    app.connect_options, app.timeout = app.connect_options | options, timeout
+    app.connect_options = app.connect_options | options
+    app.timeout = timeout
     app._only_works = True  # noqa: SLF001 - it is not for programs
     _pool = app, LoopUser(asyncio.new_event_loop())
     _pool[1].loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_JOB))

@@ -184,7 +184,9 @@ class Current(Steps):
 
     def batch(self) -> Batch[Any]:
         """Return the batch that this job continues. Raises InvalidRequest unless it was given as `then=`."""
-        app, call, size = self._app, self._call, self._call.batch_size
+        app = self._app
+        call = self._call
+        size = self._call.batch_size
         if size is None:
             raise InvalidRequest(reason=f"job {call.id} does not continue a batch")
         ids = app.session.call(lambda jobs: member_ids(jobs.port, call), repeats=True)

@@ -36,7 +36,8 @@ class Deferred:
         """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle stands for that."""
         sent = self._app.session.call(self._app.sending(self.prepared, is_stored=False))
         for job, found in zip(self.jobs, sent, strict=True):
-            job.id, job.is_new = found.id, found.is_new
+            job.id = found.id
+            job.is_new = found.is_new
 
 
 class Deferral(Protocol):

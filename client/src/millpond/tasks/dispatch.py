@@ -129,7 +129,8 @@ class Dispatch:
         self._pool: Runner[Any, AttemptOutcome] | None = None
         self._ended: deque[Ended] = deque()
         self._unstored = self._unstored_bytes = 0
-        self._has_ended, self._has_stored = asyncio.Event(), asyncio.Event()
+        self._has_ended = asyncio.Event()
+        self._has_stored = asyncio.Event()
         self._progress: dict[str, Progress] = {}
         self._has_progress = asyncio.Event()
         self._begun: dict[Current, tuple[int, float | None]] = {}
@@ -272,7 +273,8 @@ class Dispatch:
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
     ) -> AttemptOutcome:
         call = admission.delivery.call
-        limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
+        limit_s = task.settings.time_limit
+        started_ms = self._port.now_ms()
         job.limit_at = self._loop.time() + (limit_s or math.inf)
         job._place(self._stopping.is_set, self._step_threads)  # noqa: SLF001 - not for users
         figures = self._metrics.tasks[task.name]
@@ -361,7 +363,8 @@ class Dispatch:
                 await asyncio.sleep(AGAIN_SECONDS)
                 left = [each for each in left if each.lease.outcome is None]
             else:
-                left, self._last_error = [], ""
+                left = []
+                self._last_error = ""
         for each in batch:
             self._unreported.release(each.outcome.exception)
         self._unstored -= len(batch)

@@ -91,7 +91,9 @@ async def attempt(
         await attempts.handle_other(call, lease, call.due_ms or 0)
         return None
     may_have_run = lease.may_have_run
-    task, slot, outcome = app.find_task(call.task), None, None
+    task = app.find_task(call.task)
+    slot = None
+    outcome = None
     try:
         if task is None:
             raise UnknownTask(task=call.task)

@@ -74,17 +74,23 @@ class Job(Generic[R]):
         Raises JobFailed if it has failed, was cancelled or has expired, and OperationTimeout, which is a
         TimeoutError, after `timeout`.
         """
-        waiting, view, spent_s = self._waiting(timeout), None, 0.0
+        waiting = self._waiting(timeout)
+        view = None
+        spent_s = 0.0
         if (fast := self._fast_read(timeout)) is not None:
             fast.run()
-            view, spent_s = self._view_if_done(fast), fast.spent_s
+            view = self._view_if_done(fast)
+            spent_s = fast.spent_s
         return self._result_of(view or self._app.session.wait(waiting, timeout, spent_s), timeout)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
-        waiting, view, spent_s = self._waiting(timeout), None, 0.0
+        waiting = self._waiting(timeout)
+        view = None
+        spent_s = 0.0
         if (fast := self._fast_read(timeout)) is not None:
             await fast.arun()
-            view, spent_s = self._view_if_done(fast), fast.spent_s
+            view = self._view_if_done(fast)
+            spent_s = fast.spent_s
         return self._result_of(view or await self._app.session.await_(waiting, timeout, spent_s), timeout)
 
     def _fast_read(self, timeout: Duration | None) -> FastRead | None:
@@ -292,7 +298,8 @@ class Batch(Generic[R]):
         await cancel_batch(jobs, self._record or await find_batch(jobs.port, self.id))
 
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
-        ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
+        ids = [job.id for job in self.jobs]
+        until_ms = self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
 
         async def waiting(jobs: Jobs) -> list[Status]:

@@ -92,7 +92,8 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     for name in options.keys() - TaskOptions.__annotations__.keys():
         raise TypeError(f"a task has no option {name!r}")
     signature = inspect.signature(function)
-    run_in, time_limit = options.get("run_in"), options.get("time_limit", TIME_LIMIT_SECONDS)
+    run_in = options.get("run_in")
+    time_limit = options.get("time_limit", TIME_LIMIT_SECONDS)
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
     waits = checked_waits(options.get("retries", RETRIES))
@@ -125,7 +126,9 @@ def checked_waits(retries: Retries | None) -> tuple[float, ...]:
 
 
 def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> TaskInfo:
-    aliases, unique, rate = options.get("aliases", ()), options.get("unique"), options.get("rate")
+    aliases = options.get("aliases", ())
+    unique = options.get("unique")
+    rate = options.get("rate")
     aliases = (aliases,) if isinstance(aliases, str) else tuple(aliases)
     for each in (name, *aliases):
         if not (isinstance(each, str) and 0 < len(each) <= NAME_CHARACTERS_MAX and each.isprintable()):
@@ -160,7 +163,8 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
 
 
 def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[str | None, float | None, str]:
-    cron, every = options.get("cron"), options.get("every")
+    cron = options.get("cron")
+    every = options.get("every")
     if cron is None and every is None:
         for name in options.keys() & {"timezone", "overlap"}:
             raise InvalidConfig(key=name, reason="needs cron= or every=")
@@ -183,7 +187,8 @@ def schedule_of(call: TaskCall, options: ScheduleOptions) -> Schedule:
 
 
 def _times_of(options: ScheduleOptions) -> Repeated:
-    cron, every = options.get("cron"), options.get("every")
+    cron = options.get("cron")
+    every = options.get("every")
     if cron is not None and every is not None:
         raise InvalidConfig(key="every", reason="cannot be combined with cron=")
     if (overlap := options.get("overlap", "allow")) not in ("allow", "skip"):

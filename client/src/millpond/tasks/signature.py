@@ -66,7 +66,8 @@ class Signature:
             raise TypeError(f"{what} of task {self._task}: {error}") from None
 
     def _described(self, parameter: inspect.Parameter) -> Parameter:
-        name, default = parameter.name, None
+        name = parameter.name
+        default = None
         if parameter.default is not parameter.empty:
             with suppress(InvalidArguments):
                 default = json.decode(self._encode_one(name, parameter.default))

@@ -207,7 +207,8 @@ class Bound(Generic[P, R]):
     def _deferred(
         self, calls: Sequence[TaskCall], then: TaskCall | None = None, batch: Record | None = None
     ) -> Deferred:
-        app, is_named = self._task.app, self._options.id is not None and batch is None
+        app = self._task.app
+        is_named = self._options.id is not None and batch is None
         prepared = [Prepared(app.name, call, then, is_named, batch) for call in calls]
         return Deferred(app, prepared, is_coming=self._deferral is not None and self._deferral.is_outbox)
 
@@ -324,6 +325,7 @@ def default_name(function: Callable[..., Any]) -> str:
     module = function.__module__
     if module in ("__main__", "__mp_main__"):
         main = sys.modules.get(module)
-        spec, path = getattr(main, "__spec__", None), function.__globals__.get("__file__")
+        spec = getattr(main, "__spec__", None)
+        path = function.__globals__.get("__file__")
         module = spec.name if spec is not None else Path(path).stem if path else "main"
     return f"{module}.{function.__name__ if '<locals>' in function.__qualname__ else function.__qualname__}"

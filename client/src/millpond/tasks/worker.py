@@ -105,7 +105,8 @@ class Worker:
         self._pool_concurrency = min(self._pool.processes, concurrency or CONCURRENCY_MAX)
         """For a lane whose tasks all run in the pool: a job that waited for a process could run elsewhere."""
         self._grace = seconds(grace, "grace")
-        self._is_burst, self._logs_jobs = burst, log_jobs
+        self._is_burst = burst
+        self._logs_jobs = log_jobs
         self._started: Future[None] = Future()
         self._stopping: Future[None] = Future()
         self._lane_workers: dict[str, LaneWorker] = {}
@@ -143,7 +144,9 @@ class Worker:
             self._app._only_works = False  # noqa: SLF001 - as above
 
     async def __aenter__(self) -> Self:
-        app, session, loop = self._app, self._app.session, asyncio.get_running_loop()
+        app = self._app
+        session = self._app.session
+        loop = asyncio.get_running_loop()
         self._infos = [task.info for task in app.tasks.values()]  # a wrong annotation raises here
         async with AsyncExitStack() as stack:
             if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
@@ -225,7 +228,10 @@ class Worker:
                     return error
                 if not has_warned:
                     _log.warning("the worker of app %s cannot start; trying again: %s", self._app.name, error)
-                self._obstacle, self._dispatch, self._lane_workers, has_warned = str(error), None, {}, True
+                self._obstacle = str(error)
+                self._dispatch = None
+                self._lane_workers = {}
+                has_warned = True
                 _reach(self._started)
                 await asyncio.sleep(AGAIN_SECONDS)
         return None

@@ -346,7 +346,8 @@ class LocalCluster:
 
     def _close(self, *, failing: bool) -> Steps[None]:
         """Stop every broker. Raise the failure of a broker unless the block is already `failing`."""
-        brokers, self._brokers = self._brokers, []
+        brokers = self._brokers
+        self._brokers = []
         try:
             yield from self._stop_all(brokers)
         except (InternalError, OperationTimeout):

@@ -79,7 +79,9 @@ class EnqueuedCall:
     def __init__(self, task: Task[Any, Any], call: TaskCall) -> None:
         self._task = task
         bound = task.signature.bound(*task.signature.decode(call.arguments))
-        self.id, self.args, self.kwargs = call.id, bound.args, bound.kwargs
+        self.id = call.id
+        self.args = bound.args
+        self.kwargs = bound.kwargs
 
     def __eq__(self, other: object) -> bool:
         try:
@@ -271,7 +273,8 @@ class _MemorySession(AppSession):
                     what = f"job {job}, which has waited {SKIPS_MAX:,} times and may go on for ever,"
                     raise OperationTimeout(what=what, timeout=(self.now_ms() - began_ms) / 1000)
                 await self.port.work(partial(self._has_ended, job))
-                status, next_ms = status_in(self.port.stored(JOB + job)), self.port.next_timer_ms()
+                status = status_in(self.port.stored(JOB + job))
+                next_ms = self.port.next_timer_ms()
                 if next_ms is None or (status.is_final if status else not self._has_message(job)):
                     break
                 if status is not None and self._is_asleep(status):

@@ -118,10 +118,15 @@ def encode_batch(
     count = len(values)
     assert 1 <= count <= RECORDS_MAX, "a batch has at least one record, and no more than decoders accept"
     if isinstance(timestamps, int):
-        base, latest, earliest, deltas = timestamps, timestamps, timestamps, None
+        base = timestamps
+        latest = timestamps
+        earliest = timestamps
+        deltas = None
     else:
         assert len(timestamps) == count, "there is one timestamp for each value"
-        base, latest, earliest = timestamps[0], max(timestamps), min(timestamps)
+        base = timestamps[0]
+        latest = max(timestamps)
+        earliest = min(timestamps)
         deltas = None if latest == base == earliest else [timestamp - base for timestamp in timestamps]
     if earliest < -TIMESTAMP_MAX_MS or latest > TIMESTAMP_MAX_MS:
         wrong = earliest if earliest < -TIMESTAMP_MAX_MS else latest
@@ -133,7 +138,9 @@ def encode_batch(
     if body_bytes > BODY_BYTES_MAX:
         raise RecordTooLarge(size_bytes=body_bytes, limit_bytes=BODY_BYTES_MAX)
     if codec is not Codec.NONE and len(block := compress(codec, body)) < body_bytes:
-        flags, body, block_bytes = flags | codec, block, len(block)
+        flags = flags | codec
+        body = block
+        block_bytes = len(block)
     # The fields of `BatchHeader`, from the attributes on.
     checked = (flags, count - 1, base, latest, *producer, count)
     size = BODY_SIZE.pack(body_bytes)

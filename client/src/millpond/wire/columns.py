@@ -172,7 +172,8 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     if flags & Attributes.HEADERS:
         header_counts = reader.column(_U32, count)
         pairs = sum(header_counts)
-        name_lengths, content_lengths = reader.column(_U32, pairs), reader.column(_U32, pairs)
+        name_lengths = reader.column(_U32, pairs)
+        content_lengths = reader.column(_U32, pairs)
     timestamp_deltas = reader.column(_I64, count) if flags & Attributes.TIMESTAMP_DELTAS else None
     offset_deltas = reader.column(_U32, count) if flags & Attributes.OFFSET_DELTAS else None
     keys = headers = None
@@ -182,7 +183,8 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
         raise CorruptBatch(reason="null keys without keys")
     values = _with_nulls(reader.blobs(value_lengths), null_values, "value")
     if header_counts is not None and name_lengths is not None and content_lengths is not None:
-        names, contents = reader.blobs(name_lengths), reader.blobs(content_lengths)
+        names = reader.blobs(name_lengths)
+        contents = reader.blobs(content_lengths)
         headers = _build_headers(header_counts, names, contents)
     reader.finish()
     return Columns(values, keys, headers, timestamp_deltas, offset_deltas)
@@ -197,13 +199,16 @@ def packed_columns(flags: int, count: int, body: bytes) -> PackedColumns:
     null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
     header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
     pairs = sum(header_counts)
-    name_lengths, content_lengths = reader.column(_U32, pairs), reader.column(_U32, pairs)
+    name_lengths = reader.column(_U32, pairs)
+    content_lengths = reader.column(_U32, pairs)
     timestamp_deltas = reader.column(_I64, count) if flags & Attributes.TIMESTAMP_DELTAS else None
     offset_deltas = reader.column(_U32, count) if flags & Attributes.OFFSET_DELTAS else None
     if null_keys and not key_lengths:
         raise CorruptBatch(reason="null keys without keys")
-    keys, values = reader.packed(key_lengths, null_keys), reader.packed(value_lengths, null_values)
-    names, contents = reader.packed(name_lengths, ()), reader.packed(content_lengths, ())
+    keys = reader.packed(key_lengths, null_keys)
+    values = reader.packed(value_lengths, null_values)
+    names = reader.packed(name_lengths, ())
+    contents = reader.packed(content_lengths, ())
     reader.finish()
     columns = PackedColumns(
         values,
@@ -249,7 +254,8 @@ def decode_column_parts(flags: int, count: int, body: bytes) -> Iterator[Columns
 
 def _parts(key_lengths: array[int], value_lengths: array[int], header_counts: array[int]) -> Iterator[slice]:
     """Divide the records into parts that are within PART_ITEMS and PART_BYTES."""
-    start, size = 0, PART_ITEMS
+    start = 0
+    size = PART_ITEMS
     while start < len(value_lengths):
         part = slice(start, min(start + size, len(value_lengths)))
         part_bytes = sum(key_lengths[part]) + sum(value_lengths[part])
@@ -257,7 +263,8 @@ def _parts(key_lengths: array[int], value_lengths: array[int], header_counts: ar
             size //= 2
         else:
             yield part
-            start, size = part.stop, min(2 * size, PART_ITEMS)
+            start = part.stop
+            size = min(2 * size, PART_ITEMS)
 
 
 def _within(indexes: Sequence[int], part: slice) -> list[int]:
@@ -347,7 +354,8 @@ def locate_columns(flags: int, count: int, body: bytes) -> Layout:
     null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
     header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
     pairs = sum(header_counts)
-    name_lengths, content_lengths = reader.column(_U32, pairs), reader.column(_U32, pairs)
+    name_lengths = reader.column(_U32, pairs)
+    content_lengths = reader.column(_U32, pairs)
     timestamp_deltas = reader.column(_I64, count if flags & Attributes.TIMESTAMP_DELTAS else 0)
     offset_deltas = reader.column(_U32, count if flags & Attributes.OFFSET_DELTAS else 0)
     starts = [reader.skip(sum(each)) for each in (key_lengths, value_lengths, name_lengths, content_lengths)]
@@ -428,7 +436,8 @@ class _Reader:
 
     def section(self, lengths: array[int]) -> BytesIO:
         """Skip blobs of these lengths, and return a stream that stands at the first."""
-        size, left = sum(lengths), self._size - self._at
+        size = sum(lengths)
+        left = self._size - self._at
         if size > left:
             raise CorruptBatch(reason=f"blobs of {size} bytes, {left} are left")
         self._at += size

@@ -57,12 +57,14 @@ def rewritten(
     The header says from which offset to which the result reaches, whose it is, and its leader epoch; the
     records lie within. `delete_at`: see `delete_at_ms`.
     """
-    count, span = len(records.values), header.last_offset_delta + 1
+    count = len(records.values)
+    span = header.last_offset_delta + 1
     latest = max(records.timestamps, default=NO_TIME_MS)
     base = latest if count == 0 else records.timestamps[0]
     flags = 0
     if delete_at is not None:
-        base, flags = delete_at, Attributes.DELETE_HORIZON
+        base = delete_at
+        flags = Attributes.DELETE_HORIZON
     is_same_time = delete_at is None and min(records.timestamps, default=base) == latest == base
     columns = Columns(
         records.values,
@@ -74,7 +76,8 @@ def rewritten(
     column_flags, body = encode_columns(columns)
     block = compress(codec, body)
     if len(block) >= len(body):
-        codec, block = Codec.NONE, body
+        codec = Codec.NONE
+        block = body
     unchecked = header._replace(
         batch_length=HEADER_BYTES - LENGTH_END + BODY_SIZE.size + len(block),
         magic=MAGIC_COLUMNS,

@@ -66,7 +66,8 @@ class Unpacked:
         """Return the records around an offset, as a batch of about `block_bytes` decoded bytes. The blocks of
         one size cover all offsets, and never overlap.
         """
-        base, positions = self.header.base_offset, range(len(self._deltas))
+        base = self.header.base_offset
+        positions = range(len(self._deltas))
         at = self._bytes_at(max(0, bisect_right(self._deltas, offset - base) - 1))
         at -= (at - self._bytes_at(0)) % block_bytes
         first, last = (bisect_left(positions, edge, key=self._bytes_at) for edge in (at, at + block_bytes))
@@ -84,7 +85,8 @@ class Unpacked:
         shift = header.base_offset - self.header.base_offset
         deltas = [delta - shift for first, last in parts for delta in self._deltas[first:last]]
         pairs = [(self._pairs[first], self._pairs[last]) for first, last in parts] if self._pairs else []
-        null_keys, null_values = _bitmap(layout.null_keys, parts), _bitmap(layout.null_values, parts)
+        null_keys = _bitmap(layout.null_keys, parts)
+        null_values = _bitmap(layout.null_values, parts)
         pieces = [
             _column("I", layout.value_lengths, parts),
             _column("I", layout.key_lengths, parts),
@@ -131,7 +133,8 @@ def _bitmap(nulls: Sequence[int], parts: Sequence[tuple[int, int]]) -> bytes:
     """The null bitmap of the records at these positions. Empty if it would mark none."""
     if not nulls:
         return b""
-    bits, at = bytearray((sum([last - first for first, last in parts]) + 7) // 8), 0
+    bits = bytearray((sum([last - first for first, last in parts]) + 7) // 8)
+    at = 0
     for first, last in parts:
         for position in nulls[bisect_left(nulls, first) : bisect_left(nulls, last)]:
             index = at + position - first

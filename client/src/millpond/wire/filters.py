@@ -70,7 +70,8 @@ def parse_filter(text: str) -> Filter:
     if len(text) > CHARACTERS_MAX:
         raise _refusal(f"has more than {CHARACTERS_MAX} characters")
     tokens = deque(_TOKEN.findall(text.rstrip(" \t\r\n")))
-    conditions, joins = [_take_condition(tokens)], set[str]()
+    conditions = [_take_condition(tokens)]
+    joins = set[str]()
     while tokens:
         joins.add(_take(tokens, "and", "or"))
         conditions.append(_take_condition(tokens))
@@ -119,7 +120,8 @@ def _take_text(tokens: deque[str]) -> bytes:
 def _take_condition(tokens: deque[str]) -> Condition:
     if not tokens or not (tokens[0] == "key" or tokens[0].startswith(_HEADER)):
         raise _unexpected(tokens, "key or header:NAME")
-    field, name = tokens.popleft(), None
+    field = tokens.popleft()
+    name = None
     if field != "key":
         if field == _HEADER and not (tokens and tokens[0][0] == '"'):
             raise _unexpected(tokens, "the name of a header, directly after the colon")

@@ -34,7 +34,9 @@ class FrameBuffer:
         """This many bytes were written to `room`: return the frames that they complete, without their
         lengths. Each is valid until `room` is called. Raises ValueError for a frame that is too long.
         """
-        buffer, start, end = self._buffer, self._start, self._end + count
+        buffer = self._buffer
+        start = self._start
+        end = self._end + count
         frames: list[memoryview] = []
         needed = LENGTH_BYTES
         while end - start >= LENGTH_BYTES:
@@ -52,7 +54,8 @@ class FrameBuffer:
         if start == end < self._size_bytes <= BUFFER_KEPT_BYTES_MAX:
             self._start = self._end = 0
         else:
-            self._start, self._end = start, end
+            self._start = start
+            self._end = end
             self._make_room(needed, is_full=end == self._size_bytes)
         return frames
 

@@ -95,7 +95,8 @@ class JobIndex:
             self._join_to_previous(number)
 
     def _join_to_previous(self, number: int) -> None:
-        block, previous = self._blocks.pop(number), self._blocks[number - 1]
+        block = self._blocks.pop(number)
+        previous = self._blocks[number - 1]
         del self._starts[number]
         previous.versions += block.versions
         previous.dues += block.dues
@@ -119,7 +120,8 @@ class JobIndex:
     def postpone(self, version: int, due_ms: int) -> None:
         """Make a record due at another time. Only this leader knows of that."""
         if (found := self._locate(version)) is not None:
-            block, at = self._blocks[found[0]], found[1]
+            block = self._blocks[found[0]]
+            at = found[1]
             block.flags[at] |= _POSTPONED
             self._set_due(block, at, due_ms)
 
@@ -161,7 +163,8 @@ class JobIndex:
         """Return the next versions after this one whose records are checked now and then."""
         found: list[int] = []
         for block in self._blocks[max(0, bisect_right(self._starts, version) - 1) :]:
-            flags, at = block.flags.translate(_ONLY_CHECKED), bisect_right(block.versions, version) - 1
+            flags = block.flags.translate(_ONLY_CHECKED)
+            at = bisect_right(block.versions, version) - 1
             while (at := flags.find(1, at + 1)) >= 0:
                 found.append(block.versions[at])
                 if len(found) == limit:

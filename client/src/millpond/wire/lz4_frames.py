@@ -10,7 +10,10 @@ from typing import Final, NamedTuple
 
 _MAGIC: Final = 0x184D2204
 _SKIPPABLE_MAGICS: Final = range(0x184D2A50, 0x184D2A60)
-_BLOCK_CHECKSUMS, _CONTENT_SIZE, _CONTENT_CHECKSUM, _DICTIONARY = 0x10, 0x08, 0x04, 0x01
+_BLOCK_CHECKSUMS = 0x10
+_CONTENT_SIZE = 0x08
+_CONTENT_CHECKSUM = 0x04
+_DICTIONARY = 0x01
 _IS_UNCOMPRESSED: Final = 1 << 31
 _RATIO_MAX: Final = 255
 """One byte of a block stands for at most this many."""
@@ -31,7 +34,8 @@ def measure_lz4(data: bytes | memoryview, pieces_max: int) -> Lz4Extent:
     at = frames = blocks = bytes_max = 0
     while at < len(data) and frames <= pieces_max:
         frames += 1
-        magic, descriptor = _number_at(data, at), _number_at(data, at + 4)
+        magic = _number_at(data, at)
+        descriptor = _number_at(data, at + 4)
         if magic in _SKIPPABLE_MAGICS:
             at += 8 + descriptor
             continue

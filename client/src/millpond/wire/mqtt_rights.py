@@ -47,7 +47,8 @@ def covers(allowed: str, asked: str) -> bool:
     """Whether the filter `allowed` matches the topic `asked`, or all topics that the filter `asked` does."""
     if asked.startswith("$") and allowed[0] in "+#":
         return False
-    levels, wanted = allowed.split("/"), asked.split("/")
+    levels = allowed.split("/")
+    wanted = asked.split("/")
     for at, level in enumerate(levels):
         if level == "#":
             return True

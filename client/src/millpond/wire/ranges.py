@@ -37,7 +37,8 @@ class OffsetSet:
         """Add a range. Some of it may be there already."""
         if start >= end:
             return
-        starts, ends = self._starts, self._ends
+        starts = self._starts
+        ends = self._ends
         if ends and start == ends[-1]:  # the usual case: in order
             self.count += end - start
             ends[-1] = end
@@ -47,10 +48,12 @@ class OffsetSet:
             starts.append(start)
             ends.append(end)
             return
-        first, last = bisect_left(ends, start), bisect_right(starts, end)
+        first = bisect_left(ends, start)
+        last = bisect_right(starts, end)
         self.count -= sum(ends[first:last]) - sum(starts[first:last])
         if first < last:
-            start, end = min(start, starts[first]), max(end, ends[last - 1])
+            start = min(start, starts[first])
+            end = max(end, ends[last - 1])
         self.count += end - start
         starts[first:last], ends[first:last] = [start], [end]
 
@@ -58,11 +61,14 @@ class OffsetSet:
         """Remove a range. Some of it may be missing."""
         if start >= end:
             return
-        starts, ends = self._starts, self._ends
-        first, last = bisect_right(ends, start), bisect_left(starts, end)
+        starts = self._starts
+        ends = self._ends
+        first = bisect_right(ends, start)
+        last = bisect_left(starts, end)
         if first >= last:
             return
-        lowest, highest = starts[first], ends[last - 1]
+        lowest = starts[first]
+        highest = ends[last - 1]
         self.count -= sum(ends[first:last]) - sum(starts[first:last])
         del starts[first:last], ends[first:last]
         for kept_start, kept_end in (end, highest), (lowest, start):
@@ -74,7 +80,9 @@ class OffsetSet:
     def pop(self, records: Range) -> list[Range]:
         """Remove a range, and return the parts of it that were in the set."""
         if self._starts == [records.start] and self._ends == [records.end]:  # the usual case: all there is
-            self._starts, self._ends, self.count = [], [], 0
+            self._starts = []
+            self._ends = []
+            self.count = 0
             return [records]
         parts = list(self.within(*records))
         self.discard(*records)
@@ -84,13 +92,15 @@ class OffsetSet:
         """The offsets of this range that are in the set, in order. The set must not change meanwhile."""
         if start >= end:
             return
-        starts, ends = self._starts, self._ends
+        starts = self._starts
+        ends = self._ends
         for at in range(bisect_right(ends, start), bisect_left(starts, end)):
             yield Range(max(starts[at], start), min(ends[at], end))
 
     def count_before(self, offset: int) -> int:
         """The number of lower offsets. It costs the number of ranges on the side that has fewer."""
-        starts, ends = self._starts, self._ends
+        starts = self._starts
+        ends = self._ends
         at = bisect_left(starts, offset)
         beyond = max(0, ends[at - 1] - offset) if at else 0
         if 2 * at < len(starts):

@@ -139,7 +139,8 @@ def _is_member(name: str, members: tuple[str, ...]) -> bool:
 
 
 def _rules_of(rights: Rights, subject: str) -> tuple[Rule, ...]:
-    rules, key = rights.rules, attrgetter("subject")
+    rules = rights.rules
+    key = attrgetter("subject")
     return rules[bisect_left(rules, subject, key=key) : bisect_right(rules, subject, key=key)]
 
 
@@ -215,7 +216,8 @@ class Permissions:
 
     def in_own_names(self) -> list[tuple[Operation, Resource]]:
         """Return what the rules allow. In a tenant, that is what lies within it, without the prefix."""
-        prefix, found = prefix_of(self.tenant), set[tuple[Operation, Resource]]()
+        prefix = prefix_of(self.tenant)
+        found = set[tuple[Operation, Resource]]()
         for rule in self._rules:
             if not prefix or rule.kind is Kind.MQTT or rule.name.startswith(prefix):
                 name = rule.name if rule.kind is Kind.MQTT else rule.name.removeprefix(prefix)

@@ -47,7 +47,8 @@ def client_first(text: str) -> ClientFirst:
     found = _FIRST.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
     if found is None:
         raise InvalidRequest(reason="expected the first message of SCRAM, without channel binding")
-    name, other = _unescape_name(found[4]), found[2]
+    name = _unescape_name(found[4])
+    other = found[2]
     if other is not None and _unescape_name(other) != name:
         raise InvalidRequest(reason="signing in on behalf of another user is not supported")
     bare = text[found.start(3) :]
@@ -83,12 +84,14 @@ class Exchange:
         found = _FINAL.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
         if found is None:
             raise InvalidRequest(reason="expected the last message of SCRAM")
-        header, proof = _decode_base64(found[2]), _decode_base64(found[4])
+        header = _decode_base64(found[2])
+        proof = _decode_base64(found[4])
         # librdkafka before 2.6.1 repeats its own nonce. That allows no replay: the proof covers ours.
         nonces = self._nonce, self._first.nonce + self._nonce
         if header != self._first.header.encode() or found[3] not in nonces or len(proof) not in HASHES:
             raise InvalidRequest(reason="the last message of SCRAM does not belong to the first")
-        messages, hash_name = f"{self._first.bare},{self.challenge},{found[1]}".encode(), HASHES[len(proof)]
+        messages = f"{self._first.bare},{self.challenge},{found[1]}".encode()
+        hash_name = HASHES[len(proof)]
         for stored_key, server_key in self._user.keys:
             signature = hmac.digest(stored_key, messages, hash_name)
             client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=True))

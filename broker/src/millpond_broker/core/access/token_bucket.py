@@ -45,7 +45,8 @@ class TokenBucket:
         """Return the recent rate, in bytes per second."""
         if (seconds := now - self._recent_at) >= RECENT_SECONDS:
             self._per_second = (self.used - self._recent) / seconds
-            self._recent, self._recent_at = self.used, now
+            self._recent = self.used
+            self._recent_at = now
         return self._per_second
 
     def _refill(self, now: float) -> None:

@@ -64,7 +64,8 @@ class History:
             before = 0 if key.name in LEVELS else self._totals.get(key, 0)
             if amount := value - before if value >= before else value:
                 self._add(key, step, amount)
-        self._totals, self._sampled_ms = sample, now_ms
+        self._totals = sample
+        self._sampled_ms = now_ms
 
     def _add(self, key: Series, step: int, amount: float) -> None:
         if key not in self._rings:
@@ -89,7 +90,8 @@ class History:
         for key, ring in self._rings.items():
             if is_wanted(key):
                 by_name.setdefault(key.name, []).append(ring)
-        places, found = [step % STEPS for step in steps], {}
+        places = [step % STEPS for step in steps]
+        found = {}
         for name, rings in by_name.items():
             sums = list(map(sum, zip(*rings, strict=True)))
             found[name] = [sums[at] if name in LEVELS else sums[at] / self._seconds[at] for at in places]

@@ -152,7 +152,8 @@ def preferred_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]
     """Return commands that give each of these partitions back to its preferred leader, if another replica
     leads it and the preferred one is running and in sync.
     """
-    alive, elections = running(image), []
+    alive = running(image)
+    elections = []
     for topic_id, number, _topic, old in _find_partitions(image, wanted):
         preferred = old.target[0]
         if old.leader not in (None, preferred) and preferred in old.isr and preferred in alive:
@@ -166,13 +167,16 @@ def unclean_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]])
     """Return commands that elect a leader for each of these partitions that has none. If no running replica
     has all acknowledged records, the election is unclean and loses some (rule 14).
     """
-    alive, elections = running(image), []
+    alive = running(image)
+    elections = []
     for topic_id, number, topic, old in _find_partitions(image, wanted):
         if old.leader is not None:
             continue
-        leader, kind = next_leader(old, alive), ElectionKind.CLEAN
+        leader = next_leader(old, alive)
+        kind = ElectionKind.CLEAN
         if leader is None:
-            leader, kind = unclean_leader(topic, old, alive), ElectionKind.UNCLEAN
+            leader = unclean_leader(topic, old, alive)
+            kind = ElectionKind.UNCLEAN
         if leader is not None:
             elections.append(Election(topic_id, number, leader, old.partition_epoch, kind))
     return list(_election_commands(elections))
@@ -186,7 +190,8 @@ def without_preference(image: MetadataImage, broker_id: int) -> list[ReassignPar
     Moving only the leadership would not last, because the controller would give it back.
     """
     alive = running(image) - {broker_id}
-    load, items = _preferred_leader_counts(image), []
+    load = _preferred_leader_counts(image)
+    items = []
     for topic_id, topic in image.topics.items():
         for number, old in enumerate(topic.partitions):
             target = old.target

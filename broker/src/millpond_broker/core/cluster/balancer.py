@@ -59,7 +59,8 @@ class Balancer:
         gone = {each for each, since in self._absent_since.items() if since <= since_max}
         moves: list[Reassignment] = []
         if (reason := self._why_rest(image, live, absent - gone, now_ms)) is not None:
-            status, self._passed = f"resting: {reason}", None
+            status = f"resting: {reason}"
+            self._passed = None
         elif self._passed and now_ms - self._passed[0] < (
             IDLE_PASS_MS if self._passed[1] is image.topics else PASS_MS_MIN
         ):
@@ -166,7 +167,8 @@ class _Pass:
 
     def _replace_missing(self, part: _Part) -> None:
         """Replace the replicas on brokers that are gone or leaving. A replica without a successor stays."""
-        state, target = part.state, list(part.state.target)
+        state = part.state
+        target = list(part.state.target)
         if state.leader is None:
             self._obstacle = self._obstacle or f"{part} has no leader to copy from"
         if state.leader is None or not (state.adding or self._may_move(part)):

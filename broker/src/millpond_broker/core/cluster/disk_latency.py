@@ -70,7 +70,8 @@ class DiskLatency:
 
     def add(self, sample: Sample, others_ms: Sequence[int]) -> None:
         """Judge the disk anew. `others_ms` is what the other brokers report now."""
-        samples, now_ms = self._samples, sample.ended_ms
+        samples = self._samples
+        now_ms = sample.ended_ms
         samples.append(sample)
         while len(samples) > SAMPLES_MIN and now_ms - samples[1].began_ms >= WINDOW_MS:
             samples.popleft()
@@ -83,7 +84,8 @@ class DiskLatency:
             if others_ms and min(waits) >= limit_ms:
                 is_relapse = quick_for_ms < self._well_ms + WELL_MS_MAX
                 self._well_ms = min(2 * self._well_ms, WELL_MS_MAX) if is_relapse else WELL_MS
-                self.is_slow, self._slow_at_ms = True, now_ms
+                self.is_slow = True
+                self._slow_at_ms = now_ms
         elif 2 * median_high(waits) >= limit_ms:
             self._slow_at_ms = now_ms
         elif quick_for_ms >= self._well_ms:

@@ -177,7 +177,8 @@ def _plan_stops(image: MetadataImage) -> list[Command]:
     stopping = {key for key, broker in image.brokers.items() if broker.state is BrokerState.STOPPING}
     if not stopping:
         return []
-    alive, can_go = running(image), set()
+    alive = running(image)
+    can_go = set()
     for topic in image.topics.values():
         for partition in topic.partitions:
             if any(member in alive for member in partition.isr):
@@ -319,13 +320,15 @@ def _choose_by_comparison(
     inputs: _PlanInput, topic: TopicImage, number: int
 ) -> tuple[int, ElectionKind] | None:
     """Return the replica with the longest log, or None while reports are awaited (rule 50)."""
-    partition, reports = topic.partitions[number], _log_reports(inputs, topic, number)
+    partition = topic.partitions[number]
+    reports = _log_reports(inputs, topic, number)
     eligible = reports.keys() & partition.elr
     has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
     is_repaired = partition.is_offline and bool(eligible)  # a damaged log is not reported
     if not (has_uncut or is_repaired) and eligible.isdisjoint(recovery_candidates(topic, partition)):
         return None
-    is_synced, winner = topic.config.flush == "commit", longest_log(partition, reports)
+    is_synced = topic.config.flush == "commit"
+    winner = longest_log(partition, reports)
     if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
         return None  # even a healthy disk may have lost records, and an absent member has them
     has_all = is_complete(partition, reports)
@@ -349,7 +352,8 @@ def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
     if partition.is_offline and is_complete(partition, reports := _log_reports(inputs, topic, number)):
         return longest_log(partition, reports), ElectionKind.COMPARED_IN_DOUBT
     unverified = set() if partition.is_offline else inputs.live.keys() & partition.unverified
-    cut, emptied = [each.broker_id for each in partition.cuts], _members_that_lost_everything(partition)
+    cut = [each.broker_id for each in partition.cuts]
+    emptied = _members_that_lost_everything(partition)
     choice = (
         _choose_by_comparison(inputs, topic, number) if inputs.live.keys() & partition.unverified else None
     )
@@ -454,7 +458,8 @@ def plan_level_1_election(
     leader = next((member for member in partition.replicas if member in candidates and member in alive), None)
     if leader is None:
         return None
-    isr, elr = partition.isr or (leader,), partition.elr
+    isr = partition.isr or (leader,)
+    elr = partition.elr
     if not partition.isr:
         # The ELR depends on the effective minimum ISR (rule 13).
         is_enough = min(topic.min_insync, len(partition.replicas)) <= 1

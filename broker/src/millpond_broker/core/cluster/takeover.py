@@ -45,7 +45,8 @@ def gaps(image: MetadataImage, broker_id: int, logs: Container[tuple[bytes, int]
     """Yield the partitions that may lack records on this broker. `logs`: the partitions on its disk."""
     for topic_id, topic in image.topics.items():
         for number, state in enumerate(topic.partitions):
-            name, holders = f"{shown_name(topic)}-{number}", ", ".join(map(str, state.isr or state.replicas))
+            name = f"{shown_name(topic)}-{number}"
+            holders = ", ".join(map(str, state.isr or state.replicas))
             if (topic_id, number) not in logs:
                 reason = f"will be empty: it is not on this disk (brokers {holders} had it)"
                 yield Gap(name, reason, (topic_id, number))

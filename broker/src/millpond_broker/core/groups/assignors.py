@@ -145,7 +145,8 @@ class _BalancedAssignment:
         between the two. The search stops at a member whose load is `least`.
         """
         reached = {source: (source, -1)}
-        queue, seen = [source], set()
+        queue = [source]
+        seen = set()
         for member in queue:  # the queue grows during the loop
             for pool, held in self._held[member].items():
                 if not held or pool in seen:

@@ -95,7 +95,8 @@ class Sessions:
                 session.expires_at_ms += gap_ms - self._options.tick_gap_ms_max
         self._track_revocations(now_ms)
         ended: dict[str, list[str]] = {}
-        before, self._sessions = self._sessions, {}
+        before = self._sessions
+        self._sessions = {}
         for name, group in self._state.groups.items():
             for member_id, member in group.members.items():
                 if (name, member_id) in before:

@@ -390,7 +390,8 @@ def _split_for_events(positions: Mapping[int, Position]) -> Iterator[dict[int, P
         characters += len(position.note)
         if len(some) == POSITIONS_PER_EVENT_MAX or characters > NOTES_CHARACTERS_PER_EVENT_MAX:
             yield some
-            some, characters = {}, len(position.note)
+            some = {}
+            characters = len(position.note)
         some[number] = position
     if some:
         yield some

@@ -45,7 +45,8 @@ class StuckMembers:
     def update(self, members: Mapping[MemberName, Progress], now_ms: int) -> list[MemberName]:
         """Record the progress of all members, and return those that have newly become stuck."""
         found = []
-        before, self._stalls = self._stalls, {}
+        before = self._stalls
+        self._stalls = {}
         for name, (positions, lag_records, heard_at_ms) in members.items():
             stall = before.get(name)
             if stall is not None and stall.positions != positions:

@@ -39,7 +39,8 @@ class KeyRules(NamedTuple):
         """Raise InvalidRecord if a key belongs to another partition, where readers would look for it.
         `is_exempt` is asked about the position of each such key.
         """
-        place, partitions = KEY_HASHES[self.key_hash], self.partitions
+        place = KEY_HASHES[self.key_hash]
+        partitions = self.partitions
         if partitions == 1:
             return
         strays = [at for at, key in enumerate(keys) if place(key, partitions) != name.partition]

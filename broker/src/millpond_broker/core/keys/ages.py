@@ -64,14 +64,17 @@ class Ages:
         jump ahead, it is another clock than the one that has stamped the log.
         """
         if self._lead_ms is not None and now_ms - after_ms > self._lead_ms + JUMP_MS:
-            self._foreign_end, self._since_ms, self._lead_ms = log_end, after_ms, None
+            self._foreign_end = log_end
+            self._since_ms = after_ms
+            self._lead_ms = None
         if self._lead_ms is None or now_ms - before_ms < self._lead_ms:
             self._lead_ms = now_ms - before_ms
 
     def note_foreign(self, end: int, steady_ms: int) -> None:
         """Note that other clocks have stamped the records before this offset, which existed at this time."""
         if end > self._foreign_end:
-            self._foreign_end, self._since_ms = end, steady_ms
+            self._foreign_end = end
+            self._since_ms = steady_ms
 
     def is_in_doubt(self, version: int, expires_ms: int, now_ms: int) -> bool:
         """Whether the time of day alone does not show that this version has expired."""

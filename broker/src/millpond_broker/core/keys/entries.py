@@ -79,7 +79,8 @@ class KeyEntries:
             self._mask = 2 * self._mask + 1
         mask = self._mask
         old = new & mask >> 1
-        entries, halves = bytes(self._buckets[old]), (list[bytes](), list[bytes]())
+        entries = bytes(self._buckets[old])
+        halves = (list[bytes](), list[bytes]())
         for at in range(0, len(entries), _ENTRY.size):
             halves[hash(entries[at : at + DIGEST_BYTES]) & mask == new].append(entries[at : at + _ENTRY.size])
         self._buckets[old] = bytearray().join(halves[0])
@@ -90,7 +91,8 @@ class KeyEntries:
         """Yield the versions of the keys that have expired, some buckets at a time. The table may change
         between two steps; a version may then come twice.
         """
-        expiries, start = self._expiries, 0
+        expiries = self._expiries
+        start = 0
         while start < len(expiries):
             versions: list[int] = []
             for number, earliest in enumerate(expiries[start : start + _STEP_BUCKETS], start):

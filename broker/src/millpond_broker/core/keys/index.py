@@ -114,7 +114,8 @@ class KeyIndex:
     def _apply(self, batches: Sequence[Batch], transactions: LogTransactions) -> Iterator[None]:
         done = 0
         for batch in batches:
-            header, undecided = batch.header, None
+            header = batch.header
+            undecided = None
             if header.attributes & Attributes.CONTROL:
                 changes = self._changes_at_marker(header)
             elif transactions.is_aborted(header):
@@ -169,7 +170,9 @@ def _changes_of(batch: Batch) -> Iterator[_Change]:
         offsets = records.offsets()
     except (CorruptBatch, UnsupportedFormat):
         return
-    expiries, marks, valueless = records.header(_EXPIRES), records.header(_MARK), records.valueless
+    expiries = records.header(_EXPIRES)
+    marks = records.header(_MARK)
+    valueless = records.valueless
     for position, key in enumerate(records.keys()):
         if key is None:
             continue

@@ -73,8 +73,10 @@ def decide(
     deferred: set[bytes] = set()
     room = keys_max - index.weight
     for position, (key, value, if_version_alone, _, after_write) in enumerate(writes):
-        digest, result_id = digest_of(key), first_id + position
-        entry, is_repeated = index.entries.get(digest), digest in accepted
+        digest = digest_of(key)
+        result_id = first_id + position
+        entry = index.entries.get(digest)
+        is_repeated = digest in accepted
         added = (value is not None) - accepted.get(digest, entry[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
         if_version = after_write if continues and after_write is not None else if_version_alone
@@ -128,11 +130,13 @@ def changes_of(writes: Sequence[KeyWrite], now_ms: int) -> Changes:
 def tombstones(keys: Sequence[bytes], now_ms: int, bytes_max: int = BODY_BYTES_MAX) -> Iterator[Batch]:
     """Yield the batches that delete these keys. One with several keys takes up to `bytes_max`."""
     taken: list[bytes] = []
-    size_bytes, bytes_max = 0, min(bytes_max, _TOMBSTONES_BYTES_MAX)
+    size_bytes = 0
+    bytes_max = min(bytes_max, _TOMBSTONES_BYTES_MAX)
     for key in keys:
         if taken and (size_bytes + len(key) + _ROW_BYTES > bytes_max or len(taken) == _TOMBSTONES_MAX):
             yield encode_batch([None] * len(taken), now_ms, keys=taken)
-            taken, size_bytes = [], 0
+            taken = []
+            size_bytes = 0
         taken.append(key)
         size_bytes += len(key) + _ROW_BYTES
     if taken:
@@ -167,9 +171,12 @@ class Round(NamedTuple):
 
     def results(self, producers: Producers, first_id: int, count: int) -> Iterator[KeyResult]:
         """Yield what became of the `count` writes of this round, which has its fence."""
-        state, first, position = producers.get(self.writer_id), self.producer(0).base_sequence, 0
+        state = producers.get(self.writer_id)
+        first = self.producer(0).base_sequence
+        position = 0
         for seen in () if state is None else state.batches:
-            start, stop = seen.first_sequence - first, seen.last_sequence - first + 1
+            start = seen.first_sequence - first
+            stop = seen.last_sequence - first + 1
             if position <= start < stop <= count:
                 if position < start:
                     yield KeyResult(first_id + position, KeyOutcome.AGAIN, more=start - position - 1)

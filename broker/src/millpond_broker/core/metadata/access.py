@@ -49,7 +49,8 @@ def to_values(access: AccessImage) -> dict[str, Any]:
 def from_values(values: Mapping[str, Any]) -> AccessImage:
     """Read the access part from the plain values of an image."""
     access = values.get("access", {})
-    tokens, users = access.get("tokens", {}), access.get("users", {})
+    tokens = access.get("tokens", {})
+    users = access.get("users", {})
     return AccessImage(
         tokens=MappingProxyType({key: _to_token(tokens[key]) for key in sorted(tokens)}),
         users=MappingProxyType({name: _to_user(users[name]) for name in sorted(users)}),

@@ -271,7 +271,8 @@ def _execute(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Meta
 
 
 def _check_envelope(image: MetadataImage, envelope: Envelope) -> None:
-    command, epoch = envelope.command, envelope.controller_epoch
+    command = envelope.command
+    epoch = envelope.controller_epoch
     if isinstance(command, Undecodable):
         return
     if len(envelope.proposer) != ID_BYTES or envelope.sequence < 1:
@@ -324,7 +325,8 @@ def _proposers_with_result(
     known = proposers.get(envelope.proposer)
     results = [*(known.results if known else ()), (envelope.sequence, result)]
     results.sort(key=lambda entry: entry[0])
-    dropped, kept = results[:-RESULTS_REMEMBERED], results[-RESULTS_REMEMBERED:]
+    dropped = results[:-RESULTS_REMEMBERED]
+    kept = results[-RESULTS_REMEMBERED:]
     forgotten_below = dropped[-1][0] + 1 if dropped else known.forgotten_below if known else 0
     proposers[envelope.proposer] = ProposerImage(index, forgotten_below, tuple(kept))
     if len(proposers) > proposers_max(image):

@@ -233,7 +233,9 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
     if broker.state is not BrokerState.FENCED:
         return image, Applied()
     changed = with_broker(image, replace(broker, state=BrokerState.RUNNING, since=index))
-    alive, brokers, broker_id = running(changed), changed.brokers, broker.broker_id
+    alive = running(changed)
+    brokers = changed.brokers
+    broker_id = broker.broker_id
 
     def change(topic: TopicImage, _number: int, old: PartitionImage) -> PartitionImage:
         if old.leader is not None or (broker_id not in old.isr and broker_id not in old.elr):

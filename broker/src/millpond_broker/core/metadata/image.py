@@ -128,7 +128,9 @@ class PartitionImage:
     """
 
     def __post_init__(self) -> None:
-        isr, elr, replicas = self.isr, self.elr, self.replicas
+        isr = self.isr
+        elr = self.elr
+        replicas = self.replicas
         assert isr or elr or self.last_leader is not None, "somebody has what was acknowledged, or led last"
         for member in isr:
             assert member in replicas, "who is in sync is a replica"

@@ -29,7 +29,8 @@ def set_leaving(image: MetadataImage, _index: int, command: SetLeaving) -> tuple
 
 def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> tuple[MetadataImage, Applied]:
     """Abandon a broker's data directory. It can never register again, as another may have replaced it."""
-    broker_id, successor = command.broker_id, command.successor
+    broker_id = command.broker_id
+    successor = command.successor
     broker = image.brokers.get(broker_id)
     if broker is not None and successor and broker.directory_id == successor:
         return image, Applied()

@@ -189,12 +189,15 @@ def without_isr_member(
     elr = _next_elr(old, isr, min_insync, (broker_id,) if unseated else ())
     if not isr and not elr and (broker_id in old.isr or broker_id in old.elr):
         return _taken_offline(old, broker_id)
-    leader, epoch, last = old.leader, old.leader_epoch, old.last_leader
+    leader = old.leader
+    epoch = old.leader_epoch
+    last = old.last_leader
     if leader is None or leader == broker_id:
         last = last if leader is None else leader
         leader = _first_live_candidate(old, isr or trusted_members(old, elr), alive)
     if leader is not None and leader != old.leader:
-        epoch, last = epoch + 1, None
+        epoch = epoch + 1
+        last = None
         if not isr:
             isr = (leader,)
             elr = () if min_insync <= 1 else tuple([member for member in elr if member != leader])

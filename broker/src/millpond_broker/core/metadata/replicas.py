@@ -148,10 +148,12 @@ def give_up_partitions(
 
 def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> tuple[MetadataImage, Applied]:
     """Elect leaders, each according to the kind of election (rules 14, 15, 50 and 51)."""
-    alive, can_compare = running(image), image.feature_level >= COMPARISON_LEVEL
+    alive = running(image)
+    can_compare = image.feature_level >= COMPARISON_LEVEL
 
     def change(topic: TopicImage, old: PartitionImage, item: Election) -> PartitionImage:
-        leader, min_insync = item.leader, topic.min_insync_of(len(old.replicas))
+        leader = item.leader
+        min_insync = topic.min_insync_of(len(old.replicas))
         if leader not in old.replicas:
             raise InvalidRequest(reason=f"leader {leader} of replicas {old.replicas}")
         _check_eligible(image, leader, None)

@@ -57,7 +57,8 @@ def change_quota(image: MetadataImage, _index: int, command: ChangeQuota) -> tup
 
 
 def _parse_rules(rules: Iterable[RuleTexts], level: int) -> list[Rule]:
-    knows_mqtt, knows_view = level >= DEVICES_LEVEL, level >= VIEW_LEVEL
+    knows_mqtt = level >= DEVICES_LEVEL
+    knows_view = level >= VIEW_LEVEL
     return [changes.parse_rule(*texts, knows_mqtt=knows_mqtt, knows_view=knows_view) for texts in rules]
 
 

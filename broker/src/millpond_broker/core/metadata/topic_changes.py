@@ -47,7 +47,8 @@ def with_topics(
     ids = (*new, *removed)
     if not ids:
         return image
-    topics, topic_ids = _copy(image.topics), image.topic_ids
+    topics = _copy(image.topics)
+    topic_ids = image.topic_ids
     if removed or any(key not in topics for key in new):
         by_name = _copy(topic_ids)
         for key in removed:
@@ -83,14 +84,16 @@ def held_by(image: MetadataImage, broker_id: int) -> Iterator[tuple[TopicImage, 
 
 def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
     """Return the ids of the topics that were added, changed or removed between two images."""
-    old, new = before.topics, after.topics
+    old = before.topics
+    new = after.topics
     if old is new:
         return []
     return [key for key in _possibly_changed_ids(before, after) if old.get(key) is not new.get(key)]
 
 
 def _possibly_changed_ids(before: MetadataImage, after: MetadataImage) -> Iterable[bytes]:
-    old, new = _matching_summary(before), _matching_summary(after)
+    old = _matching_summary(before)
+    new = _matching_summary(after)
     if old is not None and new is not None:
         for at in reversed(range(len(new.steps))):
             if new.steps[at][0] is old.mark:
@@ -148,7 +151,8 @@ def _updated_tally(base: Tally, taken: Sequence[PartitionImage], added: Sequence
     unsettled = base.unsettled + _count_unsettled(added) - _count_unsettled(taken)
     if _are_placed_alike(taken, added):  # as after most changes
         return Tally(partitions, unsettled, base.preferred, base.held)
-    preferred, held = Counter(base.preferred), Counter(base.held)
+    preferred = Counter(base.preferred)
+    held = Counter(base.held)
     for sign, states in ((1, added), (-1, taken)):
         for state in states:
             for member in state.target[:1]:

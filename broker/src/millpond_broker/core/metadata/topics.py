@@ -257,7 +257,8 @@ def _check_isr_and_elr(image: MetadataImage, old: PartitionImage, change: Partit
     may add members to its ISR (rule 10), and only members of either are eligible (rule 13) or can be elected
     (rule 14).
     """
-    isr, elr = set(change.isr), set(change.elr)
+    isr = set(change.isr)
+    elr = set(change.elr)
     if len(isr) != len(change.isr) or len(elr) != len(change.elr) or isr & elr or not isr | elr:
         raise InvalidRequest(reason="the ISR and ELR of a partition have each member once, and at least one")
     if not isr | elr <= set(old.replicas):

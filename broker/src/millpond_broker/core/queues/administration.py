@@ -116,7 +116,8 @@ def describe(
     """Describe the group's progress with the records before `end`. `count_hidden` returns how many offsets of
     a range are transaction markers or aborted records.
     """
-    progress, count_hidden = table.changes.progress, table.hidden_counter(count_hidden)
+    progress = table.changes.progress
+    count_hidden = table.hidden_counter(count_hidden)
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
     counted = Range(progress.head, _unsettled_end(table, end))
@@ -179,7 +180,8 @@ def list_records(
     end: int = OFFSET_MAX,
 ) -> list[Listed]:
     """List records in this state from `start` up to `end`, whose latest failure has `reason` in it."""
-    states, can_be_deferred = [state], state in (State.READY, State.WAITING)
+    states = [state]
+    can_be_deferred = state in (State.READY, State.WAITING)
     if can_be_deferred and _is_all_blocked(table, now_ms):
         states = [] if state is State.READY else [State.READY, State.WAITING]
     parts = [_list_in_state(table, each, now_ms, start, has_failed=bool(reason)) for each in states]
@@ -238,7 +240,8 @@ def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
 
 def _ended_state(table: LeaseTable, offset: int) -> State | None:
     """Return SETTLED, or DEAD for a dead letter that can be redriven; None if the record is open."""
-    changes, steps = table.changes, list(table.changes.unstored_steps())
+    changes = table.changes
+    steps = list(table.changes.unstored_steps())
     if offset in changes.progress.finished or any(offset in part for step in steps for part in step.finished):
         return State.SETTLED
     if any(offset in step.reopened for step in steps):
@@ -254,7 +257,8 @@ def change(
     """Settle records regardless of who holds them, and reopen settled ones. `Changed` reports when this is
     stored. Records to which the change does not apply are skipped.
     """
-    settled, reopened = _settle(table, OffsetSet(settle)), _reopen(table, OffsetSet(reopen))
+    settled = _settle(table, OffsetSet(settle))
+    reopened = _reopen(table, OffsetSet(reopen))
     table.changes.pending.answers.append(Changed(caller, settled, reopened))
     table.look_ahead(now)
 
@@ -263,7 +267,8 @@ def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Ra
     """Leave out the dead letters that are redriven, which may have happened since they were chosen."""
     if not table.is_closed:
         return records
-    ended, settled = OffsetSet(records), OffsetSet(table.changes.settled_in(Range(0, table.next_offset)))
+    ended = OffsetSet(records)
+    settled = OffsetSet(table.changes.settled_in(Range(0, table.next_offset)))
     ended.discard(0, table.next_offset)
     for part in (each for asked in records for each in settled.within(*asked)):
         ended.add(*part)
@@ -281,7 +286,8 @@ def begin(table: LeaseTable, caller: object, offset: int) -> None:
 
 
 def _settle(table: LeaseTable, records: OffsetSet) -> int:
-    changes, progress = table.changes, table.changes.progress
+    changes = table.changes
+    progress = table.changes.progress
     records.discard(table.high_watermark, OFFSET_MAX)
     if table.is_closed:
         return _finish_dead_letters(table, records)
@@ -321,7 +327,8 @@ def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
 
 
 def _reopen(table: LeaseTable, records: OffsetSet) -> int:
-    changes, progress = table.changes, table.changes.progress
+    changes = table.changes
+    progress = table.changes.progress
     records.discard(0, table.log_start)
     # A record that was never leased is not reopened; it is leased when its turn comes.
     records.discard(table.high_watermark if table.is_closed else table.next_offset, OFFSET_MAX)
@@ -377,7 +384,8 @@ def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], l
     """Return the workers of leased records by offset, and the offsets that await a retry. In ordered delivery
     a worker may hold a record that cannot start yet, which counts as waiting.
     """
-    held, waiting = _holders_by_offset(table), _offsets_awaiting_retry(table, now_ms)
+    held = _holders_by_offset(table)
+    waiting = _offsets_awaiting_retry(table, now_ms)
     if table.is_in_order:
         for offset in list(held):
             known = table.changes.latest_redelivery(offset)
@@ -408,7 +416,8 @@ def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting:
     for offset in sorted(waiting):
         first.setdefault(table.key_of(offset), offset)
     first.pop(COLD_KEY, None)
-    found, first_of_all = [], min(waiting)
+    found = []
+    first_of_all = min(waiting)
     for offset in sorted(held):
         if offset < first_of_all or (worker := table.workers.get(held[offset])) is None:
             continue
@@ -462,7 +471,8 @@ def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
 
 
 def _count_reasons(progress: Progress) -> dict[str, int]:
-    found, redeliveries = Counter(progress.dead), progress.redeliveries.values()
+    found = Counter(progress.dead)
+    redeliveries = progress.redeliveries.values()
     for page in progress.deferred.pages.values():
         found.update(page.reasons)
     found.update(
@@ -524,7 +534,8 @@ def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:
     """Yield the dead letters that are neither reopened nor finished. A page costs only its own length,
     however many scattered letters were redriven.
     """
-    progress, open_end = table.changes.progress, _unsettled_end(table)
+    progress = table.changes.progress
+    open_end = _unsettled_end(table)
     for start, end in progress.finished.missing(first, table.high_watermark):
         yield from range(start, min(end, progress.head))
         for part in progress.settled_in(max(start, progress.head), min(end, open_end)):

@@ -173,7 +173,8 @@ class AvailableRecords:
             self.placement = placement
             placement.place(sorted(offsets), now, now_ms)
         lacks_keys = placement is not None and self.owner is not None  # of the records that the owner holds
-        placement, self._tick_at = self.placement, None
+        placement = self.placement
+        self._tick_at = None
         placement.share_among(self.partitions)
         if not (self.is_in_order and self.doubtful):
             free = len(self.waiting) + len(placement.admitted) + len(self.places.waking)
@@ -211,14 +212,17 @@ class AvailableRecords:
 
     def take_keys(self, keys: RecordKeys, now: float, now_ms: int) -> int:
         """Place records by their keys, among which is `wanted_key`. Return roughly how many."""
-        placement, first = self.placement, self._next
+        placement = self.placement
+        first = self._next
         if placement.unread is not None:
             placement.learn(*keys, now_ms)
             self._hold_back()
             return len(keys.hashes)
-        end, room = min(keys.end, self._sortable_end, first + SORTED_MAX), OPEN_MAX - self.unsettled
+        end = min(keys.end, self._sortable_end, first + SORTED_MAX)
+        room = OPEN_MAX - self.unsettled
         end = next(self._progress.passed.missing(first, end)).end
-        at, deferred_before = first, self._progress.deferred.count
+        at = first
+        deferred_before = self._progress.deferred.count
         for key, equal in groupby(keys.hashes[first - keys.start : end - keys.start]):
             records = Range(at, at + len(list(equal)))
             if key == NO_RECORD:
@@ -297,7 +301,8 @@ class AvailableRecords:
             records_max -= due[0].end - due[0].start
         if self._new_turns > 0 and self.waiting.next_at <= now:
             records_max = min(records_max, self._new_turns)
-        start, passed = self._next, self._progress.passed
+        start = self._next
+        passed = self._progress.passed
         end = start + min(
             records_max, self._count_leasable_new_records(self.high_watermark if end is None else end)
         )
@@ -313,7 +318,8 @@ class AvailableRecords:
     def _pick_due(self, records_max: int, now: float, end: int) -> Picked | None:
         if (start := self.first_due(now)) is None:
             return None
-        end, redeliveries = max(start + 1, min(end, start + records_max)), self._progress.redeliveries
+        end = max(start + 1, min(end, start + records_max))
+        redeliveries = self._progress.redeliveries
         if start not in self.waiting:
             if self.waiting.next_at <= now:
                 end = min(end, start + self._new_turns)
@@ -332,5 +338,6 @@ class AvailableRecords:
         if entry.failures or entry.has_rate or self._progress.deferred.count:
             self._retries += at - start
             if self._retries >= TURN_RECORDS:
-                self._retries, self._new_turns = 0, TURN_RECORDS
+                self._retries = 0
+                self._new_turns = TURN_RECORDS
         return Range(start, at), entry, max(0.0, due_at - now)

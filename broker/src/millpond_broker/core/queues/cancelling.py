@@ -17,7 +17,8 @@ from millpond_broker.core.queues.progress import NEVER_LEASED
 
 def cancel(table: LeaseTable, offset: int, now_ms: int, *, may_be_held: bool = True) -> bool:
     """Cancel a record below the high watermark. Return False if it has ended in another way."""
-    changes, records = table.changes, Range(offset, offset + 1)
+    changes = table.changes
+    records = Range(offset, offset + 1)
     if locate(table, offset, now_ms).state in (State.SETTLED, State.DEAD):
         return offset in changes.never_ran
     entry = changes.latest_redelivery(offset)
@@ -60,7 +61,8 @@ def is_held(table: LeaseTable, offset: int) -> bool:
 
 def to_be_stopped(table: LeaseTable) -> Iterator[tuple[str, int, int]]:
     """Yield the worker, ticket and offset of each leased record whose cancellation is stored."""
-    cancelled, redeliveries = table.changes.cancelled, table.changes.progress.redeliveries
+    cancelled = table.changes.cancelled
+    redeliveries = table.changes.progress.redeliveries
     for name, worker in table.workers.items():
         for ticket, held in worker.held.items():
             for part in (each for left in held.left for each in cancelled.within(*left)):

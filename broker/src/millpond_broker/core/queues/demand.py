@@ -15,7 +15,8 @@ from millpond_broker.core.queues.progress import Limit
 def share_of(table: LeaseTable, description: Description, now_ms: int) -> DemandShare:
     """Return a partition's share. `description` is that of the same table, at the same time."""
     limited = count_limited(table, now_ms)
-    running, free = description.leased, max(0, description.ready - limited)
+    running = description.leased
+    free = max(0, description.ready - limited)
     if (side_by_side := _count_ordered_keys(table)) is not None:
         running = min(running, side_by_side)
         free = min(free, side_by_side - running)
@@ -25,7 +26,8 @@ def share_of(table: LeaseTable, description: Description, now_ms: int) -> Demand
 
 def count_limited(table: LeaseTable, now_ms: int) -> int:
     """Count the ready records that wait for a slot or a token of their key."""
-    deferred, count = table.changes.progress.deferred, table.parked.count
+    deferred = table.changes.progress.deferred
+    count = table.parked.count
     if not deferred.count:
         return count
     for first, limited_rows in deferred.index.rows[SLOT].items():

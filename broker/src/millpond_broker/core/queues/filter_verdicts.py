@@ -52,7 +52,8 @@ class FilterVerdicts:
             if number == self._first + len(self._chunks):
                 self._before.append(self._before[-1] + self._chunks[-1].bit_count() if self._chunks else 0)
                 self._chunks.append(0)
-            some, digits = digits[: CHUNK - at], digits[CHUNK - at :]
+            some = digits[: CHUNK - at]
+            digits = digits[CHUNK - at :]
             self._chunks[-1] |= int(some[::-1], 2) << at
             self.end += len(some)
 
@@ -60,7 +61,9 @@ class FilterVerdicts:
         """Forget the verdicts before an offset, where all is settled or has matched."""
         self.start = max(self.start, offset)
         if self.start >= self.end:
-            self.end, self._chunks, self._before = self.start, [], []
+            self.end = self.start
+            self._chunks = []
+            self._before = []
         count = self.start // CHUNK - self._first
         del self._chunks[:count], self._before[:count]
         self._first += count
@@ -68,7 +71,8 @@ class FilterVerdicts:
     def take_rejected(self, next_offset: int) -> list[Range]:
         """Return the next ranges to settle, as far as leasing at `next_offset` leaves room for them."""
         self.pass_to(next_offset)
-        ahead, found = self._ahead, list[Range]()
+        ahead = self._ahead
+        found = list[Range]()
         while ahead and ahead[0] <= next_offset:
             ahead.popleft()
         reached = self.start
@@ -89,7 +93,8 @@ class FilterVerdicts:
 
     def rejected(self, start: int, end: int) -> Iterator[Range]:
         """Yield the rejected offsets of a range that are not settled yet. A range ends with its chunk."""
-        start, end = max(start, self.start), min(end, self.end)
+        start = max(start, self.start)
+        end = min(end, self.end)
         while start < end:
             number, at = divmod(start, CHUNK)
             length = min(CHUNK - at, end - start)
@@ -110,7 +115,8 @@ class FilterVerdicts:
 
     def count(self, start: int, end: int) -> int:
         """Count those offsets, in constant time."""
-        start, end = max(start, self.start), min(end, self.end)
+        start = max(start, self.start)
+        end = min(end, self.end)
         return (
             self._count_through(end - 1) - self._count_through(start) + (start in self) if start < end else 0
         )

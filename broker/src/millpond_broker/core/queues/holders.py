@@ -97,7 +97,8 @@ class Holders:
         wanted = self._wanted_of_touched()
         self._storing.difference_update(self._touched)
         self._storing.update(wanted)
-        came, gone = wanted - self._stored, (self._touched - wanted) & self._stored
+        came = wanted - self._stored
+        gone = (self._touched - wanted) & self._stored
         return HoldersChange(tuple(sorted(came)), tuple(sorted(gone))) if came or gone else None
 
     def stored(self) -> None:

@@ -22,7 +22,8 @@ def join(
     """Add messages, given with their tickets, to a transaction. `Settled` reports when that is stored, and
     lists the messages that the caller no longer held.
     """
-    changes, lost = table.changes, OffsetSet()
+    changes = table.changes
+    lost = OffsetSet()
     for ticket, records in held:
         lost.add(*records)
         for part, tried in [*table.take_back(ticket, records), *_held_by_receipt(table, ticket, records)]:

@@ -36,7 +36,8 @@ class KeyRates:
         return len(self._next_ms)
 
     def _next(self, group: str, limit: Limit, now_ms: int) -> float:
-        name, latest_ms = hash(group) ^ slot_name(limit.key, limit.rate), _held_until(limit, now_ms)
+        name = hash(group) ^ slot_name(limit.key, limit.rate)
+        latest_ms = _held_until(limit, now_ms)
         if self._next_ms.get(name, 0) > latest_ms:  # the clock was set back
             self._next_ms[name] = latest_ms
         return max(self._next_ms.get(name, -math.inf), now_ms - BURST_MS)
@@ -68,7 +69,8 @@ class KeyRates:
         return math.ceil(next_ms - now_ms + min(spread_ms, BURST_MS / 2))
 
     def _set(self, group: str, limit: Limit, next_ms: float, now_ms: int) -> None:
-        times, name = self._next_ms, hash(group) ^ slot_name(limit.key, limit.rate)
+        times = self._next_ms
+        name = hash(group) ^ slot_name(limit.key, limit.rate)
         for _ in range(0 if name in times else min(3, len(times))):  # each new key clears up a little
             other, at_ms = times.popitem(last=False)
             if at_ms > now_ms - BURST_MS:

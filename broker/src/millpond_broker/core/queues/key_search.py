@@ -75,7 +75,8 @@ class KeySearch:
         while (offset := self._last_before(key, before)) is not None:
             if not log.is_cached(offset, 1):
                 yield None
-            message, before = _read_message(log, offset), offset
+            message = _read_message(log, offset)
+            before = offset
             if message is not None and message.key == key and self._is_for_group(message, table):
                 yield message
                 return
@@ -92,7 +93,8 @@ class KeySearch:
             self._start = offset
 
     def _add(self, batch: Batch) -> None:
-        header, end = batch.header, self._end
+        header = batch.header
+        end = self._end
         hashes = array("I", bytes(HASH_BYTES * max(0, header.next_offset - end)))
         if header.record_count and not header.attributes & Attributes.CONTROL:
             keys, _, offsets = keys_of(batch)
@@ -103,7 +105,8 @@ class KeySearch:
 
     def _last_before(self, key: bytes, offset: int) -> int | None:
         """Return the last offset before this one whose key has the same hash."""
-        wanted, end = _hash_of(key).to_bytes(HASH_BYTES, sys.byteorder), (offset - self._start) * HASH_BYTES
+        wanted = _hash_of(key).to_bytes(HASH_BYTES, sys.byteorder)
+        end = (offset - self._start) * HASH_BYTES
         while end > 0 and (at := self._hashes.rfind(wanted, 0, end)) >= 0:
             if at % HASH_BYTES == 0:
                 return self._start + at // HASH_BYTES

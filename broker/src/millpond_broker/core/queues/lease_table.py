@@ -175,7 +175,8 @@ class LeaseTable(AvailableRecords):
 
     def take_verdicts(self, start: int, accepted: Sequence[bool]) -> None:
         """Take whether the filter accepts each offset from `start` on. None before `unjudged` is left out."""
-        verdicts, end = self.filter_verdicts, start + len(accepted)
+        verdicts = self.filter_verdicts
+        end = start + len(accepted)
         assert verdicts is not None, "something was unjudged"
         for part in verdicts.doubtful.pop(Range(start, end)):
             for offset in range(*part):
@@ -269,8 +270,10 @@ class LeaseTable(AvailableRecords):
             known = self.workers[worker] = Worker(terms, now)
             self.members += 1
         self.holders.join(worker)
-        known.away_since, known.silent_since = None, now
-        known.terms, known.redriven_only = terms, redriven_only
+        known.away_since = None
+        known.silent_since = now
+        known.terms = terms
+        known.redriven_only = redriven_only
         self._chooser.join(worker, terms)
         self._update_delivery_order()
         self._look_at = min(self._look_at, now + self.silence_s)
@@ -384,7 +387,8 @@ class LeaseTable(AvailableRecords):
 
     def is_held_up(self, name: str) -> bool:
         """Whether a worker holds records that follow one which awaits redelivery."""
-        worker, first = self.workers.get(name), self.waiting.first()
+        worker = self.workers.get(name)
+        first = self.waiting.first()
         if worker is None or first is None:
             return False
         return any(held.lease.records.end > first[0] for held in worker.held.values())
@@ -448,7 +452,8 @@ class LeaseTable(AvailableRecords):
 
     def _lease(self, worker: str, picked: Picked, now: float) -> Lease:
         (records, entry, wait_s), known = picked, self.workers[worker]
-        terms, history = known.terms, (entry.failures, entry.deaths)
+        terms = known.terms
+        history = (entry.failures, entry.deaths)
         tried = AttemptHistory(*history, terms.retries_s, terms.may_dead_letter)
         is_last = self.outcomes.is_last(entry, tried, self._wall_ms(now))
         order = terms.order_with(self.settings.order)
@@ -523,7 +528,8 @@ class LeaseTable(AvailableRecords):
         """Expire lost or silent workers, overdue receipts, and the wait for an earlier leader's workers."""
         if is_ahead(self._tick_ms, now_ms):
             self._follow_clock_back(self._wall_ms(now), now_ms)
-        self._origin_ms, self._tick_ms = now_ms - 1000 * now, now_ms
+        self._origin_ms = now_ms - 1000 * now
+        self._tick_ms = now_ms
         if now >= self._look_at:
             self._expire_workers(now, now_ms)
         for offset in self.receipts.pop_expired(now):
@@ -616,7 +622,9 @@ class LeaseTable(AvailableRecords):
                 worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
             )
             return None if offsets is None else OffsetSet((offset, offset + 1) for offset in offsets)
-        found, count, has_suspect = OffsetSet(), worker.terms.concurrency, False
+        found = OffsetSet()
+        count = worker.terms.concurrency
+        has_suspect = False
         for held in worker.held.values():
             for start, end in held.left:
                 if held.lease.deaths >= SUSPECT_DEATHS:  # suspects run one at a time

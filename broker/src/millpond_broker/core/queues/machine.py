@@ -257,8 +257,10 @@ class QueueMachine:
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
         """Grant the slots that are free in the whole group once the step's change is applied."""
-        group, claims = request.key[0], self._within_rates(request, progress)
-        keys, taken = {entry.limit.key: None for entry in claims.values() if entry.limit}, Counter[int]()
+        group = request.key[0]
+        claims = self._within_rates(request, progress)
+        keys = {entry.limit.key: None for entry in claims.values() if entry.limit}
+        taken = Counter[int]()
         for place, other in self._of_groups[group].items():
             if other.taken and (other is progress or self._exists(place[1])):
                 taken.update({key: other.taken[key] for key in keys.keys() & other.taken.keys()})
@@ -276,8 +278,11 @@ class QueueMachine:
 
     def _within_rates(self, request: StoreProgress, progress: Progress) -> dict[int, Redelivery]:
         """Return the claims that need no token, or for which there is one."""
-        group, found, used = request.key[0], {}, Counter[int]()
-        refunds, held = progress.losing_slots(request.change), _priority_of(request)
+        group = request.key[0]
+        found = {}
+        used = Counter[int]()
+        refunds = progress.losing_slots(request.change)
+        held = _priority_of(request)
         for offset in request.change.claims:
             if (entry := progress.redeliveries.get(offset)) is None or (limit := entry.limit) is None:
                 continue
@@ -334,7 +339,8 @@ class QueueMachine:
     def _apply_loaded(self, event: e.ProgressLoaded) -> None:
         stored = self._stored.setdefault(event[:3], _StoredProgress())
         self._of_groups.setdefault(event.group, {})[event[:3]] = stored.progress
-        stored.load, stored.step = event.load, 0
+        stored.load = event.load
+        stored.step = 0
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
         if event.truncated_from >= 0:
             stored.progress.truncate_from(event.truncated_from)
@@ -533,7 +539,8 @@ def _with_marks(
     redeliveries: Mapping[int, Redelivery], event: e.ProgressMarked
 ) -> list[tuple[int, Redelivery]]:
     """Return the marked redeliveries, except those that the same step has settled."""
-    found, none = [], (0,) * len(event.offsets)
+    found = []
+    none = (0,) * len(event.offsets)
     rows = zip(*event[3:-2], event.limit_rates or none, event.first_ms or none, strict=True)
     for offset, is_fresh, is_cancelled, key, slots, has_slot, rate, first_ms in rows:
         if offset in redeliveries:
@@ -582,8 +589,10 @@ def divergence_offset(
     """
     if not before:
         return None
-    known, log = LeaderEpochs(before), LeaderEpochs(epochs)
-    asked, known_end = known.latest, 1 << 63
+    known = LeaderEpochs(before)
+    log = LeaderEpochs(epochs)
+    asked = known.latest
+    known_end = 1 << 63
     while asked is not None:
         found = log.end_offset_for(asked, log_end)
         if found is None:  # retention has removed all that was known

@@ -55,7 +55,9 @@ def begun(
     if that depends on a cold key.
     """
     offsets = sorted(offset for held in worker.held.values() for part in held.left for offset in range(*part))
-    found, keys, has_suspect = [], set(), False
+    found = []
+    keys = set()
+    has_suspect = False
     for offset in offsets:
         key = None if is_strict else key_of(offset)
         if key in keys:

@@ -132,14 +132,17 @@ class Outcomes:
     ) -> bool:
         """Count a failed attempt, and schedule a retry if one is left. Return whether it was final."""
         retries_s = self._retries_s(tried)
-        failures, deaths = tried.failures + 1, tried.deaths + is_death
+        failures = tried.failures + 1
+        deaths = tried.deaths + is_death
         cause: Cause = "lost" if is_death else "rejected" if is_last else "failed"
         first_ms, left_s = self._time_limit(records.start, tried, now_ms)
         is_last = is_last or failures > len(retries_s) or left_s <= 0
         if is_last and is_death and retries_s and tried.deaths < SUSPECT_DEATHS:
             # Another message may have killed the worker. This one gets a last attempt, running alone, unless
             # retries are disabled.
-            is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
+            is_last = False
+            deaths = SUSPECT_DEATHS
+            delay_s = 0.0
         if is_last and self._may_dead_letter:
             if self._has_dead_letter_right(tried):
                 for part in self._changes.cancelled.within(*records):
@@ -149,7 +152,8 @@ class Outcomes:
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
-        ticket, longest_s = self._changes.new_ticket(), left_s if left_s > 0 else math.inf
+        ticket = self._changes.new_ticket()
+        longest_s = left_s if left_s > 0 else math.inf
         for offset in range(*records):  # jitter, so that records that fail together do not return together
             wait_s = min(longest_s, listed_s * (0.9 + 0.2 * self._jitter())) if delay_s is None else delay_s
             due_ms = stored_due_ms(now_ms + round(1000 * wait_s), now_ms)

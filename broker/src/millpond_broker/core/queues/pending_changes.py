@@ -99,7 +99,8 @@ class Step:
         """Split off a step with the first moves and redeliveries, if there are too many for one step. Answers
         wait for the last part.
         """
-        first, characters = Step(leased_to=self.leased_to, moves=self.moves[:STEP_RECORDS_MAX]), 0
+        first = Step(leased_to=self.leased_to, moves=self.moves[:STEP_RECORDS_MAX])
+        characters = 0
         if len(self.moves) <= STEP_RECORDS_MAX:
             for offset, entry in self.redeliveries.items():
                 characters += len(entry.reason)
@@ -207,7 +208,8 @@ class PendingChanges:
 
     def count_dead(self, records: Range, reason: str) -> None:
         """Count records that became dead letters, by reason."""
-        dead, reason = self.pending.dead, reason[:COUNTED_CHARACTERS_MAX]
+        dead = self.pending.dead
+        reason = reason[:COUNTED_CHARACTERS_MAX]
         if reason not in dead and len(dead) >= REASONS_MAX:
             reason = OTHER_REASONS
         dead[reason] = dead.get(reason, 0) + records.end - records.start
@@ -263,12 +265,14 @@ class PendingChanges:
             self.rest, self.pending = self.pending, Step()
         self.storing = self.rest.split()
         if self.storing is None:
-            self.storing, self.rest = self.rest, None
+            self.storing = self.rest
+            self.rest = None
         return self.storing.change()
 
     def stored(self) -> Step:
         """Apply the step that `next_change` returned, now that it is durable, and return it."""
-        step, self.storing = self.storing, None
+        step = self.storing
+        self.storing = None
         assert step is not None, "a step was under way"
         self.progress.apply(step.change()._replace(moves=()))
         self.settling -= step.settling

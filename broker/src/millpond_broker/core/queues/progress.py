@@ -222,10 +222,12 @@ class Progress:
             self.deferred.discard(start, end)
             self.passed.discard(start, end)
             return
-        due_ms, note = 0, Note(size_bytes)
+        due_ms = 0
+        note = Note(size_bytes)
         if (entry := self.redeliveries.pop(start, None)) is not None:
             history = entry.failures, entry.deaths, entry.reason, is_fresh, entry.limit or (), entry.first_ms
-            due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history)
+            due_ms = max(entry.due_ms, least_ms)
+            note = Note(size_bytes, True, *history)
             self._free_slot(start)
         self.deferred.add(start, end, due_ms, key, note)
         self.passed.add(start, end)

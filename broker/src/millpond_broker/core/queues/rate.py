@@ -62,7 +62,8 @@ class SharedBucket:
     ) -> int:
         """Return how many of `wanted` messages of a priority may be handed out now, while `backlog` wait."""
         self._backlog[priority] = backlog
-        tokens, dealt = max(0, self._bucket.room(rate, now)), self._dealt
+        tokens = max(0, self._bucket.room(rate, now))
+        dealt = self._dealt
         for name in self._wanted:
             if name != priority and dealt[name] and now - self._dealt_at[name] >= CLAIM_SECONDS:
                 self._wanted[name] = dealt[name] = 0

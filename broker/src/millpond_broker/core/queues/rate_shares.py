@@ -63,9 +63,12 @@ def _divided(requests: Mapping[int, AskShare]) -> dict[int, int]:
         for broker, request in requests.items()
         for need, weight in zip(request.needs, request.weights, strict=True)
     ]
-    due, left, weights = dict.fromkeys(requests, 0), WHOLE, sum(claim[1] for claim in claims)
+    due = dict.fromkeys(requests, 0)
+    left = WHOLE
+    weights = sum(claim[1] for claim in claims)
     for need, weight, broker in sorted(claims, key=lambda claim: claim[0] / claim[1]):
         parts = min(need, left * weight // weights)
         due[broker] += parts
-        left, weights = left - parts, weights - weight
+        left = left - parts
+        weights = weights - weight
     return {broker: parts + left // len(due) for broker, parts in due.items()}

@@ -28,7 +28,8 @@ def receive(
     follows once the leases are stored. `may_dead_letter`: whether the caller has the right to make dead
     letters.
     """
-    changes, leases = table.changes, []
+    changes = table.changes
+    leases = []
     for records, known, _ in table.pick(records_max, now, end):
         is_last = table.outcomes.is_last(
             known, AttemptHistory(known.failures, known.deaths, may_dead_letter=may_dead_letter), now_ms

@@ -71,7 +71,8 @@ class RestoreSteps:
         deferred.put(piece)
         if not piece.is_last:
             return []
-        self._page, self._last_page = None, first
+        self._page = None
+        self._last_page = first
         deferred.pages[first].check()
         end = first + deferred.pages[first].places[-1] + 1
         if deferred.page_of(end - 1) != first:

@@ -189,7 +189,8 @@ def matches(pattern: str, name: str) -> bool:
     *middle, last = parts
     if not name.startswith(first) or not name.endswith(last) or len(name) < len(first) + len(last):
         return False
-    at, end = len(first), len(name) - len(last)
+    at = len(first)
+    end = len(name) - len(last)
     for part in middle:
         found = name.find(part, at, end)
         if found < 0:

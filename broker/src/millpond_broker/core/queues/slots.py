@@ -113,12 +113,16 @@ class Parked:
 
     def take_shortened(self) -> Iterable[int]:
         """Return the keys that have lost records since the last call, while others were deferred."""
-        keys, self._shortened = self._shortened, {}
+        keys = self._shortened
+        self._shortened = {}
         return keys
 
     def take_all(self) -> list[int]:
         """Remove all records, and return them."""
-        offsets, self._limits, self._offsets, self.count = list(self._limits), {}, {}, 0
+        offsets = list(self._limits)
+        self._limits = {}
+        self._offsets = {}
+        self.count = 0
         return offsets
 
     def add(self, offset: int, limit: Limit) -> None:
@@ -211,7 +215,8 @@ class Parked:
         self._ask(key)
 
     def _repeat(self, now: float) -> None:
-        keys, self._refused = [*self._refused, *self._unused], {}
+        keys = [*self._refused, *self._unused]
+        self._refused = {}
         self._unused = {key: each for key, each in self._unused.items() if each[0] in self._waiting}
         self._reports = [offset for offset, since in self._unused.values() if now - since >= UNUSED_SECONDS]
         self._repeat_at = now + ASK_SECONDS
@@ -225,7 +230,8 @@ class Parked:
 
     def _first_of(self, key: int, freed: int, count: int) -> list[int]:
         """Return up to `count` first records of a key that have room beside this partition's own slots."""
-        taken, found = self._changes.progress.taken[key] - freed, list[int]()
+        taken = self._changes.progress.taken[key] - freed
+        found = list[int]()
         for offset in self._offsets.get(key, ()):
             limit = self._limits[offset]
             if len(found) >= min(count, limit.slots - taken, at_once(limit)):
@@ -239,10 +245,12 @@ class Parked:
         """Return the claims of the step with this change. `answered` has to follow if there are any."""
         if not (self.count or self._reports or self._refunds):
             return ()
-        freed, room = self._changes.progress.freed_by(change), UNUSED_MAX - len(self._unused)
+        freed = self._changes.progress.freed_by(change)
+        room = UNUSED_MAX - len(self._unused)
         for key in freed:
             self._ask(key)
-        found, self._reports = [offset for offset in self._reports if offset in self._waiting], []
+        found = [offset for offset in self._reports if offset in self._waiting]
+        self._reports = []
         if self._refunds:
             progress = self._changes.progress
             self._refunds = {at: key for at, key in self._refunds.items() if at in progress.slots}
@@ -258,7 +266,8 @@ class Parked:
         self, claims: Sequence[int], granted: Sequence[int], waits_ms: Sequence[int], now: float, now_ms: int
     ) -> None:
         """Make the records that have got a slot available to workers, and note what the others wait for."""
-        progress, limits = self._changes.progress, self._limits
+        progress = self._changes.progress
+        limits = self._limits
         waits = {limits[at].key: ms for at, ms in zip(claims, waits_ms, strict=False) if ms and at in limits}
         for key, wait_ms in waits.items():
             self.pause(key, wait_ms, now)

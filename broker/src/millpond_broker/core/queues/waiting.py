@@ -40,7 +40,8 @@ class Waiting:
 
     def hold_from(self, end: int) -> None:
         """Let no record from this offset on become due."""
-        before, self._end = self._end, end
+        before = self._end
+        self._end = end
         if self.is_in_order:
             self._update_next_at()
         elif before != end and min(before, end) <= self._greatest:

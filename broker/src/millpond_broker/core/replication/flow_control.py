@@ -63,7 +63,8 @@ class Credit(Generic[K]):
         """Return how many bytes the partition may push at once: none while others wait for their turn."""
         if self.turns:
             return 0
-        window_bytes, left_bytes = self.window_bytes - self.outstanding_bytes, self.partition_bytes_max
+        window_bytes = self.window_bytes - self.outstanding_bytes
+        left_bytes = self.partition_bytes_max
         if key in self._partitions:
             left_bytes -= self._partitions[key].outstanding_bytes
         return min(left_bytes, window_bytes) if left_bytes > 0 < window_bytes else 0

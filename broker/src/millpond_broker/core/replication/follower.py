@@ -402,14 +402,16 @@ class Follower:
 
     def _next_acknowledgement(self) -> Acknowledgement | None:
         log_start, log_end, durable_end, _ = self.position
-        roll_call, self._roll_call = self._roll_call, 0
+        roll_call = self._roll_call
+        self._roll_call = 0
         if (
             self._counted_end <= self._acknowledged
             and log_start <= self._acknowledged_start
             and not roll_call
         ):
             return None
-        self._acknowledged, self._acknowledged_start = self._counted_end, log_start
+        self._acknowledged = self._counted_end
+        self._acknowledged_start = log_start
         return Acknowledgement(
             self.leader_epoch, self.session, log_end, durable_end, log_start, False, roll_call
         )

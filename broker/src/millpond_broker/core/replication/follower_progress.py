@@ -199,16 +199,20 @@ class Followers:
             follower.is_owed_producers = report.lacks_producers
             if not follower.lacks_keys or follower.broker_epoch != report.broker_epoch:
                 follower.held_since_ms = None
-            follower.broker_epoch, follower.session = report.broker_epoch, report.session
+            follower.broker_epoch = report.broker_epoch
+            follower.session = report.session
             follower.reported_in = report.reported_in
-            follower.write_error, follower.stuck_at = report.write_error, report.fetch_offset
+            follower.write_error = report.write_error
+            follower.stuck_at = report.fetch_offset
             if isinstance(answer, Serving):
                 self._open_session(follower, report)
         return answer
 
     def _answer(self, report: PositionReport, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
         """Answer a report according to rules 2, 3, 4 and 37."""
-        epoch, session, offset = report.leader_epoch, report.session, report.fetch_offset
+        epoch = report.leader_epoch
+        session = report.session
+        offset = report.fetch_offset
         follower = self._by_id.get(report.follower)
         ends = self._ends
         if epoch < self._leader_epoch:
@@ -245,10 +249,12 @@ class Followers:
         follower.went_back |= end < max(follower.end, ends.high_watermark)  # only matters in the ISR
         follower.has_session = True
         follower.is_leaving = False
-        follower.end, follower.log_start = end, report.log_start
+        follower.end = end
+        follower.log_start = report.log_start
         follower.next_offset = report.fetch_offset
         follower.told_roll_call = follower.answered_roll_call
-        follower.told_high_watermark, follower.told_log_start = ends.high_watermark, ends.log_start
+        follower.told_high_watermark = ends.high_watermark
+        follower.told_log_start = ends.log_start
         if report.last_epoch is None:
             follower.whole_from = 0  # everything that the follower will hold comes from this log
 
@@ -343,7 +349,8 @@ class Followers:
             return
         assert follower.next_offset == push.from_offset <= next_offset <= self._ends.log_end, "in order"
         follower.next_offset = next_offset
-        follower.told_high_watermark, follower.told_log_start = push.high_watermark, push.log_start
+        follower.told_high_watermark = push.high_watermark
+        follower.told_log_start = push.log_start
         follower.told_roll_call = push.roll_call or follower.told_roll_call
         follower.is_owed = False
 

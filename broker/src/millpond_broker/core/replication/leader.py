@@ -166,7 +166,8 @@ class Leader(Generic[W]):
         """
         if self.in_sync.is_asking or (self.in_sync.committed.avoided and self._slow_to_spare(set())):
             return False
-        isr, log_end = self.in_sync.committed.isr, self._ends.log_end
+        isr = self.in_sync.committed.isr
+        log_end = self._ends.log_end
         for (
             follower
         ) in self._followers.all:  # not `any`, which costs twice as much, for each partition and tick
@@ -224,7 +225,8 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def _answered_roll_call(self) -> int:
-        maximal, followers = self.in_sync.maximal, self._followers
+        maximal = self.in_sync.maximal
+        followers = self._followers
         answered = [each.answered_roll_call for each in followers.all if each.broker_id in maximal]
         return min(answered, default=followers.roll_call)
 
@@ -243,7 +245,8 @@ class Leader(Generic[W]):
         self._for_log_start.pop(token, None)
 
     def _least_log_start(self) -> int:
-        maximal, start = self.in_sync.maximal, self._ends.log_start
+        maximal = self.in_sync.maximal
+        start = self._ends.log_start
         # Replicas that are about to join count, as for the high watermark (rule 6).
         counting = [f.log_start for f in self._followers.all if f.is_joining or f.broker_id in maximal]
         return min([start, *counting])
@@ -267,7 +270,8 @@ class Leader(Generic[W]):
 
     def retire(self) -> list[W]:
         """End the leadership. Return all waiting tokens, whose outcome is unknown (rule 8)."""
-        trimming, self._for_log_start = list(self._for_log_start), {}
+        trimming = list(self._for_log_start)
+        self._for_log_start = {}
         return (
             self._for_own_end.clear()
             + self._for_high_watermark.clear()
@@ -287,14 +291,17 @@ class Leader(Generic[W]):
         first_offset: int | None = None,
     ) -> LeaderEffects[W]:
         """Note that the log was appended to, synced or trimmed. `first_offset` is as in the constructor."""
-        ends, own_end = self._ends, self._own_end(log_end, durable_end)
+        ends = self._ends
+        own_end = self._own_end(log_end, durable_end)
         assert log_start >= ends.log_start, "a log start does not go back"
         assert log_end >= ends.log_end, "a leader loses no bytes within its epoch (rule 12)"
         assert own_end >= ends.own_end, "nor what it counted"
         if log_end > ends.log_end:
             self._append_times.appended(ends.log_end, now_ms)
         ends.first_offset = log_start if first_offset is None else first_offset
-        ends.log_start, ends.log_end, ends.own_end = log_start, log_end, own_end
+        ends.log_start = log_start
+        ends.log_end = log_end
+        ends.own_end = own_end
         return self._step(now_ms)
 
     def begin_at(self, offset: int) -> None:
@@ -384,8 +391,11 @@ class Leader(Generic[W]):
         """Determine the effects of an event. `asked` is a request to the controller that is sent in any
         case.
         """
-        ends, before = self._ends, self._ends.high_watermark
-        isr, wanted, is_moving = self.in_sync.committed.isr, asked, False
+        ends = self._ends
+        before = self._ends.high_watermark
+        isr = self.in_sync.committed.isr
+        wanted = asked
+        is_moving = False
         for follower in self._followers.all:
             if (
                 follower.is_joining
@@ -457,7 +467,9 @@ class Leader(Generic[W]):
     def _wanted_isr(self, now_ms: int, *, is_tick: bool) -> WantedIsr | None:
         if self.in_sync.is_asking:
             return None
-        joining, leaving, unseated = [], set(), set()
+        joining = []
+        leaving = set()
+        unseated = set()
         for follower in self._followers.all:
             broker_id = follower.broker_id
             if follower.is_joining:
@@ -481,7 +493,8 @@ class Leader(Generic[W]):
         """
         committed = self.in_sync.committed
         connected = {each.broker_id for each in self._followers.all if each.has_session}
-        staying, me = committed.isr - leaving, {self.term.broker_id}
+        staying = committed.isr - leaving
+        me = {self.term.broker_id}
         return (
             sorted(staying & committed.avoided - me)
             if committed.is_enough(staying & (connected | me))
@@ -492,7 +505,8 @@ class Leader(Generic[W]):
         """Return the lowest end of all replicas that are in the ISR, may be in it already, or are about to
         join (rule 6).
         """
-        end, maximal = self._ends.own_end, self.in_sync.maximal
+        end = self._ends.own_end
+        maximal = self.in_sync.maximal
         for follower in self._followers.all:
             if follower.end < end and (
                 follower.is_joining or follower.is_awaited or follower.broker_id in maximal

@@ -32,5 +32,6 @@ class Waiters(Generic[W]):
 
     def clear(self) -> list[W]:
         """Remove and return all tokens in order."""
-        left, self.heap = sorted(self.heap), []
+        left = sorted(self.heap)
+        self.heap = []
         return [token for _, _, token in left]

@@ -387,10 +387,8 @@ class Pending:
 
     def backlog_of(self, target: int) -> TargetBacklog:
         """Return the target's backlog."""
-        due, aside = (
-            [its[target] for its in (self._due, self._held) if target in its],
-            self._aside.get(target),
-        )
+        due = [its[target] for its in (self._due, self._held) if target in its]
+        aside = self._aside.get(target)
         first = min((when for each in due if (when := each.first()) is not None), default=None)
         return TargetBacklog(
             sum(map(len, due)), None if first is None else due_ms_of(first), len(aside or ())

@@ -186,7 +186,8 @@ class ScheduleMachine:
         """Apply these records of the log, from `next_offset` on. For most messages this is twice as fast as
         `apply`.
         """
-        numbers, pending = self._target_numbers, self.pending
+        numbers = self._target_numbers
+        pending = self.pending
         for data in records:
             plain = plain_head(data)
             target = None if plain is None else numbers.get((plain[1], NORMAL))
@@ -340,7 +341,9 @@ class ScheduleMachine:
     # --- applying -------------------------------------------------------------------------------------
 
     def _apply_scheduled(self, event: e.Scheduled) -> None:
-        head, offset, size = decode_head(event.data), self.next_offset, len(event.data)
+        head = decode_head(event.data)
+        offset = self.next_offset
+        size = len(event.data)
         number = offset if head.number == NEW else head.number
         target = self._register_target(
             head

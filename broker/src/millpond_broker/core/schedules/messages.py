@@ -118,7 +118,8 @@ class Head(NamedTuple):
 
 def encode_message(message: Message) -> bytes:
     """Encode a message for the log."""
-    flags, parts = 0, []
+    flags = 0
+    parts = []
     if message.number != NEW:
         flags |= _HAS_NUMBER
         parts.append(_NUMBER.pack(message.number))
@@ -194,7 +195,9 @@ def decode_head(data: bytes) -> Head:
     if not flags & _UNUSUAL:
         return Head(due_ms, topic_id, NORMAL, NEW, b"")
     reader = _Reader(data, flags)
-    number, chosen, priority = reader.number(), reader.id(), reader.priority()
+    number = reader.number()
+    chosen = reader.id()
+    priority = reader.priority()
     return Head(due_ms, topic_id, priority, number, chosen)
 
 
@@ -208,7 +211,9 @@ def decode_message(data: bytes) -> Message:
         (delayed_at_ms,) = _NUMBER.unpack_from(data, at)
         return Message(due_ms, topic_id, data[at + _NUMBER.size :], delayed_at_ms=delayed_at_ms)
     reader = _Reader(data, flags)
-    number, chosen, priority = reader.number(), reader.id(), reader.priority()
+    number = reader.number()
+    chosen = reader.id()
+    priority = reader.priority()
     has_cron = flags & _HAS_CRON
     cron = reader.length_prefixed(_SHORT).decode() if has_cron else ""
     timezone = reader.length_prefixed(_SHORT).decode() if has_cron else ""

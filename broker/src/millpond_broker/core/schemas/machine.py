@@ -104,7 +104,9 @@ class SchemaMachine:
     # --- registration -----------------------------------------------------------------------------------
 
     def _register(self, request: Register) -> Decision:
-        subject, schema, state = request.subject, request.schema, self.state
+        subject = request.subject
+        schema = request.schema
+        state = self.state
         check_subject(subject)
         check_schema(schema)
         mode = state.mode(subject)
@@ -136,7 +138,9 @@ class SchemaMachine:
         return None if is_other else found
 
     def _import(self, request: Register) -> Decision:
-        subject, schema, state = request.subject, request.schema, self.state
+        subject = request.subject
+        schema = request.schema
+        state = self.state
         if not 1 <= request.id <= ID_MAX or not 0 <= request.version <= ID_MAX:
             reason = f"subject {subject!r} is in mode IMPORT, in which each schema comes with its id"
             raise SchemaProtected(by="mode", reason=reason)
@@ -158,7 +162,8 @@ class SchemaMachine:
         state = self.state
         if len(state.subjects.get(subject, ())) >= VERSIONS_MAX:
             raise InvalidSchema(reason=f"subject {subject!r} has {VERSIONS_MAX} versions, the most allowed")
-        schema_id, events = chosen or state.id_of(schema), list[Event]()
+        schema_id = chosen or state.id_of(schema)
+        events = list[Event]()
         if schema_id is None or not state.has(schema_id):
             if state.size_bytes + len(schema.text) + len(schema.descriptor) > TOTAL_BYTES_MAX:
                 raise InvalidSchema(reason=f"all schemas together may have at most {TOTAL_BYTES_MAX} bytes")
@@ -194,7 +199,9 @@ class SchemaMachine:
     # --- deletion ---------------------------------------------------------------------------------------
 
     def _delete(self, request: Delete) -> Decision:
-        subject, state, permanent = request.subject, self.state, request.permanent
+        subject = request.subject
+        state = self.state
+        permanent = request.permanent
         if not state.subjects.get(subject):
             raise UnknownSchema(missing="subject", reason=f"there is no subject {subject!r}")
         if state.mode(subject) == "READONLY":
@@ -235,7 +242,8 @@ class SchemaMachine:
     # --- settings ---------------------------------------------------------------------------------------
 
     def _configure(self, request: Configure) -> Decision:
-        subject, state = request.subject, self.state
+        subject = request.subject
+        state = self.state
         if subject:
             check_subject(subject)
         for value, known, what in (

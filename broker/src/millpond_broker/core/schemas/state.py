@@ -172,7 +172,8 @@ class Schemas:
 
     def snapshot(self) -> Iterator[Event]:
         """Return events that rebuild this state."""
-        settings, schemas = dict(self.settings), dict(self._schemas)
+        settings = dict(self.settings)
+        schemas = dict(self._schemas)
         subjects = {subject: dict(versions) for subject, versions in self.subjects.items()}
         reached = e.IdReached(self.last_id, self.skipped_for_epoch)
         return _snapshot_events(reached, settings, schemas, subjects)
@@ -188,7 +189,8 @@ class Schemas:
         return self._effective_settings(subject).mode
 
     def _effective_settings(self, subject: str) -> Settings:
-        own, common = self.settings.get(subject, Settings()), self.settings.get("", Settings())
+        own = self.settings.get(subject, Settings())
+        common = self.settings.get("", Settings())
         return Settings(
             *(mine or all_ or last for mine, all_, last in zip(own, common, DEFAULTS, strict=True))
         )

@@ -75,7 +75,8 @@ def _recompress(batch: Batch, codec: Codec, batch_bytes_max: int) -> Batch:
     body = unpacked_body(batch)
     block = compress(codec, body)
     if len(block) >= len(body):
-        codec, block = Codec.NONE, body
+        codec = Codec.NONE
+        block = body
     if codec == batch.header.codec:
         return batch
     header = batch.header._replace(

@@ -126,7 +126,8 @@ class Compaction:
 
         An unchanged batch is yielded as the same object.
         """
-        header, rules = batch.header, self._rules
+        header = batch.header
+        rules = self._rules
         if self._left_out is not None and self._left_out.header.leader_epoch != header.leader_epoch:
             yield from self._keep_as_empty_batch(self._left_out)
         if header.next_offset > rules.clean_end or is_lost(header):
@@ -204,7 +205,8 @@ class Compaction:
         delete_at = None
         tombstones = {index for index in valueless if keys[index] is not None}.intersection(kept)
         if tombstones:
-            rules, delete_at = self._rules, delete_at_ms(header)
+            rules = self._rules
+            delete_at = delete_at_ms(header)
             is_settled = header.next_offset <= rules.settled_below
             if rules.delete_retention_ms is None:
                 pass  # the tombstones stay as they are
@@ -232,7 +234,8 @@ class Compaction:
 
     def _note_written(self, batch: Batch) -> Batch:
         assert batch.header.base_offset >= self._end, "offsets only increase"
-        self._end, self._left_out = batch.header.next_offset, None
+        self._end = batch.header.next_offset
+        self._left_out = None
         return batch
 
     def _keep_as_empty_batch(self, batch: Batch) -> Iterator[Batch]:
@@ -267,7 +270,8 @@ class Compaction:
 
     def _can_join(self, header: BatchHeader, records: int, delete_at: int | None) -> bool:
         """Whether a batch can be joined with those before it."""
-        first, deletion = self._joining[0].header, {delete_at, self._joined_delete_at} - {None}
+        first = self._joining[0].header
+        deletion = {delete_at, self._joined_delete_at} - {None}
         return (
             (first.leader_epoch, first.codec) == (header.leader_epoch, header.codec)
             and self._joined_bytes + header.size_bytes <= JOINED_BYTES_MAX
@@ -280,9 +284,14 @@ class Compaction:
         """Yield the buffered small batches, joined into one."""
         if not self._joining:
             return
-        joining, parts, count = self._joining, self._joined, self._joined_records
-        start, delete_at = self._joined_start, self._joined_delete_at
-        self._joining, self._joined, self._joined_delete_at = [], [], None
+        joining = self._joining
+        parts = self._joined
+        count = self._joined_records
+        start = self._joined_start
+        delete_at = self._joined_delete_at
+        self._joining = []
+        self._joined = []
+        self._joined_delete_at = None
         self._joined_bytes = self._joined_records = 0
         header = joining[0].header
         is_same = len(joining) == 1 and (start, count) == (header.base_offset, header.record_count)

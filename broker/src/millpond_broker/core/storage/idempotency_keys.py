@@ -47,8 +47,10 @@ class KeyBlock:
     """Consecutive keyed batches. `ids` is sorted, and `places` says where each is in the other columns."""
 
     def __init__(self) -> None:
-        self.ids, self.places = array("q"), array("H")
-        self.offsets, self.times = array("q"), array("q")
+        self.ids = array("q")
+        self.places = array("H")
+        self.offsets = array("q")
+        self.times = array("q")
         self._fields = (array("h"), array("i"), array("i"), self.offsets, self.times)  # of `KeyedBatch`
         self.checksum: int | None = None
         """Of `to_bytes`, once whoever stores the block has computed it."""
@@ -87,7 +89,9 @@ class KeyBlock:
     @classmethod
     def from_bytes(cls, data: bytes) -> KeyBlock:
         """Return the block of `to_bytes`."""
-        block, count, at = cls(), len(data) // KEY_BYTES, 0
+        block = cls()
+        count = len(data) // KEY_BYTES
+        at = 0
         for column in (block.ids, block.places, *block._fields):
             end = at + count * column.itemsize
             column.extend(_little_endian(array(column.typecode, data[at:end])))
@@ -154,7 +158,8 @@ class IdempotencyKeys:
         self.clock_ms = now_ms if is_current else 0
         self._floor_ms = self.clock_ms or self._floor_ms
         if self._has_guessed and self.blocks:
-            self._ceiling, self._has_guessed = (self.blocks[-1].offsets[-1] + 1, now_ms), False
+            self._ceiling = (self.blocks[-1].offsets[-1] + 1, now_ms)
+            self._has_guessed = False
         self._displaced_ms = self._displaced_ms and min(self._displaced_ms, now_ms)
         if self.is_owed or self.begins_ms:
             self.begins_ms = min(self.begins_ms or now_ms, now_ms)
@@ -181,13 +186,17 @@ class IdempotencyKeys:
 
     def lack_nothing(self) -> None:
         """Note that there are no earlier keys to get."""
-        self.lacks_below, self.is_owed, self.begins_ms = 0, False, None
+        self.lacks_below = 0
+        self.is_owed = False
+        self.begins_ms = None
 
     def export_below(self, below: int) -> bytes:
         """Return the latest block of keys below an offset, for `merge_fetched`. It takes some
         milliseconds.
         """
-        part, rest, first = KeyBlock(), min(self.lacks_below, below), self.first_offset
+        part = KeyBlock()
+        rest = min(self.lacks_below, below)
+        first = self.first_offset
         if first is not None and first < below:
             block = next(each for each in reversed(self.blocks) if each.offsets[0] < below)
             part = block.part(bisect_left(block.offsets, first), bisect_left(block.offsets, below))
@@ -213,7 +222,8 @@ class IdempotencyKeys:
             self.count += len(block)
         if lost_ms >= 0:
             self.note_lost(lost_ms)
-        self.lacks_below, self._has_guessed = rest, True
+        self.lacks_below = rest
+        self._has_guessed = True
         if not rest:
             self.lack_nothing()
         return True

@@ -45,7 +45,9 @@ class KeyMap:
         first = self._first_offset
         if len(keys) > self._room or (offsets and offsets[-1] - first > _DISTANCE_MAX):
             return False
-        hashes, distances, buckets = self._hashes, self._distances, len(self._hashes)
+        hashes = self._hashes
+        distances = self._distances
+        buckets = len(self._hashes)
         for wanted, bucket, offset in zip(*_hashes_and_buckets(keys, buckets), offsets, strict=True):
             at = bucket
             while (found := hashes[at]) != wanted:
@@ -60,7 +62,9 @@ class KeyMap:
     def latest(self, keys: Sequence[bytes], offsets: Sequence[int]) -> list[int]:
         """Return the indexes of the records for whose key the map has no later offset."""
         first = self._first_offset
-        hashes, distances, buckets = self._hashes, self._distances, len(self._hashes)
+        hashes = self._hashes
+        distances = self._distances
+        buckets = len(self._hashes)
         kept = []
         for index, (wanted, bucket, offset) in enumerate(
             zip(*_hashes_and_buckets(keys, buckets), offsets, strict=True)

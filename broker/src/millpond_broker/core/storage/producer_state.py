@@ -137,7 +137,8 @@ class Producers:
             began.setdefault(transaction.producer_id, next(iter(offsets)).start)
         found = []
         for producer_id, state in self._states.items():
-            last, epoch = state.batches[-1], state.epoch
+            last = state.batches[-1]
+            epoch = state.epoch
             sequence = last.last_sequence
             if _ends_with_marker(state) and state.before_marker is not None:
                 epoch = state.before_marker.epoch
@@ -298,7 +299,8 @@ class Producers:
 
     def take_displaced_ms(self) -> int:
         """Return when the latest producer wrote that has made room for others since the last call, or 0."""
-        at_ms, self._displaced_ms = self._displaced_ms, 0
+        at_ms = self._displaced_ms
+        self._displaced_ms = 0
         return at_ms
 
     def needs_marker(self, transaction: Transaction) -> bool:

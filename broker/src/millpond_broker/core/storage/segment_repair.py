@@ -118,7 +118,8 @@ class DamagedLog:
         if not (is_alike or self._can_compact_again(hole, marks)):
             return None
         batches: list[Batch] = []
-        end, needed_from = offset, max(offset, self.log_start)
+        end = offset
+        needed_from = max(offset, self.log_start)
         for batch in offered:
             header = batch.header
             last = max(header.base_offset, min(header.next_offset, hole.next_offset) - 1)
@@ -133,7 +134,8 @@ class DamagedLog:
             if end < (begins := min(header.base_offset, needed_from)):  # this range was trimmed
                 batches.append(batch_without_records(end, begins, hole.epoch_before))
             if header.base_offset < hole.next_offset:
-                first, stop = max(end, header.base_offset), min(header.next_offset, hole.next_offset)
+                first = max(end, header.base_offset)
+                stop = min(header.next_offset, hole.next_offset)
                 batches.append(part_of(batch, first, stop) if overlaps else batch)
             end = min(header.next_offset, hole.next_offset)
             if end == hole.next_offset:

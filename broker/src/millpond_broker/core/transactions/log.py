@@ -36,7 +36,8 @@ EPOCHS_OF_ID: Final = 1 << 15
 """How many epochs a producer id has. A negative `first_epoch` counts back into the id before it (rule 26)."""
 _ID_STEP: Final = 1 << 32
 """The distance from a producer id to its successor. It keeps the remainder that names the coordinator."""
-_ABORTED, _COMMITTED = 0, 1
+_ABORTED = 0
+_COMMITTED = 1
 """The base sequence of a marker holds the outcome. It is not part of the producer's sequence."""
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
 _NO_BATCH: Final = BatchHeader(0, 0, -1, 0, 0, 0, 0, 0, 0, NO_PRODUCER_ID, -1, -1, 0)
@@ -170,7 +171,8 @@ class LogTransactions:
         The count is never too high, so that no lost record passes for a marker.
         """
         aborted = sum(part.end - part.start for part in self.aborted.within(start, end))
-        first, last = bisect_left(self._markers, start), bisect_left(self._markers, end) - 1
+        first = bisect_left(self._markers, start)
+        last = bisect_left(self._markers, end) - 1
         return aborted + (self._counts[last] - self._counts[first] + 1 if first <= last else 0)
 
     def count_records(self, start: int, end: int) -> int:

@@ -104,7 +104,8 @@ class TransactionMachine:
 
     def _claim_id(self, request: r.Take, now_ms: int) -> Decision:
         _check_take(request)
-        holder, name = self.state.holders.get(request.name), request.name
+        holder = self.state.holders.get(request.name)
+        name = request.name
         events: list[Event] = []
         transaction = Transaction(request.new_producer_id, 0)
         if holder is not None:
@@ -194,7 +195,8 @@ class TransactionMachine:
     # --- delegated producers ----------------------------------------------------------------------------
 
     def _delegate(self, request: r.Delegate, now_ms: int) -> Decision:
-        holder, name = self.state.holders.get(request.name), request.name
+        holder = self.state.holders.get(request.name)
+        name = request.name
         replaced = "" if request.before is None else _instance_of(request.before)
         if replaced and holder and holder.delegated and holder.delegated.replaced == replaced:
             _check_owner(name, holder, request.principal)
@@ -302,7 +304,8 @@ class TransactionMachine:
     def _finish(self, request: r.Finish, now_ms: int) -> Decision:
         name = request.name
         holder = self._holder_with(name, request.identity, request.principal)
-        delegated, last = holder.delegated, holder.last
+        delegated = holder.delegated
+        last = holder.last
         if delegated is None:
             if request.is_committed:
                 raise TransactionAborted(transactional_id=name, reason=_NOT_DELEGATED)
@@ -338,7 +341,8 @@ class TransactionMachine:
     def _inquire(self, request: r.Inquire, now_ms: int) -> Decision:
         events: list[Event] = []
         ended: dict[Transaction, s.Decision] = {}
-        outcomes, room = [], self._outcome_bytes_max
+        outcomes = []
+        room = self._outcome_bytes_max
         for inquiry, new_producer_id in zip(request.inquiries, request.new_producer_ids, strict=True):
             transaction = inquiry.transaction
             name = self.state.names.get(transaction.producer_id)

@@ -61,9 +61,11 @@ class Compaction:
         """Take a snapshot of the image if one is due, and delete the entries before the previous snapshot.
         `others` are the other voters. Blocks; raises RaftLogFailed.
         """
-        store, options = self._store, self._options
+        store = self._store
+        options = self._options
         taken = store.snapshot.last_index if store.snapshot else 0
-        grown, size_bytes = image.version - taken, store.raft_log.size_bytes
+        grown = image.version - taken
+        size_bytes = store.raft_log.size_bytes
         is_due = grown > options.entries or size_bytes > self._due_at_bytes
         if grown <= 0 or not (is_due or self._is_wanted) or now < self._not_before:
             return

@@ -57,12 +57,15 @@ class Guards:
         crashed in it, 118 of 210 were lost. An entry may be deleted only if the leader has another one in its
         place.
         """
-        previous, previous_term, entries = message.previous_index, message.previous_term, message.entries
+        previous = message.previous_index
+        previous_term = message.previous_term
+        entries = message.entries
         if previous < begins_after:
             # This log begins after a snapshot. Everything before is committed, so the leader has the same
             # entries.
             entries = entries[begins_after - previous :]
-            previous, previous_term = begins_after, term_at(begins_after) or 0
+            previous = begins_after
+            previous_term = term_at(begins_after) or 0
         if term_at(previous) != previous_term:
             return message, None  # the library then requests the entries before
         repeated = 0
@@ -71,7 +74,8 @@ class Guards:
                 break
             repeated += 1
         if repeated:
-            previous, previous_term = entries[repeated - 1].index, entries[repeated - 1].term
+            previous = entries[repeated - 1].index
+            previous_term = entries[repeated - 1].term
             entries = entries[repeated:]
         if entries:
             return replace(

@@ -47,13 +47,15 @@ class HeldMessages:
 
     def take(self) -> list[tuple[int, Message]]:
         """Return and remove all messages in order."""
-        taken, self._messages = self._messages, []
+        taken = self._messages
+        self._messages = []
         self._last_append.clear()
         return taken
 
     def take_held_back(self) -> dict[int, int]:
         """Return, by peer, the index from which entries were held back."""
-        taken, self._held_back = self._held_back, {}
+        taken = self._held_back
+        self._held_back = {}
         return taken
 
     def mark_acknowledged(self, peer: int, next_index: int) -> None:

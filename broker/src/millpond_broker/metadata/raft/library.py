@@ -46,7 +46,8 @@ batch."""
 AT_ONCE: Final = 0.0
 NEVER: Final = float("inf")
 """Values of `Library.election_at`."""
-_FOLLOWER, _LEADER = 0, 2
+_FOLLOWER = 0
+_LEADER = 2
 _SUCCESS: Final = 0
 
 Settle = Callable[[bool], None]

@@ -88,7 +88,8 @@ class Proposals:
 
     def on_leadership_lost(self) -> None:
         """Settle the appended proposals as unknown, because the next leader may or may not commit them."""
-        appended, self._appended = self._appended, {}
+        appended = self._appended
+        self._appended = {}
         for proposal in appended.values():
             self._settle_unknown(proposal, "this voter is no longer the leader")
         while self._queue:
@@ -96,7 +97,8 @@ class Proposals:
 
     def report_outcomes(self) -> None:
         """Call `done` for each proposal that has been settled since the last call."""
-        settled, self._settled = self._settled, []
+        settled = self._settled
+        self._settled = []
         for proposal in settled:
             assert proposal.outcome is not None, "only proposals with an outcome are in the list"
             proposal.done(proposal.outcome)
@@ -105,7 +107,8 @@ class Proposals:
         self, envelope: Envelope, image: MetadataImage, *, leads: bool
     ) -> tuple[str | None, EntryKind]:
         """Return the reason why a proposal cannot be appended, or None, and the kind of its entry."""
-        library, command = self._library, envelope.command
+        library = self._library
+        command = envelope.command
         if not library.is_leader:
             return "this voter does not lead", EntryKind.COMMAND
         if not isinstance(command, AddVoter | RemoveVoter):

@@ -264,7 +264,8 @@ class VoterThread:
             return
         entries = tuple(self._entries)
         self._entries.clear()
-        outcomes, self._outcomes = tuple(self._outcomes), []
+        outcomes = tuple(self._outcomes)
+        self._outcomes = []
         self._reported = state
         self._on_progress(
             Progress(image, voter.image_term, entries, voter.installed_index, term, leader, outcomes)

@@ -235,7 +235,8 @@ class Voter:
         """Return the reason to refuse a peer, or None. A wiped data directory has another id than the voter
         had, and is refused, because it has forgotten the votes of that voter.
         """
-        cluster_id, pinned = self._image.cluster_id, self._voters.get(peer.broker_id)
+        cluster_id = self._image.cluster_id
+        pinned = self._voters.get(peer.broker_id)
         if peer.broker_id == self._broker_id:
             return f"it has the id of this broker, {peer.broker_id}"
         if cluster_id and peer.cluster_id and cluster_id != peer.cluster_id:
@@ -292,7 +293,8 @@ class Voter:
         is_between_cycles = not (self._is_tick_due or self._held_messages or self._failure)
         if last is None or last.data != data or not is_between_cycles:
             return False
-        library, message = self._library, last.message
+        library = self._library
+        message = last.message
         if message.term != library.term:
             return False
         if isinstance(message, Appended):
@@ -347,7 +349,8 @@ class Voter:
         """Return the messages that may be sent now, by peer and in order: everything they rely on is
         durable.
         """
-        taken, self._outgoing = self._outgoing, []
+        taken = self._outgoing
+        self._outgoing = []
         return taken
 
     def close(self) -> None:
@@ -467,7 +470,8 @@ class Voter:
     def _handle_snapshot(self, peer: int, message: InstallSnapshot) -> None:
         if not self._accept_leader_term(peer, message.term):
             return
-        library, snapshot = self._library, message.snapshot
+        library = self._library
+        snapshot = message.snapshot
         library.deliver_heartbeat(peer, message.term, 0)
         term_here = self._store.raft_log.term_at(snapshot.last_index)
         if self._guards.is_snapshot_needed(message, term_here, library.applied_index):
@@ -517,7 +521,8 @@ class Voter:
 
     def send_snapshot(self, peer: int) -> None:
         """Send the snapshot, unless the peer is still installing it."""
-        snapshot, now = self._store.snapshot, self._now()
+        snapshot = self._store.snapshot
+        now = self._now()
         assert snapshot is not None, "a log that does not begin with the first entry has a snapshot"
         index, _ = self._snapshots_out.get(peer, (0, NEVER_SENT))
         if index == snapshot.last_index and self._is_installing_snapshot(peer):

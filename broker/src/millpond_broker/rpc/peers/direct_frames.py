@@ -39,9 +39,12 @@ class Direction:
     def pack(self, envelopes: Sequence[PeerEnvelope]) -> list[bytes]:
         """Return the parts of the next frame, with these envelopes. Their bodies are not copied."""
         self._number += 1
-        mac, start, parts = self._new_mac(), _NUMBER.pack(self._number), [b""]
+        mac = self._new_mac()
+        start = _NUMBER.pack(self._number)
+        parts = [b""]
         for message, body in envelopes:
-            message_bytes, body_bytes = len(message), len(body)
+            message_bytes = len(message)
+            body_bytes = len(body)
             assert message_bytes + body_bytes <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             start += _LENGTHS.pack(message_bytes, body_bytes) + message
             mac.update(start)
@@ -54,7 +57,8 @@ class Direction:
 
     def unpack(self, frame: memoryview) -> list[PeerEnvelope]:
         """Return the envelopes of the next frame. Raises LinkRefused, after which the object is unusable."""
-        at, size = _ENVELOPES_AT, len(frame)
+        at = _ENVELOPES_AT
+        size = len(frame)
         if size < at:
             raise LinkRefused(Reason.MALFORMED, f"a frame of {size} bytes")
         mac = self._new_mac()

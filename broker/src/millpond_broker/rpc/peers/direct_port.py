@@ -164,7 +164,8 @@ class DirectPort:
         is_urgent: bool,
     ) -> DirectStream | None:
         """Open a direct connection that a broker has offered over gRPC. Return None if it is unreachable."""
-        loop, address = asyncio.get_running_loop(), route.address
+        loop = asyncio.get_running_loop()
+        address = route.address
         paused = self._paused_if_urgent if is_urgent else self._paused
         if max(self._paused.get(address, 0.0), paused.get(address, 0.0)) > loop.time():
             return None

@@ -73,7 +73,8 @@ class DirectStream:
         self._take: Callable[[list[Any]], None] | None = None
         self._failure: Exception | None = None
         connection.buffer.frame_bytes_max = FRAME_BYTES_MAX
-        connection.on_frame, connection.on_closed = self._receive, self._on_connection_closed
+        connection.on_frame = self._receive
+        connection.on_closed = self._on_connection_closed
         connection.on_writable = self._flush
         connection.resume()
 
@@ -100,7 +101,8 @@ class DirectStream:
                 if self._is_unanswered:  # hundreds may follow, too slowly for the clock to tell
                     self._is_gathering = True
                     self._loop.call_soon(self._flush)
-                self._sent_at, self._is_unanswered = now, True
+                self._sent_at = now
+                self._is_unanswered = True
                 self._send_frame((envelope,))
                 return
             self._loop.call_soon(self._flush)
@@ -125,7 +127,8 @@ class DirectStream:
     async def deliver(self, take: Callable[[list[Any]], None]) -> NoReturn:
         """Pass messages to `take` as they arrive. Raises StreamClosed at the end, or what `take` raises."""
         assert self._waiter is None, "one caller at a time"
-        self._take, self._failure = take, None
+        self._take = take
+        self._failure = None
         try:
             if self._inbox:
                 take(self._drain_inbox())
@@ -147,7 +150,8 @@ class DirectStream:
 
     def _drain_inbox(self) -> list[Any]:
         """Return all messages that have been received."""
-        messages, self._inbox = self._inbox, []
+        messages = self._inbox
+        self._inbox = []
         if self._inbox_bytes >= RECEIVED_BYTES_MAX:
             self._connection.resume()
         self._inbox_bytes = 0
@@ -175,7 +179,8 @@ class DirectStream:
     # --- the connection -------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        outbox, self._is_gathering = self._outbox, False
+        outbox = self._outbox
+        self._is_gathering = False
         while outbox and self._connection.is_writable:
             envelopes: list[PeerEnvelope] = []
             frame_bytes = 0
@@ -216,7 +221,8 @@ class DirectStream:
         try:
             self._take(messages)
         except Exception as error:  # a callback of the event loop: raised by `deliver`, in the owner's task
-            self._failure, self._take = error, None
+            self._failure = error
+            self._take = None
             self._wake()
 
     def _on_connection_closed(self) -> None:

@@ -159,7 +159,8 @@ class Discovery:
                 self._changed.wait_for(lambda: self._closed, pause)
 
     def _survey(self, name: str, known: _Name) -> None:
-        addresses, failure = [], ""
+        addresses = []
+        failure = ""
         try:
             addresses = look_up(name, self._name_server)
         except OSError as error:

@@ -111,7 +111,9 @@ class FrameSplitter:
         """Yield the unfinished frame, if any."""
         if self._pieces:
             frame = b"".join((_PIECES_TAG, varint(self._bytes), *self._parts))
-            self._parts, self._bytes, self._pieces = [], 0, 0
+            self._parts = []
+            self._bytes = 0
+            self._pieces = 0
             self._room = self._payload_bytes_max
             yield frame
 
@@ -165,7 +167,9 @@ class FrameJoiner:
             (self._body if piece.flags & BODY else self._parts).append(payload)
             if piece.flags & LAST:
                 envelope = _concatenate(self._parts), _concatenate(self._body)
-                self._parts, self._body, self._bytes = [], [], 0
+                self._parts = []
+                self._body = []
+                self._bytes = 0
                 yield envelope
 
     def _verify_piece(self, piece: pb.PeerPiece, known_flags: int) -> bytes:

@@ -194,7 +194,8 @@ class Opener(_Side):
         _check_kind(answer, "accepted")
         if not self._choose_secret(answer.accepted.mac, b"server"):
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
-        port, port_mac = answer.accepted.direct_port, answer.accepted.direct_mac
+        port = answer.accepted.direct_port
+        port_mac = answer.accepted.direct_mac
         if (port or port_mac) and not hmac.compare_digest(port_mac, self._mac(_direct_label(port))):
             raise LinkRefused(Reason.SECRET, "its port for direct connections was altered")
         return replace(
@@ -226,7 +227,8 @@ class Server(_Side):
     def challenge(self, opening: pb.PeerFrame) -> pb.PeerFrame:
         """Answer the first frame. Raises LinkRefused."""
         _check_kind(opening, "hello")
-        hello, own = opening.hello, self._challenge.server.broker_id
+        hello = opening.hello
+        own = self._challenge.server.broker_id
         if hello.version != VERSION:
             raise LinkRefused(Reason.VERSION, f"version {hello.version} is not {VERSION}")
         if hello.role != self._role:
@@ -244,7 +246,8 @@ class Server(_Side):
         """Verify the proof of the opener and return its identity. Raises LinkRefused."""
         _check_kind(answer, "proof")
         assert self._hello is not None, "`challenge` comes first"
-        mac, direct_mac = answer.proof.mac, answer.proof.direct_mac
+        mac = answer.proof.mac
+        direct_mac = answer.proof.direct_mac
         if len(answer.proof.text_macs) == 2 and not self._choose_secret(mac, b"opener"):
             mac, direct_mac = answer.proof.text_macs
         if not self._choose_secret(mac, b"opener"):

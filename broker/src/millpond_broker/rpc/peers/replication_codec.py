@@ -98,11 +98,18 @@ def _decode_position_report(m: pb.ReplicaStatement) -> Stated:
 
 
 def _encode_acknowledged(m: Acknowledged, into: pb.ReplicaAcknowledgement) -> None:
-    a, s = m.acknowledgement, into.session
-    s.topic_id, s.partition, s.leader_epoch, s.session = m.topic_id, m.partition, a.leader_epoch, a.session
-    into.log_end, into.durable_end, into.log_start = a.log_end, a.durable_end, a.log_start
+    a = m.acknowledgement
+    s = into.session
+    s.topic_id = m.topic_id
+    s.partition = m.partition
+    s.leader_epoch = a.leader_epoch
+    s.session = a.session
+    into.log_end = a.log_end
+    into.durable_end = a.durable_end
+    into.log_start = a.log_start
     if a.leaves or a.roll_call:
-        into.leaves, into.roll_call = a.leaves, a.roll_call
+        into.leaves = a.leaves
+        into.roll_call = a.roll_call
 
 
 def _decode_acknowledged(m: pb.ReplicaAcknowledgement) -> Acknowledged:
@@ -118,12 +125,19 @@ def _wrap_answer(s: pb.ReplicaSession, answer: Answer) -> Answered:
 
 
 def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> None:
-    p, s = m.push, into.session
-    s.topic_id, s.partition, s.leader_epoch, s.session = m.topic_id, m.partition, p.leader_epoch, p.session
-    into.from_offset, into.high_watermark = p.from_offset, p.high_watermark
-    into.log_start, into.settled_below = p.log_start, p.settled_below
+    p = m.push
+    s = into.session
+    s.topic_id = m.topic_id
+    s.partition = m.partition
+    s.leader_epoch = p.leader_epoch
+    s.session = p.session
+    into.from_offset = p.from_offset
+    into.high_watermark = p.high_watermark
+    into.log_start = p.log_start
+    into.settled_below = p.settled_below
     if p.roll_call or p.cleaned_to:
-        into.roll_call, into.cleaned_to = p.roll_call, p.cleaned_to
+        into.roll_call = p.roll_call
+        into.cleaned_to = p.cleaned_to
     if p.compacted_to is not None:
         into.compacted_to = p.compacted_to
 

@@ -284,7 +284,8 @@ def end_reason_of(error: grpc.RpcError) -> LinkRefused:
     """Convert the gRPC error that ended a call to a `LinkRefused`."""
     if not isinstance(error, grpc.Call):  # raised on the server side
         return LinkRefused(Reason.UNREACHABLE, "the peer has disconnected")
-    code, details = error.code(), error.details() or ""
+    code = error.code()
+    details = error.details() or ""
     if code is grpc.StatusCode.UNAVAILABLE:
         return unreached(details)
     return LinkRefused(Reason.UNREACHABLE, f"{code.name}: {details[:DETAILS_CHARACTERS_MAX]}")

@@ -92,7 +92,8 @@ class GrpcPeerStreams:
         """Start to listen, and return the host:port at which other brokers reach this one."""
         assert not self._is_started, "`start` is called once"
         self._loop = asyncio.get_running_loop()
-        self._me, self._admit = me, admit
+        self._me = me
+        self._admit = admit
         for purpose, line in STREAM_KINDS.items():
             self._port.serve(line.method, self._grpc_handler(purpose))
         port = await _run_in_thread(self._port.start)
@@ -105,7 +106,8 @@ class GrpcPeerStreams:
 
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
         """Open an authenticated stream to a broker. Raises PeerUnreachable and PeerRefused."""
-        loop, me = asyncio.get_running_loop(), self._me
+        loop = asyncio.get_running_loop()
+        me = self._me
         assert me is not None, "`start` comes first"
         kind = STREAM_KINDS[purpose.served_as]
         settled: asyncio.Future[GrpcPeerStream | LinkRefused] = loop.create_future()
@@ -259,7 +261,8 @@ class GrpcPeerStreams:
         self, purpose: Purpose, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
         assert self._me is not None
-        peer, stream = 0, None
+        peer = 0
+        stream = None
         try:
             me = self._me()
             server = Server(

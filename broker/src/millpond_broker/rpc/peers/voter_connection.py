@@ -322,7 +322,8 @@ class Connection:
 
     def _on_done(self, call: Any) -> None:
         self._threads.add(threading.current_thread())
-        code, details = call.code(), call.details() or ""
+        code = call.code()
+        details = call.details() or ""
         told = f"{code.name}: {details[:DETAILS_CHARACTERS_MAX]}"
         if self._has_left_grpc:
             pass  # the link goes on
@@ -408,7 +409,8 @@ class Connection:
 
     def _take_queued_messages(self) -> list[bytes]:
         """Return the queued messages for one frame. The caller holds the lock."""
-        taken, size = [], 0
+        taken = []
+        size = 0
         while self._queue and size < FRAME_PAYLOAD_BYTES_MAX:
             message = self._queue.popleft()
             size += len(message)

@@ -95,7 +95,8 @@ class GrpcPeerLinks:
         """Close all links and release their resources. The voter is not called afterwards."""
         deadline = time.monotonic() + CLOSE_SECONDS_MAX
         with self._lock:
-            was_closed, self._closed = self._closed, True
+            was_closed = self._closed
+            self._closed = True
             links = [*self._links.values(), *self._given_up.values()]
             self._links.clear()
             self._given_up.clear()

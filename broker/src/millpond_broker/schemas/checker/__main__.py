@@ -38,7 +38,8 @@ def main() -> None:
     """Answer requests until standard input ends."""
     limit_memory(MEMORY_BYTES_MAX)
     sys.setrecursionlimit(NESTED_MAX)
-    output, validator = sys.stdout.buffer, Validator(_limit_time)
+    output = sys.stdout.buffer
+    validator = Validator(_limit_time)
     for line in sys.stdin.buffer:
         signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX)  # libraries cannot be stopped in another way
         try:

@@ -78,7 +78,8 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return the parts of the reader's schema that reject values which the writer's schema accepts."""
     given = _documents(reader), _documents(writer)
     ours, theirs = with_drafts(given)
-    new, old = ours.root, _with_explicit_properties(theirs.root, ours.root)
+    new = ours.root
+    old = _with_explicit_properties(theirs.root, ours.root)
     shared = registry(ours)
     # The library compares only schemas that agree on formats. It is safe to take the reader for stricter.
     is_stricter = given[0].checks_formats and not given[1].checks_formats
@@ -106,10 +107,12 @@ def _with_explicit_properties(old: Any, new: Any) -> Any:
     """
     if not isinstance(old, dict) or not isinstance(new, dict) or "unevaluatedProperties" in old:
         return old
-    ours, theirs = new.get("properties"), old.get("properties", {})
+    ours = new.get("properties")
+    theirs = old.get("properties", {})
     if not isinstance(ours, dict) or not isinstance(theirs, dict):
         return old
-    patterns, others = old.get("patternProperties", {}), old.get("additionalProperties", True)
+    patterns = old.get("patternProperties", {})
+    others = old.get("additionalProperties", True)
     if isinstance(others, bool):  # draft 4 allows no booleans as schemas elsewhere
         others = {} if others else {"not": {}}
     spelled = {name: _with_explicit_properties(part, ours.get(name)) for name, part in theirs.items()}
@@ -192,7 +195,8 @@ def _brief(value: Any) -> str:
 
 
 def _common_subschemas(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
-    ours, theirs = new.get("properties"), old.get("properties")
+    ours = new.get("properties")
+    theirs = old.get("properties")
     if isinstance(ours, dict) and isinstance(theirs, dict):
         for name in ours:
             if name in theirs:

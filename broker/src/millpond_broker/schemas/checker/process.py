@@ -102,7 +102,8 @@ class ProcessChecker:
 
     async def _stop_process(self) -> int | None:
         """End the process, and return its status."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return None
         if process.stdout is None or not process.stdout.at_eof():  # otherwise it ends by itself
@@ -160,7 +161,8 @@ class ProcessChecker:
                 limit=LINE_BYTES_MAX,
                 process_group=0,  # Ctrl-C is for the broker, which still answers then
             )
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         assert stdin is not None, "it is a pipe"
         assert stdout is not None, "likewise"
         stdin.write(line)

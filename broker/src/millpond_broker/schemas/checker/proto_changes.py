@@ -79,7 +79,8 @@ def reasons(writer: Sequence[pb.FileDescriptorProto], reader: Sequence[pb.FileDe
     """Return the incompatibilities of a reader's schema with a writer's. Each argument has the schema's own
     file first, followed by its imports.
     """
-    old, new = _SchemaTypes(writer), _SchemaTypes(reader)
+    old = _SchemaTypes(writer)
+    new = _SchemaTypes(reader)
     if old.file.package != new.file.package:
         return [f"the package is {new.file.package!r}, and was {old.file.package!r}"]
     changes = _BreakingChanges(old, new)
@@ -147,7 +148,8 @@ class _BreakingChanges:
         if self._old.local_name(old) != self._new.local_name(new):
             yield f"field {path} is of type {new[1:]}, and was of type {old[1:]}"
             return
-        before, after = self._old.types.get(old), self._new.types.get(new)
+        before = self._old.types.get(old)
+        after = self._new.types.get(new)
         if before is None or after is None or (before.is_own and after.is_own) or (old, new) in self._seen:
             return
         self._seen.add((old, new))

@@ -61,7 +61,8 @@ class Validator:
         ]:
             return Verdict(tuple(unknown))
         self._limit_time(sum(len(value) for value in column if value is not None))
-        wrong, first = [], ""
+        wrong = []
+        first = ""
         for position, (value, head) in enumerate(zip(column, heads, strict=True)):
             if value is None:
                 continue  # a tombstone

@@ -92,7 +92,8 @@ async def _first_place(admin: Admin, call: HttpCall) -> _Place:
 
 async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int]) -> _Place:
     """Return what was written after these offsets, and wait for something if the caller wants that."""
-    admin, loop = await gateway.admin(), asyncio.get_running_loop()
+    admin = await gateway.admin()
+    loop = asyncio.get_running_loop()
     until = loop.time() + call.query.wait
     while (ends := await _offsets(admin, call, "end")) == before and loop.time() < until:
         if gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
@@ -122,7 +123,9 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
     Repeat the request with `next` as `after` until that is null. An answer may have no messages before that.
     """
     wanted: Browse = call.query
-    admin, converter, topic = await gateway.admin(), await gateway.converter(), call.path.topic
+    admin = await gateway.admin()
+    converter = await gateway.converter()
+    topic = call.path.topic
 
     async def scan(cursor: Cursor | None, each: int) -> Scan[AnyRecord]:
         if cursor is None:

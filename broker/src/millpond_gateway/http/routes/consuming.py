@@ -63,7 +63,8 @@ class OfPartition(msgspec.Struct, kw_only=True):
 async def consume(gateway: Gateway, call: HttpCall) -> Messages:
     """Read messages of one partition, from an offset on."""
     wanted: Consume = call.query
-    topic, partition = wanted.topic, wanted.partition
+    topic = wanted.topic
+    partition = wanted.partition
     admin = (await gateway.cluster.client()).admin
     if topic is None:
         names = _main_topic_names(each.name for each in await admin.list_topics())

@@ -61,7 +61,8 @@ async def app_demand(gateway: Gateway, call: HttpCall) -> DemandOfApp:
 
 async def demand_metrics(gateway: Gateway, _call: HttpCall) -> Response:
     """Tell Prometheus the demand of each queue. A queue that could not be counted whole is left out."""
-    client, producer = await gateway.cluster.client(), await gateway.cluster.producer()
+    client = await gateway.cluster.client()
+    producer = await gateway.cluster.producer()
     measured = await client.admin.measure_demand()
     lines = [family("queue_demand", "gauge", "Messages that workers have, plus those that could start now")]
     of_topics = [each for each in measured if app_of_queue(each.topic) is None]

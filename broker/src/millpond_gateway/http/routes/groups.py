@@ -215,9 +215,12 @@ async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     to: int | datetime | Literal["beginning", "end"] | None = wanted.to if given else "beginning"
     if wanted.timestamp is not None:
         to = datetime_of(wanted.timestamp, "timestamp")
-    admin, group, topic = await gateway.admin(), call.path.group, wanted.topic
+    admin = await gateway.admin()
+    group = call.path.group
+    topic = wanted.topic
     # All is read first, so that no error follows a change.
-    starts, ends = await admin.list_offsets(topic), await admin.list_offsets(topic, at="end")
+    starts = await admin.list_offsets(topic)
+    ends = await admin.list_offsets(topic, at="end")
     described = await admin.describe_group(group)
     before = {each.partition: each.committed for each in described.offsets if each.topic == topic}
     found = await admin.reset_offsets(

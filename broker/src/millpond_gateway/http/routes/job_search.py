@@ -204,7 +204,9 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
     state = _state_of(wanted)
     if state not in states and (state is not None or wanted.id is None):
         raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
-    tasks, count, reach = await tasks_of(gateway, call), 0, Reach.of(wanted.counted)
+    tasks = await tasks_of(gateway, call)
+    count = 0
+    reach = Reach.of(wanted.counted)
 
     def is_chosen(job: ScannedJob) -> bool:
         if job.info.state not in states or (wanted.action == "purge" and job.record is None):
@@ -242,7 +244,8 @@ def _percentiles(spans: list[timedelta]) -> Percentiles | None:
 
 async def latencies(gateway: Gateway, call: HttpCall) -> Latencies:
     """Return percentiles of waiting and running by task, from as many jobs as can be read in a second."""
-    waits, runs = defaultdict[str, list[timedelta]](list), defaultdict[str, list[timedelta]](list)
+    waits = defaultdict[str, list[timedelta]](list)
+    runs = defaultdict[str, list[timedelta]](list)
     with gateway.readers.count_reader():
         walk = _walk(await tasks_of(gateway, call), JobFilter(), "done")
         async for jobs in walk.all():

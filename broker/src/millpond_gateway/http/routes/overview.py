@@ -76,7 +76,8 @@ class BrokerSummaries(msgspec.Struct, kw_only=True):
 async def attention(gateway: Gateway, call: HttpCall) -> Findings:
     """List what needs attention, such as dead letters, queues without workers and unhealthy brokers."""
     admin = await gateway.admin()
-    status, figures = await admin.status(topics=False), await admin.measure()
+    status = await admin.status(topics=False)
+    figures = await admin.measure()
     refused = await find_refused_jobs(await gateway.cluster.client(), figures)
     found = [*findings(status, figures), *map(finding_of_refused, refused)]
     if call.query.fold and not call.query.search:

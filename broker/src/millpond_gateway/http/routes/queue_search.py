@@ -103,7 +103,8 @@ async def _walk(gateway: Gateway, call: HttpCall, default: State | None) -> tupl
     """Return the scan that a request asks for, and the queue's group."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: MessageFilter = call.query
-    state, since = wanted.state or default, milliseconds_of(wanted.since, "since")
+    state = wanted.state or default
+    since = milliseconds_of(wanted.since, "since")
     walk = Walk(
         lambda cursor, each: admin.scan_queue(
             topic, group, state=state, since=since, id=wanted.id, after=cursor, each=each
@@ -156,7 +157,8 @@ async def queue_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
 
 async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> Affected:
     """Count the messages in a state without reading them. A scan's first cursor says where they end."""
-    admin, reach = await gateway.admin(), Reach()
+    admin = await gateway.admin()
+    reach = Reach()
     cursor = (await admin.scan_queue(topic, group, state=state, each=1)).rest(0)
     for name, spans in ((cursor and cursor.spans) or {}).items():
         for partition, (_, end) in spans.items():
@@ -172,7 +174,9 @@ async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
         raise InvalidRequest(reason="parameter 'action' is missing")
     if wanted.action == "retry" and wanted.state not in (None, "dead"):
         raise InvalidRequest(reason="only dead letters are retried")
-    admin, count, reach = await gateway.admin(), 0, Reach.of(wanted.counted)
+    admin = await gateway.admin()
+    count = 0
+    reach = Reach.of(wanted.counted)
     is_whole = (wanted.failure, wanted.text, wanted.id, wanted.since, wanted.after) == (
         None,
         "",

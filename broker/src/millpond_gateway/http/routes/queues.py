@@ -177,7 +177,8 @@ class Changed(msgspec.Struct, kw_only=True):
 async def resolve_queue(gateway: Gateway, call: HttpCall) -> tuple[Admin, str, str]:
     """Return the admin client, and the topic and group that the request refers to."""
     admin = await gateway.admin()
-    topic, group = call.path.topic, call.query.group
+    topic = call.path.topic
+    group = call.query.group
     if group is None:
         groups = [each.group for each in await admin.list_queues(topic)]
         if len(groups) != 1:

@@ -198,7 +198,8 @@ class _RegistryRequest:
         raise Refused(404, "there is no such path")
 
     async def _list_schemas(self) -> list[dict[str, Any]]:
-        prefix, latest = self._query.get("subjectPrefix", ""), dict[str, SchemaVersion]()
+        prefix = self._query.get("subjectPrefix", "")
+        latest = dict[str, SchemaVersion]()
         found = await self._admin.list_schemas(deleted=self._query_flag("deleted"))
         found = [each for each in found if each.subject.startswith(prefix)]
         if self._query_flag("latestOnly"):
@@ -241,7 +242,8 @@ class _RegistryRequest:
         return sorted(names - live if self._query_flag("deletedOnly") else names)
 
     async def _answer_subject(self, subject: str, parts: tuple[str, ...]) -> Any:
-        admin, is_permanent = self._admin, self._query_flag("permanent")
+        admin = self._admin
+        is_permanent = self._query_flag("permanent")
         match self._method, *parts:
             case ("POST",):
                 found = await admin.find_schema(
@@ -355,7 +357,8 @@ class _RegistryRequest:
         return {told: before or default}
 
     async def _put_setting(self, field: str, subject: str | None) -> dict[str, Any]:
-        value, known = self._body.get(field), MODES if field == "mode" else LEVELS
+        value = self._body.get(field)
+        known = MODES if field == "mode" else LEVELS
         if unknown := [name for name, given in self._body.items() if given is not None and name != field]:
             raise Refused(422, f"`{unknown[0]}` is not supported")
         if not isinstance(value, str) or value.upper() not in known:
@@ -433,7 +436,8 @@ def _parse_version(version: str) -> int:
 
 
 def _error_response(request: Request, error: MillpondError | Refusal | Refused) -> Response:
-    code, headers = _code_of(error), {}
+    code = _code_of(error)
+    headers = {}
     status = int(str(code)[:3])
     if status in (429, 503):
         headers["Retry-After"] = RETRY_AFTER_SECONDS

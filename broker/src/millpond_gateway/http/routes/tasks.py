@@ -403,7 +403,8 @@ def _fitting_a_page(infos: Iterable[JobInfo]) -> list[Job]:
 
 async def count_jobs(gateway: Gateway, call: HttpCall) -> JobCounts:
     """Count the jobs of an app by state."""
-    tasks, limit = await tasks_of(gateway, call), call.query.limit or sys.maxsize
+    tasks = await tasks_of(gateway, call)
+    limit = call.query.limit or sys.maxsize
     counts, complete = await tasks.counts_within(limit, queue=call.query.queue, task=call.query.task)
     waiting = await tasks.count_waiting(queue=call.query.queue, task=call.query.task)
     return JobCounts(
@@ -415,7 +416,8 @@ async def count_jobs(gateway: Gateway, call: HttpCall) -> JobCounts:
 
 async def show_job(gateway: Gateway, call: HttpCall) -> Job:
     """Show a job. With `wait`, answer when it has ended, or with its state at the end of that time."""
-    tasks, loop = await tasks_of(gateway, call), asyncio.get_running_loop()
+    tasks = await tasks_of(gateway, call)
+    loop = asyncio.get_running_loop()
     all_results = call.query.all_results
     if not call.query.wait:
         return job_of(await tasks.info(call.path.job, all_results=all_results))

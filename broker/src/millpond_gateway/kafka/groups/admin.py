@@ -42,7 +42,9 @@ async def list_groups(call: KafkaCall) -> Any:
 
 
 async def _list_groups(call: KafkaCall) -> Any:
-    request, types, groups = call.request, call.types, groups_of(call)
+    request = call.request
+    types = call.types
+    groups = groups_of(call)
     client = await call.caller.cluster.client()
     listed = {
         each.group: (CONSUMER, _STATES.get(each.state, State.STABLE))
@@ -190,7 +192,8 @@ async def offset_delete(call: KafkaCall) -> Any:
 
 
 async def _delete_offsets(call: KafkaCall) -> Any:
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     wanted = {
         TopicPartition(topic.name, each.partition_index)
         for topic in request.topics
@@ -227,7 +230,8 @@ async def _delete_offsets(call: KafkaCall) -> Any:
 def _subscribed_topics(call: KafkaCall, name: str) -> set[str]:
     """Return the topics that a group's members at this gateway subscribe to."""
     groups = groups_of(call)
-    classic, served = groups.find(name), groups.served.active.get(name)
+    classic = groups.find(name)
+    served = groups.served.active.get(name)
     topics = set(() if classic is None else classic.topics)
     return topics.union(*(member.topics for member in (served.members.values() if served else ())))
 

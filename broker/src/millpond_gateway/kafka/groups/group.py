@@ -210,7 +210,8 @@ class Group:
         """Handle SyncGroup. Returns once the leader has sent the assignment."""
         if self._is_assigning(request):
             await self._claim_assigned(request.assignments.values())
-        waiter, withheld = self._loop.create_future(), frozenset[TopicPartition]()
+        waiter = self._loop.create_future()
+        withheld = frozenset[TopicPartition]()
         is_assigning = self._is_assigning(request)  # another rebalance may have begun meanwhile
         if is_assigning and self.delegate is not None:
             assignments, withheld = protocol.restrict_assignments(request.assignments, self.delegate.held)
@@ -401,7 +402,8 @@ class Group:
 
     def _on_delegate_changed(self) -> None:
         """React to a change of the delegate: partitions gained or revoked, fencing, or a failure."""
-        delegate, now = self.delegate, self._loop.time()
+        delegate = self.delegate
+        now = self._loop.time()
         self._moved.set()
         self._moved = asyncio.Event()
         if delegate is None:
@@ -498,7 +500,8 @@ class Group:
         """Dismiss all members, and make the delegate leave the brokers' group."""
         self.dismiss(Code.NOT_COORDINATOR)
         async with self._opening:
-            delegate, self.delegate = self.delegate, None
+            delegate = self.delegate
+            self.delegate = None
             if delegate is not None:
                 with suppress(MillpondError):  # its session ends by itself
                     await delegate.close()

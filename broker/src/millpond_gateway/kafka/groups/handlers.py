@@ -16,7 +16,8 @@ from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.transactions.older_gateways import announce_client, required_gateway
 
-GROUP, TRANSACTION = 0, 1
+GROUP = 0
+TRANSACTION = 1
 """The key types of FindCoordinator."""
 MANY: Final = 4
 """The version of FindCoordinator that asks for several at once."""
@@ -24,7 +25,8 @@ MANY: Final = 4
 
 async def find_coordinator(call: KafkaCall) -> Any:
     """FindCoordinator: name the gateway for a group or a transactional id."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     kind = getattr(request, "key_type", 0)
     keys = request.coordinator_keys if call.version >= MANY else (request.key,)
     code = NONE if kind in (GROUP, TRANSACTION) else ErrorCode.invalid_request
@@ -116,7 +118,8 @@ async def sync_group(call: KafkaCall) -> Any:
 async def _sync(call: KafkaCall) -> Any:
     request = call.request
     groups = groups_of(call)
-    code, group = groups.check_coordinator(request.group_id), groups.find(request.group_id)
+    code = groups.check_coordinator(request.group_id)
+    group = groups.find(request.group_id)
     if code is not Code.NONE or group is None:
         synced = SyncResult(Code.UNKNOWN_MEMBER_ID if code is Code.NONE else code)
     else:
@@ -155,7 +158,8 @@ async def heartbeat(call: KafkaCall) -> Any:
 
 async def leave_group(call: KafkaCall) -> Any:
     """LeaveGroup: members leave, or an administrator removes them."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     groups = groups_of(call)
     code = groups.check_coordinator(request.group_id)
     if code is not Code.NONE:

@@ -93,7 +93,8 @@ class GroupMachine:
 
     def take_answers(self) -> list[Answer]:
         """Return the answers that have accumulated since the last call."""
-        answers, self._answers = self._answers, []
+        answers = self._answers
+        self._answers = []
         return answers
 
     @property
@@ -231,7 +232,8 @@ class GroupMachine:
     def _replace_static_member(self, member: Member, waiter: object, request: Join, now: float) -> None:
         """Give a restarted static member a new id, and fence its old one."""
         self._answer_waiters(member, Code.FENCED_INSTANCE_ID)
-        before, member.id = member.id, f"{request.instance_id or ''}-{self._draw_id()}"
+        before = member.id
+        member.id = f"{request.instance_id or ''}-{self._draw_id()}"
         self.members = {each.id: each for each in self.members.values()}
         self._static[request.instance_id or ""] = member.id
         was_leader = self.leader == before
@@ -259,7 +261,8 @@ class GroupMachine:
         self._set_protocols(member, request.protocols)
         member.session_s = request.session_s
         member.rebalance_s = min(max(request.rebalance_s, HURRY_SECONDS), REBALANCE_SECONDS_MAX)
-        member.client_id, member.host = request.client_id, request.host
+        member.client_id = request.client_id
+        member.host = request.host
         self.protocol_type = request.protocol_type
 
     def _set_protocols(self, member: Member, protocols: tuple[Protocol, ...]) -> None:
@@ -282,7 +285,8 @@ class GroupMachine:
         """Start a rebalance, in which all members have to join again."""
         if self.state is State.PREPARING or not self.members:
             return
-        self.state, self._began_at = State.PREPARING, now
+        self.state = State.PREPARING
+        self._began_at = now
         for member in self.members.values():
             if member.syncing is not None:
                 self._answers.append(Answer(member.syncing, SyncResult(Code.REBALANCE_IN_PROGRESS)))
@@ -329,7 +333,8 @@ class GroupMachine:
         self.generation += 1
         self.has_begun = True
         self.protocol = self._choose_protocol()
-        self.state, self._began_at = State.COMPLETING, now
+        self.state = State.COMPLETING
+        self._began_at = now
         for member in self.members.values():
             member.has_synced, member.has_joined = False, member.joining is not None
             if member.joining is not None:
@@ -497,7 +502,9 @@ class GroupMachine:
             self.leader = next(iter(self.members), "")
 
     def _become_empty(self) -> None:
-        self.state, self.leader, self.protocol = State.EMPTY, "", None
+        self.state = State.EMPTY
+        self.leader = ""
+        self.protocol = None
         self.generation += 1
         self._held_until = 0.0
 

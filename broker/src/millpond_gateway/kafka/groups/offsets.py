@@ -74,11 +74,13 @@ class Commits(NamedTuple):
 
 def commits_of(client: millpond.Client, topics: Iterable[Any]) -> Commits:
     """Read and validate the offsets of a request."""
-    known, found = view_of(client).topics, Commits({}, {}, [], [])
+    known = view_of(client).topics
+    found = Commits({}, {}, [], [])
     for topic in topics:
         count = len(known[topic.name].partitions) if topic.name in known else 0
         for each in topic.partitions:
-            key, note = TopicPartition(topic.name, each.partition_index), each.committed_metadata or ""
+            key = TopicPartition(topic.name, each.partition_index)
+            note = each.committed_metadata or ""
             found.codes[key] = NONE
             if not 0 <= each.partition_index < count:
                 found.codes[key] = ErrorCode.unknown_topic_or_partition
@@ -98,7 +100,8 @@ def commits_of(client: millpond.Client, topics: Iterable[Any]) -> Commits:
 
 def commit_response_topics(types: Any, name: str, topics: Iterable[Any], codes: Codes) -> tuple[Any, ...]:
     """Build the topics of a commit response, in the request's order. `name`: the response's class name."""
-    make_topic, make_partition = getattr(types, f"{name}Topic"), getattr(types, f"{name}Partition")
+    make_topic = getattr(types, f"{name}Topic")
+    make_partition = getattr(types, f"{name}Partition")
     return tuple(
         make_topic(
             name=topic.name,
@@ -161,10 +164,12 @@ async def commits_hiding_offsets(
 
 
 async def _commit_offsets(call: KafkaCall, client: millpond.Client, commits: Commits) -> Codes:
-    request, groups = call.request, groups_of(call)
+    request = call.request
+    groups = groups_of(call)
     if (refusal := groups.check_coordinator(request.group_id)) is not Code.NONE:
         return commits.codes_with(ErrorCode(refusal))
-    group, generation = groups.find(request.group_id), request.generation_id_or_member_epoch
+    group = groups.find(request.group_id)
+    generation = request.generation_id_or_member_epoch
     try:
         if groups.is_non_member(request.group_id, request.member_id, generation):
             await groups.wait_for_leaving_delegates(request.group_id)
@@ -235,7 +240,8 @@ async def offset_fetch(call: KafkaCall) -> Any:
 
 
 async def _handle_fetch(call: KafkaCall) -> Any:
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     if call.version < MANY:
         found = await _fetch_group_offsets(call, request.group_id, request.topics)
         return types.OffsetFetchResponse(

@@ -81,7 +81,8 @@ class _Reader:
 
 def decode_subscription(metadata: bytes) -> Subscription:
     """Decode a consumer's subscription as far as it can be read."""
-    found, reader = Subscription(), _Reader(metadata)
+    found = Subscription()
+    reader = _Reader(metadata)
     with suppress(ValueError):
         version = reader.int16()
         found = Subscription(frozenset(reader.array(reader.text)))

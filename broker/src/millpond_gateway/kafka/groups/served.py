@@ -438,7 +438,8 @@ class ServedGroup:
     def expire_members(self) -> None:
         """Drop members that are silent, or late in giving up partitions. Call it several times a second."""
         now = self._loop.time()
-        pause, self._checked_at = now - self._checked_at, now
+        pause = now - self._checked_at
+        self._checked_at = now
         for member in list(self.members.values()):
             if pause > PAUSE_SECONDS:
                 member.expires_at += pause
@@ -457,7 +458,8 @@ class ServedGroup:
 
     def _drop_member(self, member: ServedMember, *, returns: bool = False) -> None:
         self._forget_member(member)
-        delegate, member.delegate = member.delegate, None
+        delegate = member.delegate
+        member.delegate = None
         member.moved.set()
         self._moving_until = self._loop.time() + MOVING_SECONDS
         if delegate is not None:

@@ -43,7 +43,8 @@ async def consumer_group_heartbeat(call: KafkaCall) -> Any:
 
 
 async def _handle_heartbeat(call: KafkaCall) -> Any:
-    request, groups = call.request, groups_of(call)
+    request = call.request
+    groups = groups_of(call)
     if not request.group_id:
         return _error_response(call, Code.INVALID_REQUEST, "the group has no name")
     code = groups.check_coordinator(request.group_id)
@@ -94,7 +95,8 @@ def _error_response(call: KafkaCall, code: Code, text: str | None = None) -> Any
 
 def _parse_heartbeat(call: KafkaCall, names: Mapping[UUID, str]) -> Heartbeat:
     request = call.request
-    topics, owned = request.subscribed_topic_names, request.topic_partitions
+    topics = request.subscribed_topic_names
+    owned = request.topic_partitions
     rebalance_s = request.rebalance_timeout.total_seconds()
     member_id = request.member_id
     if not member_id and not request.member_epoch and call.version == 0:

@@ -45,7 +45,8 @@ async def describe_configs(call: KafkaCall) -> Any:
     """DescribeConfigs: the settings of topics, and those broker settings that mean something for a
     gateway.
     """
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     has_synonyms = getattr(request, "include_synonyms", False)
 
     async def describe(resource: Any) -> Any:
@@ -168,7 +169,8 @@ async def _apply_operations(
     """Validate a topic's config operations, and apply them all in one step."""
     if len({name for _, name, _ in operations}) < len(operations):
         raise Refused(ErrorCode.invalid_request, "the request has a setting more than once")
-    given, deleted = {}, []
+    given = {}
+    deleted = []
     for operation, name, value in operations:
         if operation == DELETE:
             deleted.append(name)
@@ -188,7 +190,8 @@ def _apply_list_operation(topic: TopicView, operation: int, name: str, value: st
     found = shown.get(name)
     if operation not in (APPEND, SUBTRACT) or found is None or found.type is not Type.LIST:
         raise InvalidConfig(key=name, reason="is not a list, so nothing can be added to it")
-    words, changed = dict.fromkeys(found.value.split(",")), value.split(",")
+    words = dict.fromkeys(found.value.split(","))
+    changed = value.split(",")
     if operation == APPEND:
         return ",".join(words | dict.fromkeys(changed))
     return ",".join(word for word in words if word not in changed)

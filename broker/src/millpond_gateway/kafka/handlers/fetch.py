@@ -122,7 +122,8 @@ class _Conversion:
 
 async def fetch(call: KafkaCall) -> Any:
     """Fetch: return records, after waiting for some as long as the client allows."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     try:
         session = call.caller.part(Sessions).apply_request(request)
     except SessionError as error:

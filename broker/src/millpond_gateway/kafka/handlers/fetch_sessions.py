@@ -14,7 +14,8 @@ from kio.schema.errors import ErrorCode
 
 NONE: Final = 0
 """The id of no session."""
-FIRST, LAST = 0, -1
+FIRST = 0
+LAST = -1
 """Epochs with which a client begins a session, and ends one."""
 ID_MAX: Final = (1 << 31) - 1
 PARTITIONS_MAX: Final = 200_000
@@ -86,7 +87,8 @@ class Sessions:
 
         Raises SessionError.
         """
-        session_id, epoch = getattr(request, "session_id", NONE), getattr(request, "session_epoch", LAST)
+        session_id = getattr(request, "session_id", NONE)
+        epoch = getattr(request, "session_epoch", LAST)
         if epoch in (FIRST, LAST):
             self._session = None if epoch == LAST else KafkaFetchSession(requested_partitions(request.topics))
             return self._session

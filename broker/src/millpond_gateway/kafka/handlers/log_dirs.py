@@ -23,7 +23,8 @@ ANSWER_SECONDS: Final = 5.0
 
 async def describe_log_dirs(call: KafkaCall) -> Any:
     """DescribeLogDirs: partitions that do not exist are left out, as Kafka does."""
-    types, client = call.types, await call.caller.cluster.client()
+    types = call.types
+    client = await call.caller.cluster.client()
     questions = list(_questions(call, view_of(client)))
     topics: dict[str, list[Any]] = {}
     for key, found in (await ask_offsets(client, questions, ANSWER_SECONDS)).items():
@@ -53,7 +54,8 @@ async def describe_log_dirs(call: KafkaCall) -> Any:
 
 def _questions(call: KafkaCall, view: ClusterView) -> Iterator[Question]:
     """Yield a question for each requested partition that this gateway serves."""
-    peers, asked = call.gateway.peers, call.request.topics
+    peers = call.gateway.peers
+    asked = call.request.topics
     wanted = {TopicPartition(each.topic, number) for each in asked or () for number in each.partitions}
     for name, topic in sorted(view.topics.items()):
         for number in range(len(topic.partitions)):

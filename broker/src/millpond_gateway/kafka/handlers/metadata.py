@@ -31,7 +31,8 @@ NOT_ASKED: Final = -(1 << 31)
 """The value for authorized operations that were not requested."""
 OF_GATEWAYS: Final = ("kafka.gateways", "kafka.groups", "kafka.refusals", "kafka.transactions")
 """The gateways' own topics. They are reported as internal, so that pattern subscriptions skip them."""
-BROKERS, CONTROLLERS = 1, 2
+BROKERS = 1
+CONTROLLERS = 2
 """The types of endpoints that DescribeCluster can ask for."""
 _VALID_NAME: Final = re.compile(r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}")
 
@@ -57,7 +58,8 @@ class TopicIds:
 
 async def metadata(call: KafkaCall) -> Any:
     """Metadata: topics with their partitions, and the gateway that serves each."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     client = await call.caller.cluster.client()
     view = view_of(client)
     wants_all = request.topics is None or (call.version == 0 and not request.topics)
@@ -85,7 +87,8 @@ async def metadata(call: KafkaCall) -> Any:
 
 async def describe_cluster(call: KafkaCall) -> Any:
     """DescribeCluster: list the gateways as brokers."""
-    types, peers = call.types, call.gateway.peers
+    types = call.types
+    peers = call.gateway.peers
     if (kind := getattr(call.request, "endpoint_type", BROKERS)) != BROKERS:
         code = (
             ErrorCode.mismatched_endpoint_type if kind == CONTROLLERS else ErrorCode.unsupported_endpoint_type

@@ -31,7 +31,9 @@ from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.records import is_large
 
-LATEST, EARLIEST, NEWEST = -1, -2, -3
+LATEST = -1
+EARLIEST = -2
+NEWEST = -3
 """The special timestamps of ListOffsets. The last one asks for the record with the greatest timestamp."""
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
@@ -127,7 +129,8 @@ async def _find_max_timestamps(
                 best[key] = _Newest(answer.offset, tries[key], answer.epochs.get(answer.offset, -1))
         tries = {key: each for key, each in tries.items() if key not in found}
         for key in list(tries):
-            low, high = best[key].timestamp, beyond[key]
+            low = best[key].timestamp
+            high = beyond[key]
             if high - low <= 1:
                 found[key] = best[key]
                 del tries[key]
@@ -145,7 +148,8 @@ async def list_offsets(call: KafkaCall) -> Any:
 
 
 async def _handle_list_offsets(call: KafkaCall) -> Any:
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     client = await call.caller.cluster.client()
     is_uncommitted = getattr(request, "isolation_level", UNCOMMITTED) == UNCOMMITTED
     unknown: dict[str, ErrorCode] = {}
@@ -202,7 +206,9 @@ async def _handle_list_offsets(call: KafkaCall) -> Any:
 def _partition_response(
     call: KafkaCall, part: Any, answer: OffsetAnswer | MillpondError | ErrorCode, time: int | None
 ) -> Any:
-    code, offset, timestamp = NONE, -1, -1
+    code = NONE
+    offset = -1
+    timestamp = -1
     if isinstance(answer, ErrorCode):
         code = answer
     elif isinstance(answer, MillpondError):
@@ -212,7 +218,8 @@ def _partition_response(
     elif part.timestamp == LATEST:
         offset = answer.high_watermark
     elif part.timestamp >= 0 and answer.offset is not None:
-        offset, timestamp = answer.offset, part.timestamp if time is None else time
+        offset = answer.offset
+        timestamp = part.timestamp if time is None else time
     return call.types.ListOffsetsPartitionResponse(
         partition_index=part.partition_index,
         error_code=code,
@@ -236,7 +243,8 @@ def _max_timestamp_response(call: KafkaCall, part: Any, found: _Newest | Millpon
 
 async def offset_for_leader_epoch(call: KafkaCall) -> Any:
     """OffsetForLeaderEpoch: where an earlier leader's records end. Records read beyond that were lost."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     client = await call.caller.cluster.client()
     known = view_of(client).topics
     questions = [

@@ -101,7 +101,8 @@ async def produce(call: KafkaCall) -> Any:
         call, client, [each if isinstance(each, TopicView) else None for each in views]
     )
     topics: list[list[Awaitable[Written] | _Outcome]] = []
-    turn, unwritten = Turn(), call.caller.part(UnwrittenBatches)
+    turn = Turn()
+    unwritten = call.caller.part(UnwrittenBatches)
     for wanted, found in zip(request.topic_data, views, strict=True):
         topics.append([])
         for partition in wanted.partition_data:
@@ -208,7 +209,8 @@ async def _wait_for_batches(
     if waiting:
         await asyncio.wait(waiting, timeout=timeout_s)
     outcomes = [[_outcome_of_write(each) for each in topic] for topic in topics]
-    unwritten, room = call.caller.part(UnwrittenBatches), NAMED_RECORDS_MAX
+    unwritten = call.caller.part(UnwrittenBatches)
+    room = NAMED_RECORDS_MAX
     for topic, its in zip(call.request.topic_data, outcomes, strict=True):
         for at, (partition, outcome) in enumerate(zip(topic.partition_data, its, strict=True)):
             code = unwritten.answered(_partition_key(topic, partition), partition.records, outcome.code)

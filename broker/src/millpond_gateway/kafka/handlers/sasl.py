@@ -56,9 +56,11 @@ async def sasl_handshake(call: KafkaCall) -> Any:
     """
     mechanism = call.request.mechanism
     if call.caller.sign_in is not None:  # each beginning would keep an exchange with a broker open
-        call.caller.is_refused, code = True, ErrorCode.illegal_sasl_state
+        call.caller.is_refused = True
+        code = ErrorCode.illegal_sasl_state
     elif mechanism in _MECHANISMS:
-        call.caller.sign_in, code = SignIn(mechanism, is_bare=call.version == 0), NONE
+        call.caller.sign_in = SignIn(mechanism, is_bare=call.version == 0)
+        code = NONE
     else:
         code = ErrorCode.unsupported_sasl_mechanism
     return call.types.SaslHandshakeResponse(error_code=code, mechanisms=tuple(_MECHANISMS))

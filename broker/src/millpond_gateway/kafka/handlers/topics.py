@@ -77,7 +77,8 @@ async def map_concurrently(items: Iterable[T], change: Callable[[T], Awaitable[R
 
 async def create_topics(call: KafkaCall) -> Any:
     """CreateTopics: create topics, or with `validate_only` just check the request."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     names = Counter(topic.name for topic in request.topics)
 
     async def create(topic: Any) -> Any:
@@ -174,7 +175,8 @@ async def _create_topic(call: KafkaCall, topic: Any) -> Any:
 
 async def delete_topics(call: KafkaCall) -> Any:
     """DeleteTopics: delete topics by name or, from version 6 on, by id."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     client = await call.caller.cluster.client()
     names = {topic_uuid(topic): name for name, topic in view_of(client).topics.items()}
     timeout = clamp_timeout(request.timeout)
@@ -205,7 +207,8 @@ async def delete_topics(call: KafkaCall) -> Any:
 
 async def create_partitions(call: KafkaCall) -> Any:
     """CreatePartitions: add partitions to topics."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     client = await call.caller.cluster.client()
     timeout = clamp_timeout(request.timeout)
 
@@ -230,13 +233,15 @@ async def create_partitions(call: KafkaCall) -> Any:
 
 async def delete_records(call: KafkaCall) -> Any:
     """DeleteRecords: delete the records before an offset. Any gateway does this for any partition."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     client = await call.caller.cluster.client()
     timeout = clamp_timeout(request.timeout)
 
     async def delete(wanted: tuple[str, Any]) -> Any:
         name, partition = wanted
-        number, offset = partition.partition_index, partition.offset
+        number = partition.partition_index
+        offset = partition.offset
         try:
             if offset < -1:
                 raise Refused(ErrorCode.offset_out_of_range, "offsets begin at 0; -1 is the end")

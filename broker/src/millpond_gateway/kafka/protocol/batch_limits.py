@@ -61,7 +61,8 @@ def check_headers(data: bytes | memoryview, at: int, records: int) -> None:
             count, at = _varint(data, at)
             if not 0 <= count * HEADER_BYTES_MIN <= end - at:
                 raise InvalidRecord(reason="a record is longer than it says")
-            total, at = total + count, end
+            total = total + count
+            at = end
     except IndexError:
         raise InvalidRecord(reason="the batch ends within a record") from None
     check_count(total, LARGEST.headers, "headers")

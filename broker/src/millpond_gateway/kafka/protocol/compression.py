@@ -14,7 +14,10 @@ import zstandard
 from millpond.gateways import measure_lz4
 from millpond_gateway.kafka.protocol.batch_limits import check_count
 
-GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
+GZIP = 1
+SNAPPY = 2
+LZ4 = 3
+ZSTD = 4
 """Kafka's numbers for the codecs."""
 _GZIP_WBITS: Final = 31
 _XERIAL: Final = b"\x82SNAPPY\x00"
@@ -55,7 +58,9 @@ def pack(codec: int, data: bytes | memoryview) -> bytes:
 
 def _from_gzip(block: bytes, bytes_max: int) -> bytes:
     """Decompress gzip members, of which several may follow each other."""
-    data, at, pieces = BytesIO(), 0, 0
+    data = BytesIO()
+    at = 0
+    pieces = 0
     while at < len(block):
         pieces += 1
         check_count(pieces, PIECES_MAX, "compressed pieces")
@@ -90,7 +95,9 @@ def _from_zstd(block: bytes, bytes_max: int) -> bytes:
 def _from_snappy(block: bytes, bytes_max: int) -> bytes:
     if not block.startswith(_XERIAL):
         return _from_plain_snappy(block, bytes_max, bytes_max)
-    parts, at, left = [], _XERIAL_HEAD_BYTES, bytes_max
+    parts = []
+    at = _XERIAL_HEAD_BYTES
+    left = bytes_max
     while at < len(block):
         size = int.from_bytes(block[at : at + 4])
         at += 4

@@ -51,7 +51,8 @@ class FetchedRecords:
                 self._skipped.add(header.producer_id)
                 self.aborted.append((header.producer_id, header.base_offset))
         self._batches.append(data)
-        self._hole, self._ends_with_marker = None, is_marker
+        self._hole = None
+        self._ends_with_marker = is_marker
         return len(data)
 
     def finish(self) -> bytes:

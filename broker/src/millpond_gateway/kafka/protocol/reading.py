@@ -45,14 +45,16 @@ class Cursor:
 
     def take(self, size: int) -> bytes:
         """Read this many bytes."""
-        at, self._at = self._at, self._at + size
+        at = self._at
+        self._at = self._at + size
         if self._at > len(self._data):
             raise Malformed(f"a field of {size} bytes does not fit into the request")
         return self._data[at : self._at]
 
     def view(self, size: int) -> memoryview:
         """Read this many bytes without copying them."""
-        at, self._at = self._at, self._at + size
+        at = self._at
+        self._at = self._at + size
         if self._at > len(self._data):
             raise Malformed(f"records of {size} bytes do not fit into the request")
         return memoryview(self._data)[at : self._at]
@@ -83,7 +85,8 @@ class Cursor:
     def tagged_fields(self, known: dict[int, tuple[str, Read]], values: dict[str, Any]) -> None:
         """Read the tagged fields that end a structure into `values`, and skip those that are not known."""
         for _ in self.count(self.varint()):
-            tag, size = self.varint(), self.varint()
+            tag = self.varint()
+            size = self.varint()
             if tag not in known:
                 self.take(size)
                 continue
@@ -98,7 +101,8 @@ Read: TypeAlias = Callable[[Cursor], Any]
 def reader_of(kind: Any) -> Read:
     """Return the function that reads an instance of one of `kio`'s classes."""
     is_flexible = kind.__flexible__
-    plain, tagged = [], {}
+    plain = []
+    tagged = {}
     for field in fields(kind):
         entry = field.name, _field_reader(field, is_flexible=is_flexible)
         if "tag" in field.metadata:

@@ -53,7 +53,9 @@ CRC_END: Final = 21
 """Where the bytes that the CRC covers begin."""
 MAGIC: Final = 2
 CODECS: Final = 0b111
-LOG_APPEND_TIME, TRANSACTIONAL, CONTROL = 1 << 3, 1 << 4, 1 << 5
+LOG_APPEND_TIME = 1 << 3
+TRANSACTIONAL = 1 << 4
+CONTROL = 1 << 5
 RECORD_BYTES_MIN: Final = 7
 """The size of a record without key and value."""
 NULL_HEADERS: Final = "kafka-null-headers"
@@ -272,7 +274,8 @@ def extended_to(data: bytes, next_offset: int) -> bytes:
 def _encode_kafka_records(batch: Batch) -> tuple[bytes | memoryview, int, int]:
     """Return the uncompressed records, the timestamp of the first, and the greatest timestamp."""
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 30)
-    append, base_offset = builder.append, batch.header.base_offset
+    append = builder.append
+    base_offset = batch.header.base_offset
     nothing: list[Any] = []
     times: list[int] = []
     for part in decode_batch_parts(batch):

@@ -61,7 +61,8 @@ class TransactionChecks:
         """Return the open transaction of a transactional id and identity. Raises MillpondError, also if the
         partitions were not added to it.
         """
-        answer, number = self._answer, self._caller.started_requests
+        answer = self._answer
+        number = self._caller.started_requests
         is_next = number == self._last_request + 1  # a request in between may have ended the transaction
         self._last_request = number
         if (
@@ -82,7 +83,8 @@ class TransactionChecks:
         self._recent = partitions | (self._recent if len(self._recent) < RECENT_PARTITIONS_MAX else {})
         has_waiting = self._caller.received_requests > self._caller.started_requests
         if has_waiting and len(self._recent) > len(partitions):
-            guess, self._recent = self._recent, partitions
+            guess = self._recent
+            self._recent = partitions
             with suppress(MillpondError):  # the guess may be at fault, so the exact question decides
                 answer = await self._ask(client, producer, guess)
                 self._recent = guess

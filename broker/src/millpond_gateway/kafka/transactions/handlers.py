@@ -55,7 +55,8 @@ async def init_producer_id(call: KafkaCall) -> Any:
 async def _handle_init(call: KafkaCall) -> Any:
     before = _identity_of(call.request)
     if call.request.transactional_id is None:
-        code, identity = NONE, _plain_producer_identity(before)
+        code = NONE
+        identity = _plain_producer_identity(before)
     else:
         code, identity = await _take_transactional_id(call, before)
     return call.types.InitProducerIdResponse(
@@ -99,7 +100,8 @@ def _plain_producer_identity(before: TransactionName) -> TransactionName:
 
 async def add_partitions(call: KafkaCall) -> Any:
     """AddPartitionsToTxn: register the partitions that the producer is going to write to."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     topics = request.v3_and_below_topics
     identity = TransactionName(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
     wanted = [TopicPartition(topic.name, number) for topic in topics for number in topic.partitions]
@@ -147,7 +149,9 @@ async def add_partitions(call: KafkaCall) -> Any:
 
 async def add_offsets(call: KafkaCall) -> Any:
     """AddOffsetsToTxn: register a group whose offsets the producer is going to commit."""
-    request, code, identity = call.request, NONE, _identity_of(call.request)
+    request = call.request
+    code = NONE
+    identity = _identity_of(call.request)
     try:
         transactions = delegated_transactions(await call.caller.cluster.client())
         if is_misrouted(call):
@@ -168,7 +172,9 @@ async def end_transaction(call: KafkaCall) -> Any:
 
 
 async def _handle_end(call: KafkaCall) -> Any:
-    request, code, identity = call.request, NONE, _identity_of(call.request)
+    request = call.request
+    code = NONE
+    identity = _identity_of(call.request)
     try:
         transactions = delegated_transactions(await call.caller.cluster.client())
         await transactions.end(request.transactional_id, identity, commit=request.committed)
@@ -204,10 +210,12 @@ def code_for_offsets(error: MillpondError) -> ErrorCode:
 
 async def _commit_in_transaction(call: KafkaCall, commits: Commits) -> Codes:
     """Commit a request's offsets in its transaction, and return the error code of each partition."""
-    request, groups = call.request, groups_of(call)
+    request = call.request
+    groups = groups_of(call)
     if (refusal := groups.check_coordinator(request.group_id)) is not GroupCode.NONE:
         return commits.codes_with(ErrorCode(refusal))
-    transactions, identity = delegated_transactions(await call.caller.cluster.client()), _identity_of(request)
+    transactions = delegated_transactions(await call.caller.cluster.client())
+    identity = _identity_of(request)
     try:
         name, _ = await transactions.add(
             request.transactional_id, identity, (), [request.group_id], is_check=True

@@ -33,13 +33,16 @@ def _failure_code(error: MillpondError) -> ErrorCode:
 
 async def list_transactions(call: KafkaCall) -> Any:
     """ListTransactions: clients ask every gateway, so each lists the ids that it is the coordinator of."""
-    request, types = call.request, call.types
+    request = call.request
+    types = call.types
     try:
         statuses = await delegated_transactions(await call.caller.cluster.client()).statuses()
     except MillpondError as error:
         return types.error_response(_failure_code(error))
-    states, producer_ids = set(request.state_filters), set(request.producer_id_filters)
-    duration_ms, now_ms = getattr(request, "duration_filter", -1), 1000 * time.time()
+    states = set(request.state_filters)
+    producer_ids = set(request.producer_id_filters)
+    duration_ms = getattr(request, "duration_filter", -1)
+    now_ms = 1000 * time.time()
     return types.ListTransactionsResponse(
         throttle_time=NO_TIME,
         error_code=NONE,
@@ -61,7 +64,8 @@ async def list_transactions(call: KafkaCall) -> Any:
 
 async def describe_transactions(call: KafkaCall) -> Any:
     """DescribeTransactions: the producer and the open transaction of each transactional id."""
-    code, known = ErrorCode.transactional_id_not_found, {}
+    code = ErrorCode.transactional_id_not_found
+    known = {}
     try:
         statuses = await delegated_transactions(await call.caller.cluster.client()).statuses()
         known = {each.transactional_id: each for each in statuses}
@@ -110,7 +114,8 @@ def _missing_transaction(call: KafkaCall, name: str, code: ErrorCode) -> Any:
 
 async def describe_producers(call: KafkaCall) -> Any:
     """DescribeProducers: the producers that each partition remembers, and their open transactions."""
-    types, client = call.types, await call.caller.cluster.client()
+    types = call.types
+    client = await call.caller.cluster.client()
     topics = []
     for topic in call.request.topics:
         partitions = []

@@ -110,7 +110,8 @@ class Reader:
                 return
             data = bytes(self._rest)
             self._rest.clear()
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         while at < end:
             body_at, stop = self._packet_bounds(data, at, end)
             if not body_at or stop > end:
@@ -224,13 +225,16 @@ def _read_reason(body: Body, kind: Kind, version: Version | None) -> tuple[Reaso
 
 
 def _read_connect(body: Body, _: Version) -> Connect:
-    name, level = body.text(), body.number(1)
-    is_bridge, level = level & _BRIDGE != 0, level & ~_BRIDGE
+    name = body.text()
+    level = body.number(1)
+    is_bridge = level & _BRIDGE != 0
+    level = level & ~_BRIDGE
     if name != _PROTOCOLS.get(level):
         raise UnsupportedVersion(name, level)  # [MQTT-3.1.2-1], [MQTT-3.1.2-2]
     version = Version(level)
     flags = body.number(1)
-    has_will, will_qos = flags & 4 != 0, flags >> 3 & 3
+    has_will = flags & 4 != 0
+    will_qos = flags >> 3 & 3
     if flags & 1:
         raise Malformed("a reserved flag is set")  # [MQTT-3.1.2-3]
     if will_qos == 3 or (not has_will and flags & 0x38):
@@ -243,7 +247,8 @@ def _read_connect(body: Body, _: Version) -> Connect:
     will = None
     if has_will:
         will_properties = read_properties(body, Kind.WILL) if version is _V5 else NO_PROPERTIES
-        topic, payload = body.text(), body.binary()
+        topic = body.text()
+        payload = body.binary()
         will = Will(topic, payload, will_qos, flags & 0x20 != 0, will_properties)
     return Connect(
         client_id=client_id,
@@ -259,7 +264,8 @@ def _read_connect(body: Body, _: Version) -> Connect:
 
 
 def _read_connack(body: Body, version: Version) -> Connack:
-    flags, number = body.number(1), body.number(1)
+    flags = body.number(1)
+    number = body.number(1)
     if flags > 1:
         raise Malformed("a reserved flag is set")  # [MQTT-3.2.2-1]
     if version is _V5:
@@ -282,8 +288,10 @@ def _read_subscribe(body: Body, version: Version) -> Subscribe:
     properties = read_properties(body, Kind.SUBSCRIBE) if version is _V5 else NO_PROPERTIES
     subscriptions = []
     while not body.is_at_end:
-        topic_filter, options = body.text(), body.number(1)
-        qos, retain_handling = options & 3, options >> 4 & 3
+        topic_filter = body.text()
+        options = body.number(1)
+        qos = options & 3
+        retain_handling = options >> 4 & 3
         if qos == 3 or options & (0xC0 if version is _V5 else 0xFC):
             raise Malformed("the options of a subscription are not valid")  # [MQTT-3.8.3-5]
         if retain_handling == 3:
@@ -399,7 +407,8 @@ def _write_auth(packet: Auth, _: Version) -> bytes:
 
 
 def _write_connect(packet: Connect, _: Version) -> bytes:
-    version, will = packet.version, packet.will
+    version = packet.version
+    will = packet.will
     flags = packet.clean_start << 1
     flags |= (packet.user_name is not None) << 7 | (packet.password is not None) << 6
     payload = text(packet.client_id)

@@ -64,7 +64,8 @@ class FirstJobs:
             async with asyncio.timeout(COUNT_SECONDS):
                 groups = await (await self._cluster.client()).admin.list_queues(topic)
             if groups and tally.has_group:
-                tally.jobs, tally.allowed = 0, JOBS_WITH_GROUP
+                tally.jobs = 0
+                tally.allowed = JOBS_WITH_GROUP
 
     async def admit(self, topic: str, depth: int, storing: int) -> None:
         """Count a job in, after asking the cluster if necessary. Raises QueueFull. A topic's jobs come one at
@@ -76,7 +77,9 @@ class FirstJobs:
                 del self._tallies[next(iter(self._tallies))]
             tally = self._tallies[topic] = _Tally(depth)
         if tally.depth != depth:
-            tally.depth, tally.allowed, tally.full_until = depth, 0, 0.0
+            tally.depth = depth
+            tally.allowed = 0
+            tally.full_until = 0.0
         if not tally.allowed and asyncio.get_running_loop().time() >= tally.full_until:
             await self._allow_more(topic, tally, storing)
         if not self._take(topic, tally):
@@ -90,7 +93,8 @@ class FirstJobs:
             if stored is not None:  # the count may include some of those that are being stored
                 tally.jobs = max(stored, min(tally.jobs, stored + storing))
         if tally.has_group:
-            tally.jobs, tally.allowed = 0, JOBS_WITH_GROUP
+            tally.jobs = 0
+            tally.allowed = JOBS_WITH_GROUP
             return
         tally.allowed = max(0, -((tally.jobs - tally.depth) // SHARES))
         if not tally.allowed:
@@ -98,7 +102,8 @@ class FirstJobs:
 
     async def _count(self, topic: str) -> int | None:
         """Return the number of jobs of all priorities; None if the queue has a group."""
-        admin, count = (await self._cluster.client()).admin, 0
+        admin = (await self._cluster.client()).admin
+        count = 0
         with suppress(UnknownTopic):
             if await admin.list_queues(topic):
                 return None

@@ -73,7 +73,8 @@ class QueueAdmin:
                 making.count += 1
 
     async def _create_topic(self, topic: str, settings: Settings) -> None:
-        admin, config = (await self._cluster.client()).admin, settings.topic_config()
+        admin = (await self._cluster.client()).admin
+        config = settings.topic_config()
         made = await admin.create_topic(topic, partitions=settings.partitions, config=config, exist_ok=True)
         if len(made.partitions) < settings.partitions:  # another client has just created it
             await admin.alter_topic(topic, partitions=settings.partitions, config=config)
@@ -241,7 +242,8 @@ class QueueAdmin:
         if (chosen := settings.dead_letter_topic) is None:
             return
         address = parse_address(chosen)
-        named, owner = topic_of(address.queue), await self._catalog.owner_of_dead_letters(chosen)
+        named = topic_of(address.queue)
+        owner = await self._catalog.owner_of_dead_letters(chosen)
         if owner == topic or (address.is_dead and named == topic):
             return
         with suppress(UnknownTopic):

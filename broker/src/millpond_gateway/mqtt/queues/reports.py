@@ -52,7 +52,8 @@ class Report:
             now = asyncio.get_running_loop().time()
             if now - self._made_at >= EVERY_SECONDS / 2:
                 found = await (self._fetch_stats() if self._verb is Verb.STATS else self._fetch_config())
-                self._payload, self._made_at = msgspec.json.encode(found), now
+                self._payload = msgspec.json.encode(found)
+                self._made_at = now
             return self._payload
 
     async def _fetch_stats(self) -> dict[str, object]:

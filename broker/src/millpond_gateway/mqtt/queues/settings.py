@@ -127,7 +127,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def retry_delays(self) -> list[float]:
         """Return the delays of the retries that fit into `total_timeout`."""
-        found, left = [], self.total_timeout
+        found = []
+        left = self.total_timeout
         waits = self.retries
         if isinstance(waits, int):
             waits = tuple((self.backoff or Backoff()).delays(waits))
@@ -172,7 +173,8 @@ def with_time_limit(changes: Mapping[str, Any], before: Settings) -> dict[str, A
     """Return the changes with the `give_up_after` that their `total_timeout` means. If a client has set that
     too, now or before, the shorter one holds. Invalid values are left for `with_changes` to refuse.
     """
-    total, given = changes.get("total_timeout"), changes.get("give_up_after")
+    total = changes.get("total_timeout")
+    given = changes.get("give_up_after")
     if not isinstance(total, int | float) or not isinstance(given, int | float | None) or total <= 0:
         return dict(changes)
     stored = before.more.get("give_up_after")

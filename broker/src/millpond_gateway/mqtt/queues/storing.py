@@ -123,7 +123,8 @@ class QueueWriter:
         if self._dropped and now - self._told_at >= TELL_SECONDS:
             what = "queues have not stored %d messages, because they are full, forbidden or too slow"
             _log.warning(what, self._dropped)
-            self._dropped, self._told_at = 0, now
+            self._dropped = 0
+            self._told_at = now
 
     def store(self, topic: str, publish: Publish, wanted: JobOptions) -> Awaitable[None]:
         """Begin to store a job. The result must be awaited, and raises BadName, Unavailable and
@@ -241,7 +242,8 @@ class QueueWriter:
         failure: Exception = Unavailable("the message could not be handed to the cluster")
         try:
             while waiting:
-                job, fault = waiting[0], None
+                job = waiting[0]
+                fault = None
                 try:
                     if not await self._enqueue(job):
                         continue

@@ -190,7 +190,8 @@ class Subscriber:
         self.settle(job, verb, reason=f"it cannot be delivered over MQTT: {error!r}")
 
     def _publish_of(self, message: Message[Any, Any]) -> Publish:
-        terms, properties = self.terms, NO_PROPERTIES
+        terms = self.terms
+        properties = NO_PROPERTIES
         if self.client.is_v5:
             expires_at = message.expires_at
             left = None if expires_at is None else expires_at - self._loop.time()
@@ -291,7 +292,8 @@ class Subscriber:
         """Release the client's messages to other workers. With a failure, the first message may be the cause,
         and counts an attempt: a message that crashes or blocks its clients has to end as a dead letter.
         """
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         for job in held.values():
             if failure is None:
                 job.message.release()

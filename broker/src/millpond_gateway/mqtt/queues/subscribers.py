@@ -66,7 +66,8 @@ class Subscribers:
         if address.verb is not Verb.MESSAGES:
             raise BadName(f"{subscription.filter} is for publishing")
         owner = await self._catalog.owner_of_dead_letters(address.mqtt_topic)
-        topic, is_dead = owner or topic_of(address.queue), address.is_dead or owner is not None
+        topic = owner or topic_of(address.queue)
+        is_dead = address.is_dead or owner is not None
         terms = _subscription_options_of(client, subscription, address, properties)
         if (settings := await self._catalog.settings_of(topic)) is not None and settings.batch:
             terms = terms._replace(credit=min(settings.batch, client.receive_max or CREDIT_MAX))

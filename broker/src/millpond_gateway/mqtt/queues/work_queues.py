@@ -104,7 +104,8 @@ class WorkQueues:
             queue = parse_address(topic).queue or parse_queue_name(str(changes.get("name")))
         except ValueError:  # `publish` refuses it with the reason
             return []
-        binds, letters = changes.get("binds"), changes.get("dead_letter_topic")
+        binds = changes.get("binds")
+        letters = changes.get("dead_letter_topic")
         rights = [("read", str(each)) for each in binds] if isinstance(binds, list) else []
         if letters not in (None, Address(Verb.MESSAGES, queue, is_dead=True).mqtt_topic):
             rights.append(("write", str(letters)))

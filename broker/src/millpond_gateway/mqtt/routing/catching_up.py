@@ -69,7 +69,8 @@ class _Cursor:
 
     async def next_batch(self) -> Batch | None:
         """Return the next batch. None: the cursor has skipped offsets that are gone, or hold no messages."""
-        log, partition = self._log, self._partition
+        log = self._log
+        partition = self._partition
         if self.read_offset >= log.first_cached_offset(partition):
             batch = log.cached_batch(partition, self.read_offset)
             if batch is None:
@@ -205,7 +206,8 @@ class CatchingUp:
             while True:
                 self._is_needed.clear()
                 if self._waiting and len(self._passes) < PASSES_MAX:
-                    clients, self._waiting = list(self._waiting), {}
+                    clients = list(self._waiting)
+                    self._waiting = {}
                     found = _ReplayPass(self._log, self._routes, clients)
                     self._passes.append(found)
                     tasks.create_task(self._run_pass(found, clients), name="mqtt-pass")

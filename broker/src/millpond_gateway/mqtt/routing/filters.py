@@ -43,7 +43,8 @@ def matches(topic_filter: str, topic: str) -> bool:
     """
     if topic[0] == "$" and topic_filter[0] in "+#":
         return False
-    wanted, levels = topic_filter.split("/"), topic.split("/")
+    wanted = topic_filter.split("/")
+    levels = topic.split("/")
     if wanted[-1] == "#":
         wanted.pop()  # it also matches the level above: `a/#` matches `a`
         if len(levels) < len(wanted):

@@ -62,7 +62,8 @@ class PublisherOrder:
 
     def record_forwarded(self, mark: Mark, now_ms: int) -> None:
         """Record that a message with QoS 0 was forwarded to the other pools."""
-        self._forwarded, self._forwarded_at_ms = mark, now_ms
+        self._forwarded = mark
+        self._forwarded_at_ms = now_ms
 
     def cut_from(self, partition: int, end: int) -> None:
         """Let no message wait for offsets of a partition from `end` on, whose records may be lost."""

@@ -41,7 +41,8 @@ class FilterTree(Generic[K, V]):
 
     def remove(self, topic_filter: str, key: K) -> None:
         """Remove the value for a filter and key, if there is one."""
-        path, node = [], self._root
+        path = []
+        node = self._root
         for level in topic_filter.split("/"):
             if level not in node.below:
                 return
@@ -72,7 +73,8 @@ class FilterTree(Generic[K, V]):
                     following.append(same)
             if not following:
                 return
-            nodes, has_wildcards = following, True
+            nodes = following
+            has_wildcards = True
         for node in nodes:
             yield from node.held.items()
             if (rest := node.below.get("#")) is not None:  # `a/#` also matches `a`
@@ -97,7 +99,8 @@ class TopicTree:
 
     def discard(self, topic: str) -> None:
         """Remove a topic, if it is there."""
-        path, node = [], self._root
+        path = []
+        node = self._root
         for level in (*topic.split("/"), self._END):
             if level not in node:
                 return

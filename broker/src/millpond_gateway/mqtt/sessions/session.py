@@ -221,7 +221,8 @@ class MqttSession:
 
     def catch_up(self, message: Message, wanted: Route[Any]) -> None:
         """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
-        partition, offset = message.partition, message.offset
+        partition = message.partition
+        offset = message.offset
         if offset < self.behind.get(partition, offset + 1) or self.progress.skip_if_acknowledged(
             partition, offset
         ):
@@ -309,7 +310,8 @@ class MqttSession:
         elif isinstance(packet, Puback):
             due = self.outgoing.on_puback(packet.packet_id)
         else:
-            due, reason = self.outgoing.on_pubcomp(packet.packet_id), ReasonCode.SUCCESS
+            due = self.outgoing.on_pubcomp(packet.packet_id)
+            reason = ReasonCode.SUCCESS
         if due is not None:
             self._record_progress(due)
             if due.delivery is not None:

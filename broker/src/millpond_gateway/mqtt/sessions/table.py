@@ -213,7 +213,8 @@ class Sessions:
     async def _open(self, holder: ClientConnection, client_id: str, connect: Connect, owner: str) -> bool:
         if not connect.clean_start:
             await self._sync_table()
-        before, goes_on = self.stored_session(client_id), False
+        before = self.stored_session(client_id)
+        goes_on = False
         _check_owner(holder.login, client_id, "" if before is None else before.owner)
         if before is not None and before.pool_id:
             before = await self._take_over_session(client_id, before)
@@ -339,7 +340,8 @@ class Sessions:
             await self._close(holder)
 
     async def _close(self, holder: ClientConnection) -> None:
-        session, will = holder.session, holder.will
+        session = holder.session
+        will = holder.will
         if self.connected.get(session.id) is not holder:
             return
         del self.connected[session.id]

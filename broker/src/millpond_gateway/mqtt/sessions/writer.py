@@ -55,7 +55,8 @@ class Writer:
 
     def _encode_for_this_client(self, due: OutgoingMessage, left_s: int | None) -> bytes | None:
         """Encode a PUBLISH with this client's own alias, subscription ids or remaining expiry."""
-        topic, used = due.message.topic, len(self._aliases)
+        topic = due.message.topic
+        used = len(self._aliases)
         alias = self._aliases.get(topic)
         # With QoS 2 it waits until a kept session is stored. Others pass it, and must not rely on its alias.
         may_name = used < self._alias_max and not (due.qos == 2 and self._is_kept)

@@ -44,7 +44,8 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
     Producer ids are removed: the other cluster may give the same ids to other producers, and would mistake
     their batches for duplicates. Ids derived from idempotency keys mean the same everywhere, and stay.
     """
-    view, at = memoryview(data), 0
+    view = memoryview(data)
+    at = 0
     found: list[bytes | memoryview] = []
     start = end = offset
     size = 0
@@ -59,7 +60,8 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
             raise CorruptBatch(reason=f"a batch from {header.base_offset} on reaches over {offset}")
         if found and (size + len(whole) > REQUEST_BYTES or len(found) == REQUEST_BATCHES_MAX):
             yield Part(b"".join(found), start, end)
-            found, size = [], 0
+            found = []
+            size = 0
         start = start if found else header.base_offset
         is_left_out = (header.producer_id, header.producer_epoch) in left_out
         if is_left_out and header.attributes & Attributes.TRANSACTIONAL:
@@ -68,7 +70,8 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
             found.append(whole)
         else:
             found.append(_strip_producer(header, whole))
-        size, end = size + len(whole), header.next_offset
+        size = size + len(whole)
+        end = header.next_offset
     if found:
         yield Part(b"".join(found), start, end)
 
@@ -102,7 +105,8 @@ def _aborted_placeholder(header: BatchHeader) -> bytes | memoryview:
 
 def batch_from_offset(batch: Batch, offset: int) -> bytes | memoryview:
     """Return the part of a batch from `offset` on. Compaction merged it with batches already copied."""
-    header, whole = batch.header, decode_batch(batch)
+    header = batch.header
+    whole = decode_batch(batch)
     first = bisect_left(whole.offsets, offset)
     rest = DecodedBatch(
         whole.values[first:],

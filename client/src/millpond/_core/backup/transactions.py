@@ -53,7 +53,8 @@ class LateTransactions:
         """Return the transactions that wrote after the cut, later ones of the same producers, and those that
         wrote after the commit marker of any of these.
         """
-        found, new = set(self._late), self._late
+        found = set(self._late)
+        new = self._late
         epochs: dict[int, int] = {}
         markers: dict[Hashable, int] = {}
         while committed := new & self._commits.keys():

@@ -59,7 +59,9 @@ def stream_capsule(arrays: list[Any]) -> object:
 
 def struct_array(source: ArrowSource) -> Any:
     """Return the records as an Arrow array with a child for each column."""
-    count, columns, topic = len(source.offsets), source.columns, source.topic.encode()
+    count = len(source.offsets)
+    columns = source.columns
+    topic = source.topic.encode()
     topic_type, partition_type, offset_type, time_type, key_type, value_type, headers_type = (
         _schema().children
     )
@@ -79,7 +81,8 @@ def struct_array(source: ArrowSource) -> Any:
 
 def _headers(kind: Any, count: int, columns: PackedColumns) -> Any:
     pair_type = kind.child(0)
-    names, contents = columns.header_names, columns.header_values
+    names = columns.header_names
+    contents = columns.header_values
     children = [_blobs(pair_type.child(0), names), _blobs(pair_type.child(1), contents)]
     pairs = _array(pair_type, len(names.lengths), None, children=children)
     ends = _zeros(count + 1) if columns.header_counts is None else _ends(columns.header_counts)
@@ -87,7 +90,8 @@ def _headers(kind: Any, count: int, columns: PackedColumns) -> Any:
 
 
 def _blobs(kind: Any, blobs: Blobs) -> Any:
-    count, validity = len(blobs.lengths), None
+    count = len(blobs.lengths)
+    validity = None
     if blobs.nulls:
         validity = bytearray(b"\xff") * ((count + 7) // 8)
         for index in blobs.nulls:

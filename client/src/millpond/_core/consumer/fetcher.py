@@ -271,8 +271,10 @@ class Fetcher:
     ) -> None:
         session.last_handle += 1
         cursor.follows = follows
-        cursor.session, cursor.handle = session.id, session.last_handle
-        cursor.place, cursor.attached_at = place, now
+        cursor.session = session.id
+        cursor.handle = session.last_handle
+        cursor.place = place
+        cursor.attached_at = now
         session.cursors[cursor.handle] = cursor
         start = FetchFrom(
             cursor.handle,
@@ -388,7 +390,8 @@ class Fetcher:
             return
         if part.log_start > cursor.log_start:
             self.trimmed[cursor.key] = part.log_start
-        cursor.high_watermark, cursor.log_start = part.high_watermark, part.log_start
+        cursor.high_watermark = part.high_watermark
+        cursor.log_start = part.log_start
         cursor.ends = part.ends
         if cursor.fetched_epoch is None:
             cursor.fetched_epoch = cursor.read_epoch = part.leader_epoch
@@ -400,7 +403,8 @@ class Fetcher:
     def _fall_back_to_leader(self, cursor: Cursor, now: float) -> None:
         """A follower does not serve a partition: read from the leader for a while."""
         cursor.follows = False
-        cursor.retry_at, cursor.nearest_at = now, now + AGAIN_SECONDS
+        cursor.retry_at = now
+        cursor.nearest_at = now + AGAIN_SECONDS
         self.replan = True
 
     def lost(self, session: FetcherSession, error: MillpondError | None, now: float) -> None:
@@ -497,7 +501,8 @@ class Fetcher:
         """Treat records that were given up as a gap (rule 52). Returns as `_check_for_gap`."""
         if cursor.stop_at is not None and cursor.stop_at <= header.base_offset:
             return True
-        hidden, end = max(0, header.base_offset - cursor.fetch_offset), header.next_offset
+        hidden = max(0, header.base_offset - cursor.fetch_offset)
+        end = header.next_offset
         return self._skip_gap_or_halt(
             cursor, end, hidden, end, part.high_watermark, leader_epoch=_epoch_of(header), is_lost=True
         )

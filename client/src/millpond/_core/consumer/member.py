@@ -250,7 +250,8 @@ class Member:
     def connected(self) -> None:
         """Note that a new stream to the coordinator is open."""
         assert not self._sent, "requests belong to one stream"
-        self._is_connected, self._is_in_touch = True, False
+        self._is_connected = True
+        self._is_in_touch = False
 
     def disconnected(self, *, is_unheard: bool = False) -> None:
         """Note that the stream has ended. Requests in flight are repeated on the next one. `is_unheard`: the
@@ -320,7 +321,8 @@ class Member:
         is_answer_due = now >= self._heartbeat_at - self._heartbeat_s / 3
         if may_wait and not is_answer_due and len(self._unanswered) < UNANSWERED_MAX:
             self._unanswered.append(self._pending)
-            commits, self._pending = self._pending, Commits()
+            commits = self._pending
+            self._pending = Commits()
             return 0, Commit(self.epoch, commits.offsets, may_wait)
         self._repeat_unanswered()
         self._committing, self._pending = self._pending, Commits()
@@ -414,7 +416,8 @@ class Member:
             case Commit(), Fenced(fenced, is_renewed):
                 if is_renewed:
                     self._extend_session(sent.at)
-                commits, self._committing = self._committing, None
+                commits = self._committing
+                self._committing = None
                 assert commits is not None, "it was on its way"
                 for partition in commits.offsets.keys() & self._held.keys() - set(fenced):
                     self._held[partition].committed = commits.offsets[partition]
@@ -441,7 +444,9 @@ class Member:
     def _on_joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
         if not join.is_returning:
             self.alive_until = sent_at + self._session_s
-        self._joined_to, self._is_in_touch, self._previous = join.to, True, ""
+        self._joined_to = join.to
+        self._is_in_touch = True
+        self._previous = ""
         self._heartbeat_at = min(self._heartbeat_at, now) if join.is_returning else now + self._heartbeat_s
         self.epoch = max(self.epoch, assignment.epoch)
         assigned = set(assignment.assigned)
@@ -462,10 +467,12 @@ class Member:
         holdings: Sequence[_Holding],
         offsets: Mapping[Partition, Position],
     ) -> None:
-        begun, unmoved = {}, set()
+        begun = {}
+        unmoved = set()
         for partition, holding in zip(partitions, holdings, strict=True):
             if self._held.get(partition) is holding and holding.state is _State.NEW:
-                holding.state, holding.is_asked = _State.READING, False
+                holding.state = _State.READING
+                holding.is_asked = False
                 begun[partition] = holding.committed = offsets.get(partition)
                 if holding.committed in self._dropped_at.pop(partition, ()):
                     unmoved.add(partition)
@@ -479,7 +486,8 @@ class Member:
             if holding is None:
                 continue
             if holding.state is _State.NEW:
-                holding.state, holding.is_asked = _State.RELEASED, False
+                holding.state = _State.RELEASED
+                holding.is_asked = False
             elif holding.state is _State.READING:
                 holding.state = _State.REVOKED
                 begun.append(partition)
@@ -501,7 +509,8 @@ class Member:
             if is_passing:
                 self._requeue_commits()
             else:
-                commits, self._committing = self._committing, None
+                commits = self._committing
+                self._committing = None
                 assert commits is not None, "it was on its way"
                 commits.tell(error)
         elif isinstance(sent.request, Leave):
@@ -549,7 +558,8 @@ class Member:
         if self._committing is not None:
             for partition in self._committing.offsets.keys() - self._held.keys():
                 del self._committing.offsets[partition]
-            self._pending, self._committing = together(self._committing, self._pending), None
+            self._pending = together(self._committing, self._pending)
+            self._committing = None
 
     # --- what the consumer says ------------------------------------------------------------------------
 

@@ -21,7 +21,8 @@ SESSION_SECONDS_MAX: Final = 1800.0
 
 def checked_group_durations(session_timeout: Duration, commit_interval: Duration) -> tuple[float, float]:
     """Validate `session_timeout` and `commit_interval`, and return them in seconds. Raises InvalidConfig."""
-    session_timeout, commit_interval = in_seconds(session_timeout), in_seconds(commit_interval)
+    session_timeout = in_seconds(session_timeout)
+    commit_interval = in_seconds(commit_interval)
     check_number(session_timeout, "session_timeout")
     check_number(commit_interval, "commit_interval")
     if not SESSION_SECONDS_MIN <= session_timeout <= SESSION_SECONDS_MAX:

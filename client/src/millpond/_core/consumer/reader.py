@@ -92,11 +92,14 @@ class RecordReader(Generic[K, V]):
         `open_batch`.
         """
         if self._deferred is not None:
-            error, self._deferred, self._deferred_of = self._deferred, None, None
+            error = self._deferred
+            self._deferred = None
+            self._deferred_of = None
             raise error
         if self._batch is not None and self.at < len(self.records):
             self._batch = self._batch.slice(self.at, len(self.records))
-            self.records, self.at = [], 0
+            self.records = []
+            self.at = 0
             return self._batch
         self._finish_batch()
         while not self._parts:
@@ -130,7 +133,8 @@ class RecordReader(Generic[K, V]):
             self._deferred = self._deferred_of = None
         if cursor is self._cursor:
             self._parts.clear()
-            self.records, self.at = [], 0
+            self.records = []
+            self.at = 0
             self._batch = self._cursor = None
 
     def pause(self, cursor: Cursor) -> None:
@@ -138,14 +142,16 @@ class RecordReader(Generic[K, V]):
         self._fetcher.pause(cursor.key, self.position(cursor))
         if cursor is self._cursor:
             self._parts.clear()
-            self.records, self._batch = self.records[: self.at], None
+            self.records = self.records[: self.at]
+            self._batch = None
 
     def _finish_batch(self) -> None:
         """Finish the current batch and update the partition's position."""
         if self._batch is not None and self._cursor is not None:
             self._cursor.next_offset = self._batch.next_offset
         self._batch = None
-        self.records, self.at = [], 0
+        self.records = []
+        self.at = 0
 
     def _unpack_next(self, now: float, *, is_lazy: bool) -> bool:
         item: Any = self._fetcher.pop(now)

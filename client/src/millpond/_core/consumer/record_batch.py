@@ -224,10 +224,8 @@ def deserialize_record(raw: Record[Any, Any], reading: Reading) -> Record[Any, A
         except Exception as error:  # the user's function may raise anything
             raise _deserialization_error(raw, field, error) from error
 
-    key, value = (
-        decoded("key", reading.decode_key, raw.key),
-        decoded("value", reading.decode_value, raw.value),
-    )
+    key = decoded("key", reading.decode_key, raw.key)
+    value = decoded("value", reading.decode_value, raw.value)
     return Record(raw.topic, raw.partition, raw.offset, raw.timestamp, key, value, raw.headers)
 
 
@@ -364,7 +362,8 @@ def _deserialization_error(raw: Record[Any, Any], field: str, error: Exception) 
 def _with_raw_bad_records(
     made: RecordBatch[Any, Any], raw: Sequence[Record[Any, Any]], refusals: Mapping[int, DeserializationError]
 ) -> list[RecordBatch[Any, Any] | Refused]:
-    values, keys = list(made.values), list(made.keys)
+    values = list(made.values)
+    keys = list(made.keys)
     for index in refusals:
         values[index], keys[index] = raw[index].value, raw[index].key
     delivered: RecordBatch[Any, Any] = RecordBatch(

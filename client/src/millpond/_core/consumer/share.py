@@ -131,7 +131,8 @@ class Share:
 
     def take_missed(self) -> bool:
         """Whether the program received records that can never be committed here. Returns True only once."""
-        missed, self._missed = self._missed, set()
+        missed = self._missed
+        self._missed = set()
         return bool(missed)
 
     def release(self, partitions: Sequence[Partition], told: Told | None = None) -> None:
@@ -181,7 +182,8 @@ class Share:
 
     def loaded(self) -> None:
         """Note that the reader has records of a partition ready, or has raised the error of a record."""
-        hand, cursor = self._hand, self._hand.cursor
+        hand = self._hand
+        cursor = self._hand.cursor
         if cursor is not None and self.reading.get(partition := _partition_of(cursor)) is cursor:
             self._loaded[partition] = hand.records[-1].offset + 1 if hand.records else hand.position(cursor)
 
@@ -223,7 +225,8 @@ class Share:
             self.finish_all()
         elif self._in_hand is InHand.RECORD and (cursor := self._hand.cursor) is not None:
             # With a synchronous client another thread may take the next record just now.
-            records, at = self._hand.records, self._hand.at
+            records = self._hand.records
+            at = self._hand.at
             if 0 < at <= len(records):
                 self._finish(cursor, records[at - 1].offset)
 
@@ -247,7 +250,8 @@ class Share:
 
     def take_uncommitted(self) -> dict[Partition, Position]:
         """Return the offsets to commit, which then count as committed."""
-        offsets, self._uncommitted = self._uncommitted, {}
+        offsets = self._uncommitted
+        self._uncommitted = {}
         return self._positions(offsets)
 
     def _positions(self, offsets: Mapping[Partition, int]) -> dict[Partition, Position]:

@@ -52,7 +52,8 @@ class EndSearch:
 
     def extend(self) -> None:
         """Raise `ends` as little as possible, so that no transaction lies on both sides."""
-        ends, has_moved = self.ends, True
+        ends = self.ends
+        has_moved = True
         while has_moved:
             has_moved = False
             for parts in self._parts.values():

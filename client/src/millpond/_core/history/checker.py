@@ -180,7 +180,8 @@ def _find_torn_transactions(
 ) -> Iterator[Anomaly]:
     """Find transactions of which some records were read, while no client read the rest."""
     for name, sends in transactions.acknowledged.items():
-        missing, seen = [], []
+        missing = []
+        seen = []
         for send in sends:
             partition = partitions[send.partition]
             if partition.is_deleted or not partition.is_kept or send.offset is None:

@@ -40,7 +40,8 @@ class Coding(Generic[K, V]):
         self.is_plain: Final = (
             key_serializer is None and value_serializer is None and value_deserializer is None
         )
-        self._of_key, self._of_value = SerdeContext(topic, "key"), SerdeContext(topic, "value")
+        self._of_key = SerdeContext(topic, "key")
+        self._of_value = SerdeContext(topic, "value")
 
     def key(self, key: K, bytes_max: int) -> bytes:
         """Serialize a key. Raises TypeError and RecordTooLarge."""
@@ -55,7 +56,8 @@ class Coding(Generic[K, V]):
         """Serialize a write. Raises TypeError, ValueError and RecordTooLarge."""
         if not isinstance(write, Write):
             raise TypeError(f"set_many takes millpond.Write objects, not {type(write).__name__}")
-        key, value = self.key(write.key, bytes_max), None
+        key = self.key(write.key, bytes_max)
+        value = None
         if write.if_version is not None:
             checked_version(write.if_version, "if_version")
         if write.value is not None:

@@ -184,7 +184,8 @@ class Router:
 
     def add(self, topic: TopicView, calls: Iterable[RoutedCall]) -> None:
         """Queue calls for a topic of the current view. Raises UnsupportedFormat for an unknown hash."""
-        place, partitions = topic.key_placer, len(topic.partitions)
+        place = topic.key_placer
+        partitions = len(topic.partitions)
         for call in calls:
             kind = Kind.WRITE if call.write else Kind.READ if call.unless_version is None else Kind.WAIT
             self._enqueue(call, topic, place(call.key, partitions), Kind.COMMAND if call.command else kind)
@@ -192,9 +193,13 @@ class Router:
     def adopt(self, topic: TopicView, call: RoutedCall, lost: LostRound) -> None:
         """Go on with a write as if its round had been sent from here, and its result were lost."""
         route = self._routes[lost] = _Route(topic, lost.partition, Kind.WRITE)
-        route.writer_id, route.round = lost.writer_id, lost.round
-        route.undecided, route.round_size, route.is_lost = {call: 0}, 1, True
-        call.route, call.was_sent = route, True
+        route.writer_id = lost.writer_id
+        route.round = lost.round
+        route.undecided = {call: 0}
+        route.round_size = 1
+        route.is_lost = True
+        call.route = route
+        call.was_sent = True
         self._adopted[lost] = call
         self._due[route] = None
 
@@ -237,7 +242,8 @@ class Router:
 
     def _finish(self, call: RoutedCall, route: _Route, result: KeyResult) -> None:
         route.queue.pop(call, None)
-        call.route, call.result = None, result
+        call.route = None
+        call.result = result
         self._leave_round(call, route)
         call.on_done()
 
@@ -247,7 +253,9 @@ class Router:
                 if each.route is route:
                     route.queue[each] = None
                     route.queue.move_to_end(each, last=False)
-            route.again, route.is_lost, route.is_resolving = [], False, False
+            route.again = []
+            route.is_lost = False
+            route.is_resolving = False
             self._due[route] = None
 
     def _repeat(self, call: RoutedCall, route: _Route) -> None:
@@ -265,7 +273,8 @@ class Router:
         if self._adopted:
             self._forget_ended_adoptions()
         self._due = {route: None for route in self._due if route.has_work}
-        brokers, wake_at = dict.fromkeys(self._cancelled), math.inf
+        brokers = dict.fromkeys(self._cancelled)
+        wake_at = math.inf
         for route in self._due:
             if route.retry_at > now:
                 wake_at = min(wake_at, route.retry_at)
@@ -288,7 +297,9 @@ class Router:
         cancelled = self._cancelled.pop(broker, [])
         if cancelled[MESSAGE_CALLS_MAX:]:
             self._cancelled[broker] = cancelled[MESSAGE_CALLS_MAX:]
-        message, count, size_bytes = Message([], [], cancelled[:MESSAGE_CALLS_MAX], []), 0, 0
+        message = Message([], [], cancelled[:MESSAGE_CALLS_MAX], [])
+        count = 0
+        size_bytes = 0
         for route in [route for route in self._due if route.broker == broker and route.retry_at <= now]:
             if count + ROUND_WRITES_MAX > MESSAGE_CALLS_MAX or size_bytes >= MESSAGE_BYTES_MAX:
                 break
@@ -303,9 +314,11 @@ class Router:
 
     def _take_route(self, route: _Route, message: Message) -> int:
         """Add calls of a route to a message, and return their size."""
-        place, size_bytes = (route.topic.topic_id, route.partition, self._next_id), 0
+        place = (route.topic.topic_id, route.partition, self._next_id)
+        size_bytes = 0
         if route.is_lost:
-            route.is_lost, route.is_resolving = False, True
+            route.is_lost = False
+            route.is_resolving = True
             message.writes.append(Writes(*place, route.writer_id, route.round, [], route.round_size))
             self._number(route.undecided, route.round_size)
             return 0
@@ -326,14 +339,16 @@ class Router:
             return size_bytes
         route.undecided, route.round_size, route.round = positions, len(positions), route.round + 1
         if route.round >= ROUNDS_MAX:
-            route.writer_id, route.round = self._new_writer_id(), 0
+            route.writer_id = self._new_writer_id()
+            route.round = 0
         writes = [call.write for call in positions if call.write]
         message.writes.append(Writes(*place, route.writer_id, route.round, writes))
         return size_bytes
 
     def _number(self, positions: dict[RoutedCall, int], count: int) -> None:
         for call, position in positions.items():
-            call.id, call.was_sent = self._next_id + position, True
+            call.id = self._next_id + position
+            call.was_sent = True
             self._sent[call.id] = call
         self._next_id += count
 
@@ -358,7 +373,8 @@ class Router:
         if result.error is not None:
             self._failed(call, route, result.error, now)
             return
-        route.failures, route.error = 0, None
+        route.failures = 0
+        route.error = None
         if result.outcome is KeyOutcome.AGAIN:
             self._repeat(call, route)
         elif result.outcome is KeyOutcome.LOCKED:  # a read waits for the end of the transaction
@@ -428,4 +444,6 @@ class Router:
         if moved:
             self._lose_calls(moved)
         for route, leader in moved.items():
-            route.broker, route.failures, route.retry_at = leader, 0, 0.0
+            route.broker = leader
+            route.failures = 0
+            route.retry_at = 0.0

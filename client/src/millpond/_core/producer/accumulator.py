@@ -169,7 +169,8 @@ class Accumulator:
         if not self._hot:
             return
         for topic in self._hot:
-            batch, topic.hot = topic.hot, None
+            batch = topic.hot
+            topic.hot = None
             if batch is not None:
                 self._return_lease(batch)
         self._hot = []
@@ -188,7 +189,8 @@ class Accumulator:
 
     def _return_lease(self, batch: PendingBatch) -> None:
         batch.filled_at = batch.queue.filled_at = self._number
-        left, batch.left = batch.left, 0
+        left = batch.left
+        batch.left = 0
         if not batch.settled:
             batch.leased -= left
             self.free_bytes += left
@@ -207,7 +209,8 @@ class Accumulator:
             if batch.state is BatchState.OPEN and not batch:
                 batch.queue.discard(batch)
         for batch in self.unsettled.values():
-            batch.leased, batch.left = batch.size_bytes, 0
+            batch.leased = batch.size_bytes
+            batch.left = 0
         self.free_bytes = self.options.buffer_bytes - sum(b.leased for b in self.unsettled.values())
         self.free_bytes -= sum(waiter.size_bytes for waiter in self._granted)
 
@@ -390,7 +393,9 @@ class Accumulator:
         self._settle_and_free(batch, base_offset, error)
 
     def _settle_and_free(self, batch: PendingBatch, base_offset: int, error: MillpondError | None) -> None:
-        leased, batch.leased, batch.left = batch.leased, 0, 0
+        leased = batch.leased
+        batch.leased = 0
+        batch.left = 0
         del self.unsettled[batch.number]
         batch.settle(base_offset, error)
         self.give_room(leased)
@@ -450,7 +455,8 @@ class TopicIntake:
         self.accumulator.cool()
 
     def _find_leaders(self) -> None:
-        topic, avoided = self.view, self.accumulator.avoided
+        topic = self.view
+        avoided = self.accumulator.avoided
         self._leaders = (
             led_partitions(topic, avoided) or led_partitions(topic) or range(len(topic.partitions))
         )
@@ -589,7 +595,8 @@ class TopicIntake:
         """
         if self._avoided is not self.accumulator.avoided:
             self._find_leaders()
-        queue, now = self._sticky, self.accumulator.now
+        queue = self._sticky
+        now = self.accumulator.now
         if queue is None or (
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
         ):

@@ -263,7 +263,10 @@ class PendingBatch:
         root.parts = [part for part in root.parts or () if part is not self] + parts
         for part in parts:
             root.places.update({index: (part, at) for at, index in enumerate(part.indexes)})
-        self.values, self.rows, self.columns, self.encoded = [], None, None, None
+        self.values = []
+        self.rows = None
+        self.columns = None
+        self.encoded = None
 
     def _copy_claims(self, root: PendingBatch) -> None:
         """Copy the claims of its records from the original batch, where callers registered them."""
@@ -328,7 +331,9 @@ class PendingBatch:
             for index, timestamp in enumerate(timestamps):
                 if not self.stamps or self.stamps[-1][1] != timestamp:
                     self.stamps.append((index, timestamp))
-        self.values, self.rows, self.columns = [], None, None
+        self.values = []
+        self.rows = None
+        self.columns = None
 
     def timestamps(self) -> list[int]:
         """The timestamps of all records. Only after encoding."""
@@ -352,10 +357,15 @@ class PendingBatch:
         assert not self.settled, "a batch is settled once"
         if self.root is not None:
             self._copy_claims(self.root)
-        self.acked_base_offset, self.error = base_offset, error
+        self.acked_base_offset = base_offset
+        self.error = error
         self.settled = True
-        self.values, self.rows, self.columns, self.encoded = [], None, None, None
-        waiters, self.waiters = self.waiters, {}
+        self.values = []
+        self.rows = None
+        self.columns = None
+        self.encoded = None
+        waiters = self.waiters
+        self.waiters = {}
         for wake in waiters:
             wake()
 

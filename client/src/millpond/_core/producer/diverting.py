@@ -29,7 +29,8 @@ def divert(accumulator: Accumulator, view: ClusterView, now: float) -> list[Part
             continue
         if source not in targets:
             targets[source] = _target(accumulator, view.topics.get(source.topic), source)
-        target, waited_s = targets[source], now - since
+        target = targets[source]
+        waited_s = now - since
         if target is not None and (target.filled_at < batch.number or waited_s >= batch.patience_s):
             accumulator.active[target] = relieved[source] = None
             _move(batch, target)

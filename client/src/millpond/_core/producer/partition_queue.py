@@ -176,7 +176,9 @@ class PartitionQueue:
         assert not self.in_flight, "no batch of the old identity is in flight"
         assert identity is not self.retired, "an identity is never used again"
         if identity is not self.identity:
-            self.identity, self.next_sequence, self.confirmed = identity, 0, False
+            self.identity = identity
+            self.next_sequence = 0
+            self.confirmed = False
 
     def continue_adopted(self) -> PendingBatch:
         """Give the next batch the numbers that it had on the fast path. The caller must send it at once."""
@@ -213,14 +215,18 @@ class PartitionQueue:
         assert batch is self.in_flight[0] or all(
             other.state is not BatchState.WAITING for other in self._batches_before(batch)
         ), "attempts are in sequence order"
-        batch.state, batch.attempt = BatchState.SENT, attempt
+        batch.state = BatchState.SENT
+        batch.attempt = attempt
 
     # --- results ----------------------------------------------------------------------------------------
 
     def acked(self, batch: PendingBatch, base_offset: int) -> None:
         """Record that a batch is in the log. If it was given up before, this closes the hole that it left."""
         batch.state = BatchState.ACKED
-        self.confirmed, self.failures, self.not_before, self.last_error = True, 0, 0.0, None
+        self.confirmed = True
+        self.failures = 0
+        self.not_before = 0.0
+        self.last_error = None
         if not batch.settled:
             self._settle(batch, base_offset, None)
         self._advance()
@@ -243,7 +249,8 @@ class PartitionQueue:
             if error.refresh_metadata:
                 self.confirmed = False
         elif self.identity is not None and is_separable(batch, error):
-            batch.state, batch.refusal = BatchState.RESEQUENCE, error
+            batch.state = BatchState.RESEQUENCE
+            batch.refusal = error
         else:
             self.fail(batch, error)
         self._advance()
@@ -301,7 +308,9 @@ class PartitionQueue:
                 self._settle(batch, -1, error_of(batch))
         self.in_flight.clear()
         self.ready.clear()
-        self.retired, self.identity, self.holed = self.identity or self.retired, None, False
+        self.retired = self.identity or self.retired
+        self.identity = None
+        self.holed = False
 
     # --- bookkeeping ------------------------------------------------------------------------------------
 
@@ -336,12 +345,16 @@ class PartitionQueue:
         again = [batch for batch in self.in_flight if batch.state is BatchState.RESEQUENCE]
         for batch in again:
             assert not batch.unknown, "a batch that may be in the log keeps its sequence number"
-            batch.state, batch.base_sequence = BatchState.READY, -1
+            batch.state = BatchState.READY
+            batch.base_sequence = -1
         self.in_flight.clear()
-        self.retired, self.identity, self.holed = self.identity, None, False
+        self.retired = self.identity
+        self.identity = None
+        self.holed = False
         failed: list[tuple[PendingBatch, MillpondError]] = []
         for batch in reversed(again):
-            refusal, batch.refusal = batch.refusal, None
+            refusal = batch.refusal
+            batch.refusal = None
             if refusal is None:
                 self.ready.appendleft(batch)
                 continue

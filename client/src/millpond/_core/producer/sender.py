@@ -214,7 +214,9 @@ class Sender:
                 told = topic.partitions[queue.partition]
                 if told.partition_epoch != queue.partition_epoch:
                     # The leader or the ISR changed, so the reason of the last refusal may no longer hold.
-                    queue.partition_epoch, queue.not_before, queue.failures = told.partition_epoch, 0.0, 0
+                    queue.partition_epoch = told.partition_epoch
+                    queue.not_before = 0.0
+                    queue.failures = 0
                 self._assign_to_broker(queue, told.leader)
 
     def place_new(self, view: ClusterView) -> bool:
@@ -238,7 +240,9 @@ class Sender:
                 self._on_attempt_unanswered(queue, batch)
             if self._retire_if_idle(queue):
                 return
-        queue.broker, queue.not_before, queue.failures = broker, 0.0, 0
+        queue.broker = broker
+        queue.not_before = 0.0
+        queue.failures = 0
         if broker not in self.peers:
             self.peers[broker] = Peer(broker)
         self.peers[broker].put_last(queue)
@@ -281,7 +285,8 @@ class Sender:
     def _judge_brokers(self, now: float) -> None:
         if not self.accumulator.has_choice:
             return
-        before, avoided = self.accumulator.avoided, {}
+        before = self.accumulator.avoided
+        avoided = {}
         for broker, peer in self.peers.items():
             if not peer.queues:
                 peer.connect_by = math.inf  # it begins anew when it leads again
@@ -324,13 +329,15 @@ class Sender:
         assert peer.session is session, "a session ends once"
         peer.session = None
         if not peer.failures:
-            peer.failing_since, peer.is_error_reported = now, False
+            peer.failing_since = now
+            peer.is_error_reported = False
         if peer.broker in self.accumulator.avoided:
             peer.connect_by = now
         peer.failures += 1
         peer.last_error = error
         peer.not_before = now + RETRY.delay_s(peer.failures, self._jitter())
-        outstanding, session.outstanding = session.outstanding, {}
+        outstanding = session.outstanding
+        session.outstanding = {}
         refused = is_turned_away(error)
         for batch in outstanding.values():
             batch.last_error = _named(error, batch.queue) or batch.last_error
@@ -400,7 +407,8 @@ class Sender:
             ):
                 if (attempt := self._start_attempt(queue, batch)) is None:
                     continue
-                batch.message, batch.sent_at = message, now
+                batch.message = message
+                batch.sent_at = now
                 message[0] += 1
                 if not session.outstanding:
                     session.heard_at = now
@@ -545,7 +553,8 @@ class Sender:
     def _on_attempt_refused(
         self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError, now: float
     ) -> None:
-        old, new = queue.identity, self.identity
+        old = queue.identity
+        new = self.identity
         fenced = queue.refused(batch, self._named(queue, batch, error))
         if fenced and old is not None and new is not None and old.producer_id == new.producer_id:
             self.identity = None  # another producer uses this id, so none of its epochs can be used here

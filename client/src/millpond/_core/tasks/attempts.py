@@ -163,7 +163,8 @@ class Attempts:
         self._port = jobs.port
         self._worker = worker
         self._guards = Guards(self._jobs, tell)
-        self._id, self._numbers = jobs.port.new_id()[-20:], count()
+        self._id = jobs.port.new_id()[-20:]
+        self._numbers = count()
 
     # --- before -----------------------------------------------------------------------------------------
 
@@ -177,7 +178,8 @@ class Attempts:
         self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False, is_graceful: bool = False
     ) -> Admission | None:
         """Return what is known if the job's body is to run. Otherwise settle the message, and return None."""
-        call, port = delivery.call, self._port
+        call = delivery.call
+        port = self._port
         if call.claim is not None and not call.is_owned and not await claims.counts(self._jobs, call, lease):
             lease.ack()
             return None
@@ -212,7 +214,8 @@ class Attempts:
 
     async def suspend(self, admission: Admission, lease: Lease, outcome: AttemptOutcome) -> None:
         """Let a job wait in a step, or begin its next run, and settle its message."""
-        call, delivery = admission.delivery.call, _named(admission)
+        call = admission.delivery.call
+        delivery = _named(admission)
         if call.batch_size:
             await keep_batch(self._port, call)
         reported = ReportedOutcome(
@@ -267,7 +270,8 @@ class Attempts:
         """Store the outcomes of attempts together, and settle their messages. After an error, call it again
         with those whose leases are not settled.
         """
-        plain, others = list[Ended](), list[Ended]()
+        plain = list[Ended]()
+        others = list[Ended]()
         for ended in attempts:
             (plain if is_plain_result(ended) else others).append(ended)
         if not others:
@@ -277,7 +281,8 @@ class Attempts:
 
     async def _finish_plain(self, attempts: Sequence[Ended]) -> None:
         """Store results unless their jobs have a record. Those that have one go to their owners."""
-        now_ms, others = self._port.now_ms(), []
+        now_ms = self._port.now_ms()
+        others = []
         writes = [self.plain_write_of(ended, now_ms) for ended in attempts]
         for ended, write, stored in zip(
             attempts, writes, await self._port.put(writes) if writes else (), strict=True
@@ -363,7 +368,8 @@ class Attempts:
 
 def is_plain_result(ended: Ended) -> bool:
     """Whether an attempt is done, and its job is not known to have a record or to need one."""
-    call, outcome = ended.call, ended.outcome
+    call = ended.call
+    outcome = ended.outcome
     has_record = ended.admission.status is not None or outcome.has_steps
     return outcome.kind == "done" and not (has_record or call.token or call.member)
 

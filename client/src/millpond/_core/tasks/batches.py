@@ -95,11 +95,9 @@ def plan(
     calls: Sequence[TaskCall], then: TaskCall | None, *, name: str, collects: bool, token: str, now_ms: int
 ) -> Planned:
     """Give calls their ids and places in a batch. `token` is a new id."""
-    batch, size, digest = (
-        id_of_named_batch(name) if name else token,
-        len(calls),
-        hashlib.blake2b(digest_size=8),
-    )
+    batch = id_of_named_batch(name) if name else token
+    size = len(calls)
+    digest = hashlib.blake2b(digest_size=8)
     for call in (*calls, *([then] if then else ())) if name else ():
         digest.update(json.encode([call.task, json.decode(call.arguments)], order="sorted"))
     last = calls[-1] if calls else then
@@ -233,7 +231,8 @@ async def jobs_in(port: Port, record: Record, indexes: Sequence[int]) -> list[st
 
 async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqueued]]:
     """Enqueue a batch, or the rest of the one that has its name. Returns its record and its jobs."""
-    own, port = planned.record, jobs.port
+    own = planned.record
+    port = jobs.port
     if not (own.name or own.has_then):  # nothing depends on its record
         with suppress(Forbidden):
             await change_record(port, replace(own, is_sent=True), replace, ABSENT)
@@ -285,7 +284,8 @@ async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enque
 
 async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
     """Enqueue some members of a batch that an outbox has. It can be repeated."""
-    own, port = replace(part.record, is_relayed=True), jobs.port
+    own = replace(part.record, is_relayed=True)
+    port = jobs.port
     record = await change_record(port, own, replace)
     if record.is_cancelled or (
         record.token != own.token and _is_closed(record) and not record.has_same_jobs(own)
@@ -325,7 +325,8 @@ async def _hold(
 ) -> None:
     """Store a batch's continuation, if it has one. That has to happen before any of its members is sent."""
     if then is not None:
-        request, enqueued_ms = jobs.request(), record.enqueued_ms
+        request = jobs.request()
+        enqueued_ms = record.enqueued_ms
         await ask(
             jobs.port,
             Hold(then.id, then, request, enqueued_ms, record.collects, sent, is_first, record.is_relayed),
@@ -371,7 +372,8 @@ async def _cancel_waiting(jobs: Jobs, lane: str, ids: Sequence[str]) -> list[str
     """Cancel many jobs at once, by reading their queue while that is cheaper. Returns the others."""
     left = dict.fromkeys(ids)
     for place in _WAITING:
-        cursor, passed = None, 0
+        cursor = None
+        passed = 0
         while passed < PASSED_PER_JOB * len(left):
             found, withdraw, cursor = await jobs.port.page(lane, place, cursor)
             calls = [call for call in map(call_in, found) if call is not None and call.id in left]
@@ -395,7 +397,8 @@ async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[s
             return "unfinished" if is_coming else "unknown"
         return status.phase if status.is_final else "unfinished"
 
-    counts, others = Counter(dict.fromkeys(("unfinished", *FINAL, "unknown"), 0)), list[str]()
+    counts = Counter(dict.fromkeys(("unfinished", *FINAL, "unknown"), 0))
+    others = list[str]()
     for start in range(0, len(ids), TOGETHER):
         part = ids[start : start + TOGETHER]
         for job, stored in zip(part, await jobs.port.get([JOB + job for job in part]), strict=True):

@@ -315,7 +315,8 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
     if len(arguments) > VALUE_BYTES_MAX:
         reason = f"they are {len(arguments)} bytes of JSON; {VALUE_BYTES_MAX} are allowed"
         raise InvalidArguments(task=task.name, reason=reason)
-    due_ms, is_debounced = options.due_ms(now_ms), options.debounce is not None
+    due_ms = options.due_ms(now_ms)
+    is_debounced = options.debounce is not None
     if due_ms is not None and due_ms > now_ms + AHEAD_MS_MAX:
         raise ValueError("a job cannot be due more than ten years ahead")
     template = task.unique or (ALL_ARGUMENTS if is_debounced and options.id is None else None)

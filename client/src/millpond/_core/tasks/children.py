@@ -86,7 +86,8 @@ async def enqueue(
     jobs: Jobs, parent: str, entry: Entry, calls: Sequence[TaskCall], indexes: Sequence[int], *, is_new: bool
 ) -> None:
     """Enqueue those of these children that do not exist, and watch those that do."""
-    batch, as_worker = id_of_named_batch(entry.batch), Jobs(jobs.port, is_worker=True)
+    batch = id_of_named_batch(entry.batch)
+    as_worker = Jobs(jobs.port, is_worker=True)
     for start in range(0, len(indexes), TOGETHER):
         part = indexes[start : start + TOGETHER]
         statuses: list[Status | None] = [None] * len(part)

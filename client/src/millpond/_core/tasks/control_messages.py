@@ -19,7 +19,8 @@ _PREFIX: Final = "millpond:"
 
 def schedule_tick(token: str, job: TaskCall, content: object) -> TaskCall:
     """Return a tick that waits where this job would, but under no rate."""
-    task, arguments = f"{_PREFIX}schedule:{token}", Raw(encode(content))
+    task = f"{_PREFIX}schedule:{token}"
+    arguments = Raw(encode(content))
     return TaskCall(
         token,
         task,

@@ -72,7 +72,8 @@ class Plan(Struct, omit_defaults=True):
     """The previous ticks, and up to when their runs have jobs."""
 
     def doubt(self, since_ms: int, now_ms: int) -> None:
-        self.unchecked_ms, self.changed_ms = min(self.unchecked_ms or since_ms, since_ms), now_ms
+        self.unchecked_ms = min(self.unchecked_ms or since_ms, since_ms)
+        self.changed_ms = now_ms
 
 
 class Deploys(Struct, omit_defaults=True):
@@ -185,10 +186,12 @@ class Deploys(Struct, omit_defaults=True):
         plan.doubt(max(plan.since_ms, now_ms - BEAT_MS), now_ms)  # a run may be due and not sent yet
         plan.is_on = ticks is not None
         if ticks is not None and ticks != plan.ticks:
-            before, plan.before = plan.before, (plan.ticks, plan.unchecked_ms or now_ms)
+            before = plan.before
+            plan.before = (plan.ticks, plan.unchecked_ms or now_ms)
             has_run = next_run(plan.ticks.when, plan.since_ms) <= now_ms  # in place of the earlier ticks
             plan.unchecked_ms = before[1] if before and before[0] == ticks and not has_run else now_ms
-            plan.ticks, plan.since_ms = ticks, now_ms
+            plan.ticks = ticks
+            plan.since_ms = now_ms
 
     def doubt(self, since_ms: int, now_ms: int) -> None:
         """Note that somebody may have removed any schedule since this time."""

@@ -40,7 +40,8 @@ def start_key(job: str, attempt: int) -> str:
 
 async def with_reason(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
     """Describe one job with its steps, and say why it waits if it does."""
-    info, call = await with_steps(port, view, all_results=all_results), view.status.call
+    info = await with_steps(port, view, all_results=all_results)
+    call = view.status.call
     if info.is_final or info.state == "running":
         return info
     reason = await _released_workers_reason(port, view) or own_reason(view, info, port.now_ms())
@@ -79,7 +80,8 @@ async def whole_history(
     port: Port, status: Status, *, imports: bool = False, all_results: bool = False
 ) -> JobHistory:
     """Return a job's history, with what a released SDK has stored. With `imports`, the owner gets it."""
-    call, owned = status.call, status.owned
+    call = status.call
+    owned = status.owned
     is_released = owned is None or owned.has_released_steps or status.has_released_message
     if is_released and imports:
         await import_history(port, call, is_last=True)

@@ -53,7 +53,8 @@ class JobFilter:
             return False
         if not (self.text or self.field):
             return True
-        arguments, errors = encode(info.arguments), (f"{each.type}: {each.message}" for each in info.errors)
+        arguments = encode(info.arguments)
+        errors = (f"{each.type}: {each.message}" for each in info.errors)
         return has_field(self.field, arguments) and has_text(
             self.text, info.id, info.task, arguments, *errors
         )

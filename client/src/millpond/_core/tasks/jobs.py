@@ -130,7 +130,8 @@ class Jobs:
         """
 
         def command_for(call: TaskCall) -> Enqueue:
-            is_noted, member = is_stored or noted_ms > 0, call.member
+            is_noted = is_stored or noted_ms > 0
+            member = call.member
             watcher = Watcher(member.batch, member) if member is not None and member.is_watched else None
             options = {"is_named": call.id in named, "is_stored": is_noted, "noted_ms": noted_ms}
             return Enqueue(call.id, call, self.request(watcher=watcher, **options))
@@ -216,7 +217,8 @@ class Jobs:
 
     async def _joined(self, status: Status, found: Found | None, *, is_stored: bool) -> View | None:
         """Join a status with its message. Tell the owner if they disagree. None: the status has changed."""
-        job, stamp = status.call.id, status.stamp if is_stored else ""
+        job = status.call.id
+        stamp = status.stamp if is_stored else ""
         if status.phase != "failed":
             if (final := concluded(status, found, self.port.now_ms())) is None:
                 return View(status, found)

@@ -144,7 +144,8 @@ async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages
     while left := [message for message in left if newest.has_room_for(Position.of(message[0]))]:
         views = await views_of(port, left[:size])
         newest.add(view for view in views if view is not None and wanted.has_view(view))
-        left, size = left[size:], TOGETHER
+        left = left[size:]
+        size = TOGETHER
 
 
 async def _add_from_catalogs(port: Port, newest: _Newest, wanted: Selection) -> None:

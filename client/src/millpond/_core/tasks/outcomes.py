@@ -43,7 +43,9 @@ class ReportedOutcome(Struct, frozen=True, omit_defaults=True):
 
 def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Status:
     """Return the status of an unfinished job after an attempt, which its queue counts as `attempt`."""
-    kind, now_ms, unrunnable_since_ms = outcome.kind, outcome.at_ms, status.unfit_since_ms
+    kind = outcome.kind
+    now_ms = outcome.at_ms
+    unrunnable_since_ms = status.unfit_since_ms
     has_run = outcome.started_ms is not None or kind in ("error", "fail")
     attempts = max(status.attempts, status.earlier_attempts + attempt - (not has_run))
     status = replace(

@@ -175,7 +175,9 @@ class Pass:
             self._apply(TimedPage(page, asked_ms, port.now_ms()))
             if self._has_all_chunks:
                 return
-            entries, takes_over, cancels = (), False, ""
+            entries = ()
+            takes_over = False
+            cancels = ""
 
     async def refresh(self, jobs: Jobs) -> None:
         """Store what is pending, and learn of signals, messages and children."""
@@ -457,7 +459,8 @@ class Pass:
         peeked = await ask(jobs.port, Peek(self._call.id, channel, self._taken.get(channel, 0)))
         assert isinstance(peeked, Peeked), "any other answer is a refusal"
 
-        message, until_ms = peeked.message, entry.until_ms
+        message = peeked.message
+        until_ms = entry.until_ms
         is_late = known is not None and message is not None and message.at_ms > (until_ms or message.at_ms)
         if message is not None and not is_late:
             ended = self._ended(entry, message.at_ms)

@@ -210,7 +210,8 @@ async def peeked_queue_conditions(port: Port, lane: str, key: str) -> QueueCondi
     """Return the conditions in a backend that does not list its workers: only their leases show them."""
     counts = {each: await port.count(each) for each in {lane, *await port.lanes()}}
     is_busy = any(its["leased"] for each, its in counts.items() if queue_of(each) == queue_of(lane))
-    own, first = await port.find(lane, key), await port.peek(lane, "ready", AHEAD_MAX)
+    own = await port.find(lane, key)
+    first = await port.peek(lane, "ready", AHEAD_MAX)
     ahead = next((at for at, each in enumerate(first) if own and each.value == own.value), None)
     may_be_held = is_busy or lane != queue_of(lane)  # by its task's rate
     return QueueConditions(False, None if may_be_held else 0, is_busy, None, counts[lane]["ready"], ahead)

@@ -73,7 +73,8 @@ def queue_reason(view: View, conditions: QueueConditions, now_ms: int) -> Reason
     if conditions.is_paused:
         return Reason("resume", f"Its {queue} is paused.")
     if status.unfit_since_ms is not None and status.errors:
-        last, left = status.errors[-1], _span(max(0, status.unfit_since_ms + UNRUNNABLE_MS - now_ms))
+        last = status.errors[-1]
+        left = _span(max(0, status.unfit_since_ms + UNRUNNABLE_MS - now_ms))
         what = f"does not know the task {call.task}"
         if last.type != "UnknownTask":
             what = f"cannot run it ({last.message[:ERROR_CHARACTERS_MAX]})"

@@ -77,7 +77,8 @@ class Declarer:
 
     async def declare(self) -> None:
         """Say that this worker lives, and bring the schedules that it answers for up to date."""
-        port, is_start = self._port, not self._has_declared
+        port = self._port
+        is_start = not self._has_declared
         stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
         earlier = _decode_earlier(by_earlier.value or b"{}")
         name = self._release or self._name_release(
@@ -87,7 +88,8 @@ class Declarer:
             await self._store_own_tasks()
 
         def decide(value: bytes | None) -> bytes | None:
-            known, now_ms = _decode_deploys(value or b"{}"), port.now_ms()
+            known = _decode_deploys(value or b"{}")
+            now_ms = port.now_ms()
             was_corrected = known.correct_times(now_ms)
             if not known.hear(name, self._queues, self._worker, now_ms, is_start=is_start):
                 return encode(known) if was_corrected else None
@@ -143,7 +145,9 @@ class Declarer:
                 known.removed.pop(name, None)
 
     async def _apply(self, known: Deploys) -> None:
-        port, plans, began_ms = self._port, known.decided_by(self._release), self._port.now_ms()
+        port = self._port
+        plans = known.decided_by(self._release)
+        began_ms = self._port.now_ms()
         periodic = [task for task in self._served if first_name(task) in plans]
 
         def with_wanted(value: bytes | None) -> bytes | None:
@@ -154,7 +158,8 @@ class Declarer:
         await update(port, LEVEL_10_KEY, with_wanted)
         await port.together([repeat(port, task) for task in periodic])
         await port.together([self._remove(known, *name.split("/", 1)) for name in known.removed])
-        jobs, now_ms = Jobs(port, is_worker=True), port.now_ms()
+        jobs = Jobs(port, is_worker=True)
+        now_ms = port.now_ms()
         unchecked = [(task, plans[first_name(task)].unchecked_ms) for task in periodic]
         await port.together(
             [make_up(jobs, task, since_ms, now_ms) for task, since_ms in unchecked if since_ms]

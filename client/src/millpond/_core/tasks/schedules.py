@@ -158,7 +158,8 @@ async def run_schedule(
     jobs: Jobs, call: TaskCall, due_ms: int, find: Callable[[str], TaskInfo | None]
 ) -> bool:
     """Handle a tick that was due at this time. Returns False if it has to come again."""
-    port, tick = jobs.port, _decode_tick(call.arguments)
+    port = jobs.port
+    tick = _decode_tick(call.arguments)
     (stored,) = await port.get([key := _key_of(tick.schedule)])
     if stored.version == tick.version:
         if port.now_ms() - tick.made_ms < CALLER_MS and not is_ahead(tick.made_ms, port.now_ms()):
@@ -192,7 +193,8 @@ async def _change(
         write = _put_of(key, new, stored.version)
         (stored,) = await port.put([write])
         current = _schedule_in(stored)
-        goes_on, now_ms = current is not None and not current.is_paused, port.now_ms()
+        goes_on = current is not None and not current.is_paused
+        now_ms = port.now_ms()
         for each in (old, new):
             if (
                 each

@@ -212,7 +212,8 @@ def status_in(stored: Stored) -> Status | None:
 
 def put_of(status: Status, version: int, now_ms: int) -> Put:
     """Return the write of a status. If it is too large, older errors and then a done job's arguments go."""
-    value, call = encode(status), status.call
+    value = encode(status)
+    call = status.call
     while len(value) > STATUS_BYTES_MAX and len(status.errors) > 1:
         value = encode(status := replace(status, errors=status.errors[1:]))
     if len(value) > STATUS_BYTES_MAX:
@@ -432,7 +433,10 @@ class JobInfo(AsDict):
 def info_of(view: View) -> JobInfo:
     """Describe a job, with the progress that its last attempt ended with."""
     (status, found), state = view, view.state
-    call, attempts, worker, due_ms = status.call, status.attempts, status.worker, status.call.first_due_ms
+    call = status.call
+    attempts = status.attempts
+    worker = status.worker
+    due_ms = status.call.first_due_ms
     if call.pause is not None and state == "scheduled":
         due_ms = call.pause.until_ms
     if found is not None and not status.is_final:
@@ -484,7 +488,8 @@ def _error_of(failure: Failure) -> JobError:
 
 def failure_of(status: Status) -> JobFailed:
     """Return the error for those who wait for the result of a job that has ended without one."""
-    call, state = status.call, status.phase
+    call = status.call
+    state = status.phase
     if state != "failed" or not status.errors:
         return JobFailed(id=call.id, task=call.task, state=state)
     last = status.errors[-1]

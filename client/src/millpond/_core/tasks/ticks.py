@@ -48,7 +48,8 @@ async def repeat(port: Port, task: TaskInfo) -> None:
 
 async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> None:
     """Make the job for one run of the schedule with this name."""
-    job_id, now_ms = f"{name}-{due_ms}", jobs.port.now_ms()
+    job_id = f"{name}-{due_ms}"
+    now_ms = jobs.port.now_ms()
     if is_ahead(due_ms, now_ms):  # the job must not wait for that time, and keep later runs from their key
         due_ms = now_ms
     expires_ms = call.expires_ms and due_ms + call.expires_ms - call.enqueued_ms
@@ -59,7 +60,9 @@ async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> Non
 
 async def make_up(jobs: Jobs, task: TaskInfo, after_ms: int, until_ms: int) -> None:
     """Enqueue the runs between two times that have no job: all recent ones, or else the latest."""
-    tick, when, runs = _tick_of(task), times_of(task), list[int]()
+    tick = _tick_of(task)
+    when = times_of(task)
+    runs = list[int]()
     assert when is not None, "only a periodic task has runs"
     # An earlier run may lack a status because that has expired.
     after_ms = max(after_ms, until_ms - min(MISSED_MS, max(tick.keep_ms, DONE_MS_MIN)) + RECENT_MS)

@@ -24,7 +24,9 @@ async def wait(
     unless it `is_coming` from an outbox.
     """
     view = await jobs.look(job) if lane is None else None
-    version, turn, answered_ms = 0, 0, jobs.port.now_ms()
+    version = 0
+    turn = 0
+    answered_ms = jobs.port.now_ms()
     is_outdated = False
     while view is None or not view.status.is_final:
         lane = lane if view is None else view.status.call.lane
@@ -43,7 +45,8 @@ async def wait(
             if status is not None and status.owned is not None and not status.is_final:
                 is_outdated, answered_ms = True, jobs.port.now_ms()  # its owner will write its end
                 continue
-            view, is_outdated = await jobs.look(job, lane), False
+            view = await jobs.look(job, lane)
+            is_outdated = False
             answered_ms = jobs.port.now_ms()
         except MillpondError as error:  # a fail-over must not end a long wait
             limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
@@ -113,7 +116,8 @@ async def job_of_edit(jobs: Jobs, job: str, until_ms: int | None) -> str | None:
     """Wait until the debounced call that waits for a job has got its own, and return that.
     If no call waits, return `job`. At `until_ms`, return None.
     """
-    port, answered_ms = jobs.port, jobs.port.now_ms()
+    port = jobs.port
+    answered_ms = jobs.port.now_ms()
     while True:
         try:
             (stored,) = await port.get([JOB + job])

@@ -201,7 +201,8 @@ class Lease:
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
         """Return the receipt with which any client can settle the message."""
-        key, offset = self.partition.key, message.offset + self.shift
+        key = self.partition.key
+        offset = message.offset + self.shift
         return Receipt(self._inbox.group, self.partition.topic_id, key.partition, offset, self.ticket)
 
     def settled(self, message: Message[Any, Any]) -> Awaitable[None]:

@@ -22,7 +22,8 @@ if TYPE_CHECKING:  # with defaults, a bare `Message` is a complete annotation
     K = typing_extensions.TypeVar("K", default=Any)
     V = typing_extensions.TypeVar("V", default=Any)
 else:
-    K, V = TypeVar("K"), TypeVar("V")
+    K = TypeVar("K")
+    V = TypeVar("V")
 
 
 class Verdict(StrEnum):
@@ -268,7 +269,8 @@ class Message(Record[K, V], Generic[K, V]):
     def put_back(self, limit: Limit | None = None, delay: Duration = 0.0) -> None:
         """Release a message that no handler has begun. Workers call this for those that they prefetched."""
         if self.outcome is None:
-            self.is_unstarted, self.limit = True, limit
+            self.is_unstarted = True
+            self.limit = limit
             self.release(delay)
 
     def committed(self) -> None:
@@ -282,7 +284,8 @@ class Message(Record[K, V], Generic[K, V]):
     def _settle(self, verdict: Verdict, delay: float | None, reason: str) -> Settlement:
         if self.outcome is None:
             self.outcome = verdict
-            self.delay, self.reason = delay, reason
+            self.delay = delay
+            self.reason = reason
             self.lease.settle(self)
         return Settlement(self)
 

@@ -265,7 +265,8 @@ class Prefetcher:
             reason = message.reason[:REASON_CHARACTERS_MAX]
             key = message.lease, verdict, message.delay, reason, message.is_unstarted, message.limit
             if key != last:
-                last, offsets = key, found.setdefault(key, [])
+                last = key
+                offsets = found.setdefault(key, [])
             offsets.append(message[2] + lease_of(message).shift)
             self._settled += 1
             if verdict is not None:
@@ -282,8 +283,10 @@ class Prefetcher:
             self.begin(now)
 
     def _collect_acknowledged(self, lease: Lease) -> None:
-        partition, offsets = lease.partition, lease.collect()
-        count, outcomes = len(offsets), partition.outcomes
+        partition = lease.partition
+        offsets = lease.collect()
+        count = len(offsets)
+        outcomes = partition.outcomes
         self._settled += count
         self.outcomes["ack"] += count
         for start, end in [(offsets[0], offsets[0] + 1)] if count == 1 else ranges_of(offsets):
@@ -325,7 +328,8 @@ class Prefetcher:
     def request(self, stream: Stream, now: float) -> Request:
         """Return the next request of a stream."""
         self.collect(now)
-        tier, room = stream.tier, self._prefetch_capacity(stream.tier, now)
+        tier = stream.tier
+        room = self._prefetch_capacity(stream.tier, now)
         streams = ready_bytes = 0
         for each in self.tiers:
             if each.streams:
@@ -377,17 +381,20 @@ class Prefetcher:
         if now - self._paced_at >= AHEAD_SECONDS:
             pace = (self._taken - self._paced) / (now - self._paced_at)
             self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
-            self._paced, self._paced_at = self._taken, now
+            self._paced = self._taken
+            self._paced_at = now
             self._find_overdue_tier(now)
 
     def _find_overdue_tier(self, now: float) -> None:
         for tier in self.tiers:
             served = tier.taken - tier.released
             if served != tier.served or not (tier.ready.count or tier.has_backlog):
-                tier.served, tier.served_at = served, now
+                tier.served = served
+                tier.served_at = now
                 if tier is self._overdue:
                     self._overdue = None
-        tier, served = min(self.tiers, key=lambda each: each.served_at), sum([it.served for it in self.tiers])
+        tier = min(self.tiers, key=lambda each: each.served_at)
+        served = sum([it.served for it in self.tiers])
         if (
             self._overdue is None
             and served >= self._overdue_from

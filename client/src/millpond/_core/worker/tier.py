@@ -336,7 +336,8 @@ class Tier:
                 stream = self.streams[leader.id] = Stream(self, leader.id, now)
                 opened.append(stream)
             partition.broker, partition.handle = leader.id, self._next_number()
-            partition.leader_epoch, partition.subscribed_at = epoch, now
+            partition.leader_epoch = epoch
+            partition.subscribed_at = now
             stream.partitions[partition.handle] = partition
             stream.start.append(partition)
         return opened
@@ -383,7 +384,8 @@ class Tier:
             partition.failing_since = now
         longest_s = HOLDER_RETRY_SECONDS_MAX if partition.leases else RETRY_SECONDS_MAX
         pause_s = min(max(RETRY_SECONDS, (now - partition.failing_since) / 2), longest_s)
-        partition.broker, partition.retry_at = None, now + pause_s * (1 + jitter)
+        partition.broker = None
+        partition.retry_at = now + pause_s * (1 + jitter)
         partition.batches = []
         for number, (of, outcome) in list(stream.sent.items()):
             if of is partition:
@@ -416,7 +418,8 @@ class Tier:
 
     def request(self, stream: Stream, room: int, credit_bytes: int, now: float) -> Request:
         """Return the next request of a stream. `room`: how many messages the tier can accept."""
-        start, stream.start = stream.start, []
+        start = stream.start
+        stream.start = []
         starts = [
             WorkStart(
                 each.handle,
@@ -429,13 +432,16 @@ class Tier:
             )
             for each in start
         ]
-        outcomes, is_awaited = [], False
+        outcomes = []
+        is_awaited = False
         for partition in stream.partitions.values():
             if partition.is_awaited:
-                partition.is_awaited, is_awaited = False, True
+                partition.is_awaited = False
+                is_awaited = True
             if not partition.outcomes:
                 continue
-            todo, partition.outcomes = partition.outcomes, []
+            todo = partition.outcomes
+            partition.outcomes = []
             for outcome in todo:
                 number = self._next_number()
                 stream.sent[number] = partition, outcome
@@ -446,20 +452,23 @@ class Tier:
         if credit < max(1, room * REFILL) or not (are_many or self._may_grant_credit(stream, now)):
             credit = 0
         elif not stream.credit:
-            self.asked, stream.asked_at = stream, now
+            self.asked = stream
+            stream.asked_at = now
         stream.credit += credit
         ping = 0
         unpinged_s = now - stream.pinged_at
         if unpinged_s >= IDLE_PING_SECONDS or (unpinged_s >= PING_SECONDS and stream.has_messages):
             stream.pinged_at = now
             stream.ping = ping = self._next_number()
-        revoke, stream.is_revoked = stream.is_revoked, False
+        revoke = stream.is_revoked
+        stream.is_revoked = False
         return Request(starts, credit, outcomes, ping, revoke, is_awaited, credit and credit_bytes)
 
     def revoke(self) -> None:
         """Cancel the credit of all brokers."""
         for stream in self.streams.values():
-            stream.credit, stream.is_revoked = 0, True
+            stream.credit = 0
+            stream.is_revoked = True
 
     def _may_grant_credit(self, stream: Stream, now: float) -> bool:
         """Whether a broker may get credit now. With a backlog, brokers that have used up their credit take
@@ -485,19 +494,24 @@ class Tier:
         order = self._follow(partition, leased)
         if leased.batches:
             partition.batches = self._decode_batches(partition, leased.batches, order)
-        start, end = leased.start, leased.end
+        start = leased.start
+        end = leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
-        lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
-        lease.slot, lease.message_bytes = leased.slot, partition.message_bytes
+        lease.is_suspect = leased.deaths >= SUSPECT_DEATHS
+        lease.is_last = leased.is_last
+        lease.slot = leased.slot
+        lease.message_bytes = partition.message_bytes
         if leased.is_fresh:
             lease.fresh_until = min(now.s + HELD_SECONDS, stream.confirmed_at + HELD_AFTER_PING_SECONDS)
         partition.leases[leased.ticket] = lease
-        self.hungry_since, self.has_backlog = now.s, stream.credit <= 0
+        self.hungry_since = now.s
+        self.has_backlog = stream.credit <= 0
         found = 0
         batches = partition.batches
         at = bisect_right(batches, start, 1, key=_first_offset) - 1
         for batch in batches[at : bisect_left(batches, end, key=_first_offset)]:
-            first, last = bisect_left(batch.offsets, start), bisect_left(batch.offsets, end)
+            first = bisect_left(batch.offsets, start)
+            last = bisect_left(batch.offsets, end)
             if first == last:
                 continue  # the lease has only offsets that compaction has left empty
             part = Part(batch, first, last, lease, now, leased.ttl_ms)
@@ -521,7 +535,8 @@ class Tier:
         if partition.order is not None:
             self.begin(partition, now.s)
         if leased.is_spent:
-            partition.batches, partition.keys = [], {}
+            partition.batches = []
+            partition.keys = {}
         self._record_arrival_time(now.s)
 
     def _follow(self, partition: Partition, leased: Leased) -> str:
@@ -570,7 +585,10 @@ class Tier:
     def _decode_batches(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
         reading = self._reading
         partition.keys = {}
-        batches, view, at, end = [], memoryview(data), 0, len(data)
+        batches = []
+        view = memoryview(data)
+        at = 0
+        end = len(data)
         size_bytes = records = 0
         while at < end:
             size = parse_header(view, at).size_bytes

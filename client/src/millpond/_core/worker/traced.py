@@ -28,7 +28,8 @@ class MessageInTrace(Message[K, V]):
     _blocks: tuple[ExitStack, ...] = ()
 
     def __enter__(self) -> Self:
-        block, current = ExitStack(), self.around.current()
+        block = ExitStack()
+        current = self.around.current()
         if current is None or current.trace_id != self.trace.trace_id:  # a handler keeps its own span
             block.enter_context(self.around.within(self.trace))
         self._blocks += (block,)
@@ -41,7 +42,8 @@ class MessageInTrace(Message[K, V]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._blocks:
-            block, self._blocks = self._blocks[-1], self._blocks[:-1]
+            block = self._blocks[-1]
+            self._blocks = self._blocks[:-1]
             block.close()
         super().__exit__(kind, error, trace)
 
@@ -84,7 +86,8 @@ def traced(
         # Change the class in place, because others already refer to this object.
         message.__class__ = MessageInTrace if span is None else TracedMessage
         assert isinstance(message, MessageInTrace), "it is one now"
-        message.trace, message.around = context if span is None else span.context, tracer.around
+        message.trace = context if span is None else span.context
+        message.around = tracer.around
         if span is not None:
             message.span = span  # type: ignore[attr-defined]  # it is a TracedMessage
         return message

@@ -50,10 +50,12 @@ class LogTail:
         is_at_end = not data
         if left_out:  # the position is probably in the middle of a line
             cut, _, data = data.partition(b"\n")
-            left_out, self._rest = left_out + len(self._rest) + len(cut) + 1, b""
+            left_out = left_out + len(self._rest) + len(cut) + 1
+            self._rest = b""
         *whole, rest = (self._rest + data).split(b"\n")
         if len(rest) >= LINE_BYTES_MAX:
-            whole, rest = [*whole, rest[:LINE_BYTES_MAX]], b""
+            whole = [*whole, rest[:LINE_BYTES_MAX]]
+            rest = b""
         self._rest = rest
         if is_at_end and size >= FILE_BYTES_MAX:
             # Brokers append, so they continue at the new end. Only lines written at this moment are lost.

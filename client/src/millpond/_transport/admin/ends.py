@@ -92,7 +92,8 @@ async def _wait_for_open_transactions(
     """Poll until no transaction is open below the ends in `written`. Give up at the time `until`, or after
     OPEN_SECONDS if the open transactions block no other records.
     """
-    pause, open_until = POLL_SECONDS, min(until, connection.loop.time() + OPEN_SECONDS)
+    pause = POLL_SECONDS
+    open_until = min(until, connection.loop.time() + OPEN_SECONDS)
     while True:
         await asyncio.sleep(pause)
         pause = min(2 * pause, POLL_SECONDS_MAX)

@@ -78,8 +78,10 @@ async def count_ahead(
     connection: Connection, topic: str, group: str, record: Record[bytes | None, bytes | None]
 ) -> tuple[int, int]:
     """Count the ready and the leased messages that are more urgent than this one, or as urgent and older."""
-    known, deadline = connection.view.topics, connection.deadline(None)
-    names, own = tiers(topic, known), TopicPartition(record.topic, record.partition)
+    known = connection.view.topics
+    deadline = connection.deadline(None)
+    names = tiers(topic, known)
+    own = TopicPartition(record.topic, record.partition)
     tier = record.topic if record.topic in names else record.topic.removesuffix(DEAD_LETTERS)
     urgent = names[: names.index(tier) + 1] if tier in names else names
     ends: dict[TopicPartition, int | None] = {
@@ -114,7 +116,8 @@ async def cancel(
 ) -> Cancellation | None:
     """Cancel the newest message with this key, and wait up to `wait_s` for its holder to stop."""
     found = await find(connection, topic, group, key, deadline)
-    until, is_cancelled = connection.loop.time() + wait_s, False
+    until = connection.loop.time() + wait_s
+    is_cancelled = False
     while found is not None:
         place = TopicPartition(*found.record[:2])
         left_s = min(until - connection.loop.time(), connection.left_s(deadline) - WAIT_SECONDS_MAX)
@@ -125,7 +128,8 @@ async def cancel(
             wait_ms=round(1000 * max(0.0, min(left_s, WAIT_SECONDS_MAX))),
         )
         answer = (await ask_leaders(connection, "Cancel", {place: request}, deadline))[place]
-        state, is_cancelled = _STATES[answer.state], is_cancelled or answer.cancelled
+        state = _STATES[answer.state]
+        is_cancelled = is_cancelled or answer.cancelled
         if state == "ready" and connection.left_s(deadline) > WAIT_SECONDS_MAX:
             await asyncio.sleep(DOUBT_SECONDS)  # a new leader waits for the workers of the last one
         elif state == "settled" and not is_cancelled and found.state != "settled":
@@ -172,15 +176,18 @@ async def _ask(
 
 
 def _status_of(connection: Connection, place: TopicPartition, answer: pb.FindWorkResponse) -> MessageStatus:
-    listed, state = answer.message, _STATES[answer.state]
+    listed = answer.message
+    state = _STATES[answer.state]
     (stored,) = decode_batch(parse_batch(answer.batches)).records(*place)
     record = Record(*place, listed.offset, stored.timestamp, stored.key, stored.value, stored.headers)
-    attempts, reason = listed.failures, listed.reason
+    attempts = listed.failures
+    reason = listed.reason
     letter = (
         dead_letter(record, connection.view.full_name("")) if place.topic.endswith(DEAD_LETTERS) else None
     )
     if letter is not None and state == "dead":
-        attempts, reason = letter.attempts, letter.reason
+        attempts = letter.attempts
+        reason = letter.reason
     return MessageStatus(
         id=f"{place.topic}-{place.partition}-{listed.offset}" if letter is None else letter.id,
         state=state,

@@ -46,7 +46,8 @@ async def ask_leader(
     """Return the answer of a partition's leader, waiting for failovers until the deadline, which defaults to
     the client's timeout. `seconds` is a fixed time limit for each attempt. Raises UnknownTopic.
     """
-    deadline, topics = deadline or connection.deadline(None), [topic_of(connection, key.topic)]
+    deadline = deadline or connection.deadline(None)
+    topics = [topic_of(connection, key.topic)]
     if seconds is None:
         retry = Retry(connection, deadline, topics=topics)
     else:
@@ -125,7 +126,8 @@ class Committed(NamedTuple):
 
 async def read_positions(connection: Connection, outage: Outage) -> dict[str, tuple[Committed, ...]]:
     """The committed offsets of the consumer groups whose coordinator is not down, in existing topics."""
-    found, listings = {}, None
+    found = {}
+    listings = None
     if not outage.affects(GROUPS_TOPIC):
         with outage.tolerated(GROUPS_TOPIC):
             listings = await list_groups(connection, connection.deadline(None), whole=True)
@@ -134,7 +136,8 @@ async def read_positions(connection: Connection, outage: Outage) -> dict[str, tu
     for listing in listings:
         if listing.kind != "consumers":
             continue
-        group, request = None, group_request("Describe", listing.group)
+        group = None
+        request = group_request("Describe", listing.group)
         with suppress(UnknownGroup), outage.tolerated(GROUPS_TOPIC):  # it may have been deleted meanwhile
             deadline = outage.deadline(GROUPS_TOPIC)
             group = await ask_coordinator(connection, "DescribeGroup", listing.group, request, deadline)

@@ -33,7 +33,8 @@ class Cut:
     async def scan(self, key: TopicPartition) -> None:
         """Note a partition's batches around the cut. Raises the errors of reading them."""
         cut = min(self._before[key].high_watermark, self.ends[key].high_watermark)
-        start, end = self._before[key].stable_end, self._after[key].high_watermark
+        start = self._before[key].stable_end
+        end = self._after[key].high_watermark
         if start >= end:
             return
         topic = topic_of(self._connection, key.topic)

@@ -89,5 +89,6 @@ class _Coordinators:
         request = pb.HoldCommitsRequest(
             partition=number, holder=self._holder, hold_ms=round(1000 * seconds), topic_ids=self._topic_ids
         )
-        key, deadline = TopicPartition(TRANSACTIONS_TOPIC, number), self._connection.deadline(timeout)
+        key = TopicPartition(TRANSACTIONS_TOPIC, number)
+        deadline = self._connection.deadline(timeout)
         return await ask_leader(self._connection, key, "HoldCommits", request, deadline=deadline)

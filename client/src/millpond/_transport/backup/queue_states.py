@@ -75,6 +75,7 @@ class QueueStates:
     async def clear(self) -> None:
         """Give up all states that were begun."""
         await self._tasks.stop()
-        self._tasks, self._rests = Tasks("the backup"), {}
+        self._tasks = Tasks("the backup")
+        self._rests = {}
         self._is_wanted.clear()
         self.marks = []

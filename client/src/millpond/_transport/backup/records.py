@@ -111,7 +111,8 @@ class RecordReader:
 
     async def _read_response(self) -> StoredBatches | None:
         responses = self._call or await self._open()
-        call, link = responses.call, responses.link
+        call = responses.call
+        link = responses.link
         try:
             data = await responses.read(SILENT_SECONDS)
         except grpc.aio.AioRpcError as error:
@@ -124,7 +125,8 @@ class RecordReader:
             if part.HasField("error"):
                 raise error_of(part.error)
             if not self._has_begun:
-                self._has_begun, self.first_compacted_to = True, part.compacted_to
+                self._has_begun = True
+                self.first_compacted_to = part.compacted_to
             self.compacted_to = max(self.compacted_to, part.compacted_to)
             if part.batches:
                 with suppress(*WRITE_ERRORS):  # the next read says why
@@ -138,13 +140,16 @@ class RecordReader:
         if self.last_epoch is not None and first.base_offset < self.offset:
             rest = batch_from_offset(parse_batch(data[: first.size_bytes]), self.offset)
             data = b"".join((rest, data[first.size_bytes :]))
-        at, start, view = 0, None, memoryview(data)
+        at = 0
+        start = None
+        view = memoryview(data)
         while at < len(data) and self.offset < self._end:
             header = parse_header(view, at)
             parse_batch(view[at : at + header.size_bytes])
             start = header.base_offset if start is None else start
             at += header.size_bytes
-            self.offset, self.last_epoch = header.next_offset, header.leader_epoch
+            self.offset = header.next_offset
+            self.last_epoch = header.leader_epoch
         return None if start is None else StoredBatches(data[:at], start, self.offset)
 
     async def _open(self) -> WholeMessages:
@@ -168,5 +173,6 @@ class RecordReader:
 
     async def _close(self) -> None:
         if self._call is not None:
-            call, self._call = self._call.call, None
+            call = self._call.call
+            self._call = None
             await half_close(call)

@@ -98,10 +98,8 @@ async def set_positions(
 
 async def set_progress(connection: Connection, stored: QueueProgress) -> None:
     """Restore a queue group's progress in one partition."""
-    key, lines = (
-        TopicPartition(stored.topic, stored.partition),
-        base64.b64decode(stored.progress).split(b"\n"),
-    )
+    key = TopicPartition(stored.topic, stored.partition)
+    lines = base64.b64decode(stored.progress).split(b"\n")
     for _ in range(BEGINNINGS_MAX):
         for part, at in enumerate(range(0, len(lines), PART_LINES)):
             request = pb.RestoreProgressRequest(
@@ -185,7 +183,8 @@ def _split_into_requests(
     for message in messages:
         if some and (len(some) == MESSAGES_MAX or size + message.ByteSize() > BYTES_MAX):
             yield some
-            some, size = [], 0
+            some = []
+            size = 0
         some.append(message)
         size += message.ByteSize()
     if some:

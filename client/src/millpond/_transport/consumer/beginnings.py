@@ -70,7 +70,8 @@ class Beginnings:
 
     async def find(self, committed: Mapping[Partition, Position | None]) -> dict[Partition, Beginning]:
         """Return each partition's start position, except in deleted topics. Retries without a limit."""
-        since, is_told = self._connection.loop.time(), False
+        since = self._connection.loop.time()
+        is_told = False
         while True:
             try:
                 return await self._find(committed)
@@ -101,7 +102,9 @@ class Beginnings:
         answers |= await self._fetch_log_bounds(view, others)
         found = {}
         for partition, key in keys.items():
-            position, is_floating, answer = committed[partition], False, answers.get(key)
+            position = committed[partition]
+            is_floating = False
+            answer = answers.get(key)
             is_known = position is not None or answer is not None
             if position is None:
                 start = self._start if partition in asked else "beginning"
@@ -151,7 +154,8 @@ class Beginnings:
         self, view: ClusterView, keys: set[TopicPartition]
     ) -> dict[TopicPartition, OffsetAnswer]:
         """Return the start and end offsets of the partitions whose leaders answer within BOUNDS_SECONDS."""
-        connection, found = self._connection, dict[TopicPartition, OffsetAnswer]()
+        connection = self._connection
+        found = dict[TopicPartition, OffsetAnswer]()
         deadline = connection.deadline(BOUNDS_SECONDS)
         while left := sorted(keys - found.keys()):
             questions = {

@@ -121,7 +121,8 @@ class Binding:
         """Let only transactions commit the offsets from now on."""
         self.unbind()
         self._is_overtaken |= self.is_auto
-        self.producer, self.is_auto = producer, False
+        self.producer = producer
+        self.is_auto = False
         self.is_declared |= is_declared
         if is_declared and current_draft(producer) is None:
             forget_stranded(producer)
@@ -143,7 +144,8 @@ class Binding:
         """Note that the program asks for more records."""
         self._must_poll = False
         if self._aborted:
-            aborted, self._aborted = self._aborted, {}
+            aborted = self._aborted
+            self._aborted = {}
             self._passed_over |= aborted.keys()
             if any(aborted.values()):
                 self._rewind_pending()
@@ -171,7 +173,8 @@ class Binding:
         self.bind(producer)
         self._reader.check_ended()
         if self._staged_in is not writes:
-            self._staged_in, self._staged = writes, {}
+            self._staged_in = writes
+            self._staged = {}
         self._aborted.pop(producer.id, None)
         group = self._member.group
         if self._must_poll or producer.id in self._passed_over:
@@ -202,14 +205,16 @@ class Binding:
             self._undecided_until = 0.0
         if self._staged_in is writes:
             self._share.keep(self._staged)
-            self._staged_in, self._staged = None, {}
+            self._staged_in = None
+            self._staged = {}
             self._changed()
 
     def has_aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
         """Note that a transaction of any producer was aborted, or could not begin."""
         is_staged = writes is not None and self._staged_in is writes
         if is_staged or (self.is_declared and self.belongs_to(producer)):
-            self._staged_in, self._staged = None, {}
+            self._staged_in = None
+            self._staged = {}
             self._must_poll |= self._share.has_pending
             self._rewind_pending()
         elif self._share.has_pending and not self.is_declared:
@@ -219,7 +224,8 @@ class Binding:
     def is_in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
         """Note that a commit's outcome is unknown. Only a new consumer can find out where to continue."""
         if self._staged_in is writes:
-            self._member.failure, self._member.alive_until = error, 0.0
+            self._member.failure = error
+            self._member.alive_until = 0.0
             self._share.interrupt()
             self._changed()
 

@@ -113,7 +113,8 @@ class Callbacks:
 
     async def close(self, keys: Iterable[TopicPartition], timeout: float | None) -> None:
         """Make the last callbacks for the partitions that a closing consumer still has."""
-        lost, self._lost = sorted(self._lost), set()
+        lost = sorted(self._lost)
+        self._lost = set()
         if self.on_lost is not None and lost:
             await self._call_safely("on_lost", self.on_lost, lost, timeout)
         await self.revoke(keys, timeout)
@@ -125,7 +126,8 @@ class Callbacks:
         seconds = REVOKE_SECONDS if timeout is None else min(timeout, REVOKE_SECONDS)
         task = asyncio.current_task()
         assert task is not None, "it runs as one"
-        limit, cancelling = asyncio.timeout(seconds), task.cancelling()
+        limit = asyncio.timeout(seconds)
+        cancelling = task.cancelling()
         self._scope.enter()
         try:
             async with limit:

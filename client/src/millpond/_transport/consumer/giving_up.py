@@ -42,7 +42,8 @@ class PartitionReleaser:
         """Release the revoked partitions whose records the program is no longer processing."""
         if not self._share.free:
             return
-        partitions, self._share.free = self._share.free, []
+        partitions = self._share.free
+        self._share.free = []
         if self._callbacks.on_revoke is None and not self._binding.holds(partitions):
             self._callbacks.forget(self._keys_of(partitions))
             self._release(partitions)

@@ -79,7 +79,8 @@ class GroupEnd:
                 self.stops[partition] = offset
                 self._questions[partition] = questions[key]._replace(timestamp=None)
         self._fetcher.stop_later({key: at for key, at in stops.items() if at > ends[key].log_start})
-        self._moves, self._is_reached = moves, False
+        self._moves = moves
+        self._is_reached = False
 
     async def watch(self) -> None:
         """Keep `is_reached` up to date."""
@@ -150,5 +151,6 @@ class GroupEnd:
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_SECONDS):
                 await told.wait()
-        committed, self._committed = self._committed, None
+        committed = self._committed
+        self._committed = None
         return committed

@@ -162,7 +162,8 @@ class Membership:
             raise
 
     async def _run(self) -> None:
-        member, failures = self._member, 0
+        member = self._member
+        failures = 0
         pointed_to: int | None = None
         refusals = 0
         while not member.has_left and member.failure is None:

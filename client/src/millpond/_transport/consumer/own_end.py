@@ -39,7 +39,8 @@ class OwnEnd:
         return questions, self._adopt(found, self._fetcher.ends_moved)
 
     def _adopt(self, found: WholeEnds, moves: int) -> Logs:
-        self._found, self._moves = found, moves
+        self._found = found
+        self._moves = moves
         if self._is_resumed:
             self.resumes()
         return self._found.logs
@@ -102,7 +103,8 @@ class OwnEnd:
             self._search.add_done_callback(lambda _: wake())
         if not self._search.done():
             return False
-        found, self._search = self._search.result(), None
+        found = self._search.result()
+        self._search = None
         if isinstance(found, MillpondError):
             raise found
         questions, ends, moves = found
@@ -114,7 +116,8 @@ class OwnEnd:
         return True
 
     async def _find_later(self) -> tuple[Questions, WholeEnds, int] | MillpondError:
-        moves, deadline = self._fetcher.ends_moved, self._connection.deadline(None)
+        moves = self._fetcher.ends_moved
+        deadline = self._connection.deadline(None)
         try:
             return *await find_whole_ends(self._connection, self._ask, deadline), moves
         except MillpondError as error:

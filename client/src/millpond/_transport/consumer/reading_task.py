@@ -79,7 +79,8 @@ class ReadingTask:
         if task is None or not task.done():
             return
         self.forget()
-        self._is_known, self._scope.is_open = True, False
+        self._is_known = True
+        self._scope.is_open = False
         error = None if task.cancelled() else task.exception()
         if error is not None:  # asyncio does not report an exception that was looked at
             _log.warning("the task that read for group %r has failed: %r", self._group, error)
@@ -100,7 +101,8 @@ class ReadingTask:
         """Stop tracking, because the consumer is closed. For `stranded`, see `Hand.stranded`."""
         self.forget()
         self._has_left = True
-        self._scope.stranded, self._scope.is_open = stranded, stranded is not None
+        self._scope.stranded = stranded
+        self._scope.is_open = stranded is not None
 
     @property
     def is_caller(self) -> bool:

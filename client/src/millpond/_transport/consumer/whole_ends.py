@@ -83,7 +83,8 @@ async def _search(
     starts = {key: log.stable_end for key, log in before.items()}
     search = EndSearch(_ends_of(first))
     ahead = LookAhead(connection, asked, search.see)
-    pause, until = POLL_SECONDS, min(deadline.at, connection.loop.time() + SEARCH_SECONDS)
+    pause = POLL_SECONDS
+    until = min(deadline.at, connection.loop.time() + SEARCH_SECONDS)
     while True:
         # Whatever was committed at the earlier reading lies wholly before the ends of this one.
         later = await written_ends(connection, asked, with_time_for_one_attempt(connection, deadline))

@@ -342,7 +342,8 @@ class GroupDelegate(Openable):
     # --- names ------------------------------------------------------------------------------------------
 
     def _with_topic_names(self, partitions: Collection[Partition]) -> frozenset[TopicPartition]:
-        topics, names = self._connection.view.topics, self._topic_names
+        topics = self._connection.view.topics
+        names = self._topic_names
         for each in {topic_id for topic_id, _ in partitions}:
             if each not in names or names[each] not in topics or topics[names[each]].topic_id != each:
                 self._topic_names = names = {topic.topic_id: name for name, topic in topics.items()}

@@ -68,13 +68,15 @@ class TransactionDelegate:
         while True:
             # The instance can be derived from the name that comes next. Epochs start over now and then.
             expected = TransactionName(name.producer_id, name.epoch + 1)
-            self._instance, self._has_taken = _instance_of(expected), False
+            self._instance = _instance_of(expected)
+            self._has_taken = False
             name = await self._take_once(timeout)
             if name == expected:
                 return name
 
     async def _take_once(self, timeout: float | None) -> TransactionName:
-        self.name, self._topic_ids = None, {}
+        self.name = None
+        self._topic_ids = {}
         request = pb.TakeTransactionalIdRequest(
             transactional_id=self.id,
             instance=self._instance,
@@ -100,7 +102,8 @@ class TransactionDelegate:
         ProducerFenced if another producer has taken the id. If `name` is None after a successful call, the id
         has been taken over too.
         """
-        name, view = self.name, self._connection.view
+        name = self.name
+        view = self._connection.view
         assert name is not None, "it was taken"
         numbers: dict[bytes, list[int]] = {}
         self.add_topics(key.topic for key in partitions)
@@ -121,7 +124,8 @@ class TransactionDelegate:
         except (TransactionAborted, ProducerFenced):
             self.name = None
             raise
-        following, self._topic_ids = answer.next, {}
+        following = answer.next
+        self._topic_ids = {}
         self.name = (
             TransactionName(following.producer_id, following.producer_epoch)
             if answer.HasField("next")
@@ -130,7 +134,8 @@ class TransactionDelegate:
 
     async def _call_coordinator(self, method: str, request: Any, timeout: float | None) -> Any:
         """Return the coordinator's answer, waiting for its failover."""
-        deadline, what = self._connection.deadline(timeout), "the coordinator of a transaction"
+        deadline = self._connection.deadline(timeout)
+        what = "the coordinator of a transaction"
         retry = Retry(self._connection, deadline, attempt_s=ATTEMPT_SECONDS, timeout_of=what)
         return await retry.call_routed(
             lambda view: coordinator_of(view, self.id), TRANSACTIONS, method, request

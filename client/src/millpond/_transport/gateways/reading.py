@@ -89,7 +89,8 @@ class BatchReader:
         """
         found: dict[TopicPartition, Read] = {}
         now = self._loop.time()
-        is_new, buffered = False, self._fetcher.buffer.bytes
+        is_new = False
+        buffered = self._fetcher.buffer.bytes
         for key, (offset, _) in wanted.items():
             epoch = None if epochs is None else epochs[key]
             try:

@@ -84,7 +84,8 @@ class _Stream:
         """Fail the batches of the partitions that this stream's broker leads in none of the views."""
 
         def stays(write: _PendingWrite, outcome: Outcome) -> bool:
-            topic, partition = write.topic, write.batch.partition
+            topic = write.topic
+            partition = write.batch.partition
             if any((leader := view.leader(topic, partition)) and leader.id == broker for view in views):
                 return True
             if not write.answer.done():

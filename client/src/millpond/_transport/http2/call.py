@@ -64,7 +64,8 @@ class Http2Call:
         if timeout is not None:
             self._timer = session.loop.call_later(timeout, self._abort, StatusCode.DEADLINE_EXCEEDED)
             if timeout * 1000 <= _TIMEOUT_MS_MAX:
-                at, ms = sum(name.startswith(":") for name, _ in headers), max(1, math.ceil(timeout * 1000))
+                at = sum(name.startswith(":") for name, _ in headers)
+                ms = max(1, math.ceil(timeout * 1000))
                 headers = [*headers[:at], ("grpc-timeout", f"{ms}m"), *headers[at:]]
         self._stream = Stream(headers, self._on_end)
         session.send(self._stream)
@@ -227,7 +228,8 @@ class Http2Call:
         self._end(code, details)
 
     def _end(self, code: StatusCode, details: str) -> None:
-        self._code, self._details = code, details
+        self._code = code
+        self._details = details
         if self._timer is not None:
             self._timer.cancel()
         self._stream.changed.set()

@@ -79,7 +79,8 @@ class _Draining(H2Connection):
 
     def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
         event = events.ConnectionTerminated()
-        event.error_code, event.last_stream_id = frame.error_code, frame.last_stream_id
+        event.error_code = frame.error_code
+        event.last_stream_id = frame.last_stream_id
         return [], [event]
 
 
@@ -163,7 +164,8 @@ class Http2Session:
 
     def retire(self) -> None:
         """Take no new streams, and close after the last."""
-        self.is_draining, self.is_late = True, False
+        self.is_draining = True
+        self.is_late = False
         self._flush_soon()
 
     def _begin_step(self) -> None:
@@ -182,7 +184,8 @@ class Http2Session:
             return
         wait_s = self._heard_at + KEEPALIVE_SECONDS - self.loop.time()
         if wait_s <= 0:
-            self._is_ping_unanswered, wait_s = True, KEEPALIVE_SECONDS
+            self._is_ping_unanswered = True
+            wait_s = KEEPALIVE_SECONDS
             self._h2.ping(bytes(8))
         else:  # a broker would ping a silent client, and hang up if the ping waits behind a large answer
             self._h2.increment_flow_control_window(1)
@@ -277,7 +280,8 @@ class Http2Session:
         if not self.is_ready and bytes(data[:5]) == b"HTTP/":
             self.close("an http1.x server answers")
             return
-        self._heard_at, self._is_ping_unanswered = self.loop.time(), False
+        self._heard_at = self.loop.time()
+        self._is_ping_unanswered = False
         try:
             for event in self._h2.receive_data(bytes(data)):
                 self._handle(event)

@@ -29,7 +29,8 @@ class Delivery:
         return self._batch.settled
 
     def __await__(self) -> Generator[Any, None, Ack]:
-        batch, index = self._batch, self._index
+        batch = self._batch
+        index = self._index
         if not batch.settled:
             batch.claim(index)
             try:

@@ -45,7 +45,8 @@ class EndStream:
                 self._call = self._connection.link(broker).stream(TRANSACTIONS, "EndEach")
             except MillpondError:
                 return False
-            self._broker, self._has_answered = broker, False
+            self._broker = broker
+            self._has_answered = False
         try:
             async with asyncio.timeout(seconds):  # the first one waits for the connection
                 await self._call.write(request)
@@ -94,6 +95,7 @@ class EndStream:
 
     def close(self) -> None:
         """End the stream. The next request opens another."""
-        call, self._call = self._call, None
+        call = self._call
+        self._call = None
         if call is not None and not call.done():
             call.cancel()

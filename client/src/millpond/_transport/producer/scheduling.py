@@ -240,7 +240,8 @@ class _PartitionScheduler:
         # Whether the messages are there is not known: a later request must not be taken for this one. A
         # transaction keeps its name, and is not committed after this.
         if self._transaction is None:
-            self._producer_id, self._sequence = pipeline.new_producer_id(), 0
+            self._producer_id = pipeline.new_producer_id()
+            self._sequence = 0
         return []
 
     async def _attempt(self, calls: list[_ScheduleCall], request: pb.ScheduleRequest) -> Any:

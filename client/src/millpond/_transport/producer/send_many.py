@@ -222,7 +222,8 @@ class SendMany:
         if not values:
             return {}
         every = range(len(values))
-        partition_of, partition = self._topic.partition_of, self._partition
+        partition_of = self._topic.partition_of
+        partition = self._partition
         partitions = len(self._topic.view.partitions)
         # Any partition will do for a record without a key, but a repeated call must choose the same one.
         other = None if self._key is None else self._key.partition(partitions)

@@ -71,7 +71,8 @@ class _Stream:
 
     def check_liveness(self, now: float, *, may_probe: bool) -> float:
         """Count moving bytes as an answer, and fail a silent connection. Returns when to repeat."""
-        session, pump = self.session, self.pump
+        session = self.session
+        pump = self.pump
         if pump is None or not session.outstanding or session.failed is not None:
             return math.inf
         session.heard_at = max(session.heard_at, pump.progress_at)
@@ -262,12 +263,14 @@ class ProduceStreams:
 
     async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
         # Without answers, whatever the kernels buffer counts as sent, and is lost if the stream is cancelled.
-        receive, may_move = partial(self._on_response, stream), self._sender.options.answered
+        receive = partial(self._on_response, stream)
+        may_move = self._sender.options.answered
         async with StreamPump(
             self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move, may_break=may_move
         ) as pump:
             if await self._wait_for_connection(pump, stream):
-                stream.connecting, stream.pump = None, pump
+                stream.connecting = None
+                stream.pump = pump
                 pump.start_writer(stream.writer)
                 await pump.wait(stream.stalled)
             if stream.pooled is not None:
@@ -293,7 +296,8 @@ class ProduceStreams:
 
     def _pool_if_idle(self, stream: _Stream) -> None:
         """Give a stream's connection to the fast path (rule N6). Later batches get another stream."""
-        session, pump = stream.session, stream.pump
+        session = stream.session
+        pump = stream.pump
         if pump is None or not pump.can_be_pooled or session.number in self._ending:
             return
         with self._lock:
@@ -343,9 +347,12 @@ class ProduceStreams:
         request = produce_pb2.ProduceRequest()  # filled in place, which saves a copy of each batch
         request.acks = self._acks
         for attempt in attempts:
-            data, queue = bytes(attempt.data), attempt.batch.queue
+            data = bytes(attempt.data)
+            queue = attempt.batch.queue
             item = request.batches.add() if len(data) < LARGE_BYTES else produce_pb2.ProduceBatch()
-            item.id, item.topic_id, item.partition = attempt.id, queue.topic_id, queue.partition
+            item.id = attempt.id
+            item.topic_id = queue.topic_id
+            item.partition = queue.partition
             if len(data) < LARGE_BYTES:
                 item.batch = data
             else:

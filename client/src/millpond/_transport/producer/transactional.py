@@ -335,7 +335,8 @@ class Transactional:
             )
             writes.is_in_doubt = False
         except TransactionAborted as before:
-            writes.reason, writes.is_in_doubt = before.reason, False
+            writes.reason = before.reason
+            writes.is_in_doubt = False
         except MillpondError as failed:
             _log.debug("%r could not report that its transaction is aborted: %s", self.id, failed)
         finally:
@@ -369,7 +370,8 @@ class Transactional:
         assert sender.transaction is writes, "it was open"
         identity = self._next
         assert identity is not None, "it had a name"
-        self._next, sender.transaction = None, None
+        self._next = None
+        sender.transaction = None
         if self._staging is not None:
             self._staging.end()
             self._staging = None

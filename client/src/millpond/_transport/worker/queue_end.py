@@ -75,7 +75,8 @@ class QueueEnd:
     async def _wait_for_redriven(self) -> None:
         clock = self._connection.loop.time
         left: dict[tuple[bytes, int], _UnsettledCounts | None] = dict.fromkeys(self._letters)
-        pause, moved_at = POLL_SECONDS, clock()
+        pause = POLL_SECONDS
+        moved_at = clock()
         while left and clock() < moved_at + REDRIVEN_SECONDS:
             counts = {partition: await self._count_unsettled(*partition, None) for partition in left}
             if counts != left or any(count is None or count.leased for count in counts.values()):
@@ -137,7 +138,8 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
     """Make the group start at the end of each topic that is new to it, in all priorities (rule Q11). Return
     False if some brokers are too old for that: the worker must then send the offsets when it subscribes.
     """
-    deadline, is_done = connection.deadline(None), True
+    deadline = connection.deadline(None)
+    is_done = True
     await catch_up(connection, deadline)
     for name in topics:
         known = connection.view.topics

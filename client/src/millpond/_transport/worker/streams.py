@@ -199,7 +199,8 @@ class WorkerStreams:
         """Wake the supervisor whenever the metadata change, so that new partitions are subscribed at once."""
         while not self._closing:
             await self._connection.changed()
-            changed, self._view_changed = self._view_changed, self._loop.create_future()
+            changed = self._view_changed
+            self._view_changed = self._loop.create_future()
             changed.set_result(None)
             self._wake.set()
 
@@ -209,7 +210,8 @@ class WorkerStreams:
         prefetcher = self._prefetcher
         planned = None
         while not self._closing:
-            before, planned = planned, self._connection.view
+            before = planned
+            planned = self._connection.view
             may_subscribe = planned is not before or self._wake.is_set() or not prefetcher.is_connected
             self._wake.clear()
             now = self._loop.time()
@@ -317,7 +319,8 @@ class WorkerStreams:
             return await pump.result()
 
     def _requests(self, stream: Stream) -> Messages:
-        prefetcher, now = self._prefetcher, self._loop.time
+        prefetcher = self._prefetcher
+        now = self._loop.time
         self._worker.weight = stream.tier.weight
         yield pb.WorkRequest(worker=self._worker).SerializeToString()
         while not self._closing:
@@ -341,7 +344,8 @@ class WorkerStreams:
         """Pause after a request, so that the next one carries more."""
         if stream.tier.is_ordered and stream.has_successors:
             return  # they begin only with the next request
-        now, pace = self._loop.time, self._prefetcher.pace
+        now = self._loop.time
+        pace = self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
         would_run_dry = stream.credit + self._prefetcher.ready < pace * short_s
         if would_run_dry:
@@ -362,8 +366,11 @@ class WorkerStreams:
         del self._gathering[stream]
 
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
-        prefetcher, tier, now = self._prefetcher, stream.tier, Now(self._loop.time(), time.time() * 1000)
-        stream.heard_at, stream.is_answered = now.s, True
+        prefetcher = self._prefetcher
+        tier = stream.tier
+        now = Now(self._loop.time(), time.time() * 1000)
+        stream.heard_at = now.s
+        stream.is_answered = True
         if response.pong and response.pong == stream.ping:
             stream.confirmed_at = stream.pinged_at
         if response.settled:

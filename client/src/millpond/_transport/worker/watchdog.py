@@ -80,7 +80,8 @@ class _Watchdog:
             self.pulses.pop(pulse, None)
             if self.pulses or self._thread is None:
                 return
-            thread, self._thread = self._thread, None
+            thread = self._thread
+            self._thread = None
             self._end.set()
         thread.join(1.0)
 
@@ -122,7 +123,8 @@ def _blocking_location(frame: FrameType | None) -> str | None:
     """
     found = None
     while frame is not None and not frame.f_code.co_filename.startswith(_OURS):
-        found, frame = frame, frame.f_back
+        found = frame
+        frame = frame.f_back
     if found is None or found.f_code.co_filename == selectors.__file__:
         return None
     return f"{found.f_code.co_qualname} ({found.f_code.co_filename}, line {found.f_lineno})"

@@ -70,7 +70,8 @@ def command(
     from millpond._local.certificates import Authority  # noqa: PLC0415 - help needs none of it
 
     if not brokers and not clients:
-        brokers, clients = (socket.gethostname() or "localhost",), (CLIENT,)
+        brokers = (socket.gethostname() or "localhost",)
+        clients = (CLIENT,)
     authority = Authority(directory)
     made = [authority.broker([name.strip() for name in names.split(",")], days) for names in brokers]
     made += [authority.client(name, days) for name in clients]

@@ -108,7 +108,8 @@ def status(common: CommonOptions) -> None:
 
     found = with_client(common, work)
     topics = seen_of(found)
-    facts, problems = status_of(found.brokers, topics), problems_of(found)
+    facts = status_of(found.brokers, topics)
+    problems = problems_of(found)
     healthy = not any(problem.harmful for problem in problems)
     if common.as_objects:
         age = {"told_by": found.told_by, "unheard_seconds": round(found.unheard_seconds, 3)}

@@ -92,7 +92,8 @@ _HINTS: Final = {
 
 
 def _option_of(name: str, setting: Setting) -> Decorator:
-    flag, read_as = name.replace("_", "-"), _READ_AS[setting.kind]
+    flag = name.replace("_", "-")
+    read_as = _READ_AS[setting.kind]
     if setting.choices:
         read_as = {"type": click.Choice(setting.choices)}
     return click.option(

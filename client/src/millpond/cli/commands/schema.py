@@ -68,7 +68,8 @@ def _schema_arguments(file: Callable[..., None]) -> Callable[..., None]:
 
 
 def _read_schema(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Schema:
-    name, text = str(getattr(file, "name", "the input")), read_text(file, FILE_BYTES_MAX)
+    name = str(getattr(file, "name", "the input"))
+    text = read_text(file, FILE_BYTES_MAX)
     found = next((each for each in KINDS if kind is not None and each == kind.upper()), None)
     found = found or KIND_BY_SUFFIX.get(Path(name).suffix.lower())
     if found is None and _is_avro(text):

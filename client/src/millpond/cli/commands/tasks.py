@@ -329,7 +329,8 @@ def _change(
     common: CommonOptions, action: Literal["retry", "cancel"], words: tuple[str, ...], options: dict[str, Any]
 ) -> str | None:
     """Change one job and return its state, or else all that the filters choose."""
-    dry_run, step = options.pop("dry_run"), options.pop("from_step", None)
+    dry_run = options.pop("dry_run")
+    step = options.pop("from_step", None)
     force = options.pop("force", False)
     filters = {name: value for name, value in options.items() if value is not None}
     for name in (name for name, value in filters.items() if isinstance(value, str) and not value.strip()):
@@ -343,7 +344,8 @@ def _change(
     if filters and force:
         raise click.UsageError("--force is for one job; give its id, and no filters")
     if not filters:
-        app, job = words[0] if len(words) == 2 else None, words[-1]
+        app = words[0] if len(words) == 2 else None
+        job = words[-1]
 
         async def change(tasks: JobCalls) -> str:
             if action == "retry":
@@ -355,7 +357,8 @@ def _change(
         return state
     from millpond.tasks import JobFilter  # noqa: PLC0415 - --help does not need it
 
-    app, wanted = words[0] if words else None, JobFilter(**filters)
+    app = words[0] if words else None
+    wanted = JobFilter(**filters)
     count = _with_jobs(common, app, lambda tasks: tasks.change_matching(action, wanted, dry_run=dry_run))
     past = "retried" if action == "retry" else "cancelled"
     if common.as_objects:

@@ -79,7 +79,8 @@ def _trace_as_json(found: MessageTrace) -> dict[str, Any]:
 
 def _summary_lines(found: MessageTrace, now: datetime) -> list[tuple[str, str]]:
     """The facts about a message that do not depend on a group, as (name, text)."""
-    record, facts = found.record, [("message", found.id)]
+    record = found.record
+    facts = [("message", found.id)]
     if record is not None:
         age_s = (now - record.datetime).total_seconds()
         facts.append(

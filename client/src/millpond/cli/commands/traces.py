@@ -142,9 +142,11 @@ def _show_trace(common: CommonOptions, trace_id: str) -> None:
 def _span_depth(trace: Trace, span: Span) -> int:
     """Return the number of a span's ancestors in its trace."""
     above = {each.span_id: each.parent_id for each in trace.spans}
-    depth, at = 0, span.parent_id
+    depth = 0
+    at = span.parent_id
     while at in above and depth < len(above):
-        depth, at = depth + 1, above[at]
+        depth = depth + 1
+        at = above[at]
     return depth
 
 

@@ -95,7 +95,8 @@ class StepCalls:
 
         `astep` is the twin for coroutines; it runs a plain function in a thread.
         """
-        call, given = self._job._in_thread(name, "step"), self._function(function, args, kwargs)
+        call = self._job._in_thread(name, "step")
+        given = self._function(function, args, kwargs)
         outcome = blocking(call.outcome(partial(call.compute, given)))
         result: T = results.of_function(call, outcome, given.converter)
         return result
@@ -109,7 +110,8 @@ class StepCalls:
     async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     async def astep(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        call, given = self._job._in_task(name, "step"), self._function(function, args, kwargs)
+        call = self._job._in_task(name, "step")
+        given = self._function(function, args, kwargs)
         return results.of_function(call, await call.outcome(partial(call.compute, given)), given.converter)
 
     def _function(

@@ -56,7 +56,8 @@ class _Search:
         self.rests_until = 0.0
 
     def answer(self, loop: asyncio.AbstractEventLoop) -> None:
-        asked, self.asked = self.asked, []
+        asked = self.asked
+        self.asked = []
         began = time.thread_time()
         branches = _branches_of(job for job, *_ in asked)
         self.rests_until = loop.time() + REST * (time.thread_time() - began)

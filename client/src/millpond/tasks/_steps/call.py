@@ -168,7 +168,8 @@ class StepCall:
         """Return the step's stored outcome, or else the one that `anew` gets, given the start of its wait.
         `check` compares the call with the loaded history.
         """
-        stepper, branch = self.stepper, self.branch
+        stepper = self.stepper
+        branch = self.branch
         with stepper.activity.calling(), self._noting_branch(), branch.watching_timeouts(self.name):
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
@@ -242,7 +243,8 @@ class StepCall:
     async def _get_anew(
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], waiting: Entry | None, caught: list[str]
     ) -> Outcome:
-        stepper, branch = self.stepper, self.branch
+        stepper = self.stepper
+        branch = self.branch
         if waiting is None:
             stepper.has_news = True
         else:
@@ -265,7 +267,8 @@ class StepCall:
         """Give a new outcome its place in the order."""
         self.stepper.has_news = True
         self._turn = turn or self.stepper.order.claim_next()
-        overlaps, offset_ms = self._overlaps, self._offset_ms if self._began_beside_another else 0
+        overlaps = self._overlaps
+        offset_ms = self._offset_ms if self._began_beside_another else 0
         return replace(entry, turn=self._turn, after=self._after, overlaps=overlaps, offset_ms=offset_ms)
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
@@ -277,7 +280,8 @@ class StepCall:
         return not (self.stepper.has_ended or self.stepper.environment.is_cancelled())
 
     async def _note_cancellation(self) -> None:
-        stepper, unseen_turn = self.stepper, self._turn
+        stepper = self.stepper
+        unseen_turn = self._turn
         if not self._is_cancelled_by_body:
             if self._unseen_result is not None:
                 await self._store_result(self._unseen_result)
@@ -420,7 +424,9 @@ class StepCall:
 
     async def _prepare(self) -> None:
         """Do what has to happen before a function runs."""
-        stepper, rules, branch = self.stepper, self._rules, self.branch
+        stepper = self.stepper
+        rules = self._rules
+        branch = self.branch
         if stepper.must_give_way:
             await branch.give_way()
         if rules.has_unstored_choice:

@@ -43,7 +43,8 @@ class Children:
 
     def match(self) -> None:
         """Find the child of each call. It ends the pass if an earlier one had other calls."""
-        stepper, name = self._call.stepper, self._call.name
+        stepper = self._call.stepper
+        name = self._call.name
         history = stepper.rules.history
         if (waiting := history.waits.get(name)) is None:
             return

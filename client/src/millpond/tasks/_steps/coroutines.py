@@ -59,7 +59,8 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     Returns the exception of one that has failed in that. Branches that call no step for some time are left,
     which fails the job unless they are idle.
     """
-    activity, changes = stepper.activity, -1
+    activity = stepper.activity
+    changes = -1
     undoing = stepper.undoing
     awaited = set(undoing.open_branches)
     await let_others_run()  # a branch may not have begun yet
@@ -223,7 +224,8 @@ class TaskBranch:
 
     @asynccontextmanager
     async def new_turn(self, at_ms: int, *, overlaps: bool) -> AsyncIterator[int]:
-        turns, order = self._on_loop.turns, self._stepper.order
+        turns = self._on_loop.turns
+        order = self._stepper.order
         if self._needs_no_queue(overlaps=overlaps) and order.next is None:
             yield order.claim_next()
             return
@@ -249,7 +251,9 @@ class TaskBranch:
             await self._timers()
 
     async def settle_timeouts(self, name: str) -> None:
-        stepper, expiries, turns = self._stepper, self._on_loop.expiries, self._on_loop.turns
+        stepper = self._stepper
+        expiries = self._on_loop.expiries
+        turns = self._on_loop.turns
         while expiries.repeats:
             await asyncio.wait(expiries.repeats)
             stepper.check()
@@ -284,7 +288,9 @@ class TaskBranch:
 
     async def repeat_cancellation(self, entry: Entry) -> None:
         """The body sees the same as before only if its own timeout or `cancel` comes again."""
-        stepper, turns, cancellation = self._stepper, self._on_loop.turns, entry.cancellation
+        stepper = self._stepper
+        turns = self._on_loop.turns
+        cancellation = entry.cancellation
         assert cancellation is not None, "the caller has found it"
         await self._to_its_end(turns.enter(entry.turn))
         try:

@@ -143,7 +143,8 @@ class Expiries:
         self._unsearched.append(step)
 
     def _search_new_calls(self) -> None:
-        steps, self._unsearched = self._unsearched, []
+        steps = self._unsearched
+        self._unsearched = []
         for step in steps:
             if (task := self._calls.get(step)) is not None:
                 self._watch(step, timers.blocks_of(task) | timers.above(task, self._body_task))
@@ -284,7 +285,8 @@ class Expiries:
         return bool(entries)
 
     async def _repeat(self, entry: Entry) -> None:
-        stepper, expiry = self._stepper, entry.expiry
+        stepper = self._stepper
+        expiry = entry.expiry
         assert expiry is not None, "the entry is one of an expiry"
         await self._turns.take(rank_of(entry))
         try:

@@ -81,7 +81,8 @@ class Refusals:
         is_new: bool,
     ) -> None:
         """`is_late`: the call began after an earlier JobCancelled. `is_new`: its branch may have, too."""
-        branch, refusal = self._branch(task), _Refusal(entry, error)
+        branch = self._branch(task)
+        refusal = _Refusal(entry, error)
         if is_new and branch != self._body:
             self._of_new_branches.append(refusal)
         if threading.get_ident() in self._new_threads:

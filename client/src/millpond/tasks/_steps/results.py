@@ -56,7 +56,9 @@ def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
 def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:
     """Return the result of a function, or a placeholder for one that cannot be had."""
     raise_if_failed(call, outcome)
-    stepper, entry, what = call.stepper, outcome.entry, f"the result of step {call.name!r}"
+    stepper = call.stepper
+    entry = outcome.entry
+    what = f"the result of step {call.name!r}"
 
     def restored() -> Any:
         shape = decode_shape(entry.shape)

@@ -111,8 +111,10 @@ class Suspension:
                 future.set_result(None)
 
     async def _watch_until_idle(self) -> None:
-        stepper, activity = self._stepper, self._stepper.activity
-        changes, quiet_since = -1, 0.0
+        stepper = self._stepper
+        activity = self._stepper.activity
+        changes = -1
+        quiet_since = 0.0
         while True:
             await let_others_run()
             if not self._waiting or stepper.has_ended:
@@ -127,7 +129,8 @@ class Suspension:
                 stepper.suspend(look_again_ms=0)
 
             if changes != activity.changes:
-                changes, quiet_since = activity.changes, loop_time()
+                changes = activity.changes
+                quiet_since = loop_time()
             busy = await busy_branches(self._job, stepper.environment.package)
             if activity.active or changes != activity.changes or not self._waiting:
                 continue
@@ -136,7 +139,8 @@ class Suspension:
             await asyncio.sleep(POLL_SECONDS)
 
     def _wake_those_that_may_be_over(self) -> bool:
-        rules, now_ms = self._stepper.rules, self._stepper.now_ms()
+        rules = self._stepper.rules
+        now_ms = self._stepper.now_ms()
         has_woken = False
         for future, name in self._waiting.items():
             if name is not None and not future.done() and rules.may_be_over(name, now_ms):

@@ -128,7 +128,8 @@ class ThreadBranch:
     def _block(
         self, patience_s: float, is_over: Callable[[], bool], look_again_ms: int | None = None
     ) -> None:
-        stepper, activity = self._stepper, self._stepper.activity
+        stepper = self._stepper
+        activity = self._stepper.activity
         changes = -1
         quiet_since = looked_at = time.monotonic()
         with activity.waiting():
@@ -137,7 +138,8 @@ class ThreadBranch:
                 if stepper.has_ended:
                     stepper.raise_suspended()
                 if activity.active or changes != activity.changes:
-                    changes, quiet_since = activity.changes, now
+                    changes = activity.changes
+                    quiet_since = now
                 elif now - quiet_since >= patience_s:
                     stepper.suspend(look_again_ms)
                 if now - looked_at >= LOOK_SECONDS:

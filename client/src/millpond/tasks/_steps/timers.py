@@ -271,7 +271,8 @@ def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:
 
     frame = coroutine.frame
     if frame.f_globals is vars(asyncio.tasks):
-        future, handle = frame.f_locals.get("waiter"), frame.f_locals.get("timeout_handle")
+        future = frame.f_locals.get("waiter")
+        handle = frame.f_locals.get("timeout_handle")
         if future is not None and handle is not None:
             yield _Wait(future, task, handle.when(), frame.f_locals.get("fut"))
 

@@ -126,7 +126,8 @@ class Turns:
 
     async def _is_first_due(self) -> bool:
         """Wait for the outcomes before that of the first waiter. False: something has changed meanwhile."""
-        stepper, order = self._stepper, self._stepper.order
+        stepper = self._stepper
+        order = self._stepper.order
         first = self._waiters[0]
         if first.future.done():
             return True

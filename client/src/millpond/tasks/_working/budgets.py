@@ -116,11 +116,14 @@ class Gate:
         self, queue: Budget, pool: Budget, lane_worker: LaneWorker, *, is_mixed: bool, has_rate: bool
     ) -> None:
         """`is_mixed`: some of the lane's jobs need no process."""
-        self._queue, self._pool, self._pause = queue, pool, lane_worker.pause
+        self._queue = queue
+        self._pool = pool
+        self._pause = lane_worker.pause
         self._look_ahead = lane_worker.look_ahead
         self._mean_s = QUICK_SECONDS
         lane_worker.look_ahead(False)
-        self._is_mixed, self._has_rate = is_mixed, has_rate
+        self._is_mixed = is_mixed
+        self._has_rate = has_rate
         self._now = asyncio.get_running_loop().time
         self._overflow = Overflow()
         self._tasks = Tasks("worker")
@@ -142,7 +145,8 @@ class Gate:
             self._queue.free -= 1
             self._inside[id(message)] = [self._queue], self._now()
             return True
-        limit, taken = message.granted, list[Budget]()
+        limit = message.granted
+        taken = list[Budget]()
         has_rare_token = limit is not None and 0 < limit.rate < SLOW_RATE
         budgets = [self._queue, self._pool] if needs_process else [self._queue]
         if needs_process and self._pool.is_hopeless and self._pool not in self._kept:

@@ -42,7 +42,9 @@ def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAt
     `attempt`: that of the lease before it was settled.
     A worker that dies tells nobody. Its attempt is one that the queue had counted, and the status had not.
     """
-    status, kind, is_final = ended.admission.status, ended.outcome.kind, ended.lease.outcome == "reject"
+    status = ended.admission.status
+    kind = ended.outcome.kind
+    is_final = ended.lease.outcome == "reject"
     earlier, stored = (0, 0) if status is None else (status.earlier_attempts, status.attempts)
     number = earlier + attempt - (kind == "lost")
     for lost in range(stored + 1, number):
@@ -65,7 +67,8 @@ def final_failures(app: str, status: Status, ended: Ended | None) -> Iterator[tu
 
 async def claim_telling(port: Port, status: Status) -> bool:
     """Return True to only one of the workers that see a job fail for good."""
-    call, own = status.call, port.new_id().encode()
+    call = status.call
+    own = port.new_id().encode()
     retry = call.token if call.is_owned else 0 if call.claim is None else call.claim.version
     (stored,) = await port.put([Put(f"told:{call.enqueued_ms}:{retry}:{call.id}", own, 0, FAILED_MS)])
     return stored.value == own

@@ -36,7 +36,8 @@ class Listeners:
     """All listeners of one worker. Call `close` at the end."""
 
     def __init__(self, app: App, loop: LoopUser, unreported: Unreported) -> None:
-        self._app, self._loop = app, loop
+        self._app = app
+        self._loop = loop
         self._unreported = unreported
         self._listeners: dict[int, _Listener] = {}
 
@@ -68,7 +69,8 @@ class _Listener:
     """One hook, and the failures that wait for it."""
 
     def __init__(self, hook: Hook, calls: int, loop: LoopUser, unreported: Unreported) -> None:
-        self._hook, self._loop = hook, loop
+        self._hook = hook
+        self._loop = loop
         self._unreported = unreported
         self.backlog = asyncio.Queue[tuple[FailedAttempt, Context]]()
         self._threads = Runner(self._call_in_thread, concurrency=calls)

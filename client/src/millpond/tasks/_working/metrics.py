@@ -57,7 +57,8 @@ class Figures:
     def __init__(self) -> None:
         self.running = self.done = 0
         self.failures = dict.fromkeys(product(get_args(Cause), (False, True)), 0)
-        self.waits, self.runs = Times(), Times()
+        self.waits = Times()
+        self.runs = Times()
 
 
 class Metrics:
@@ -68,7 +69,8 @@ class Metrics:
         self.tasks = defaultdict(Figures, {name: Figures() for name in (*app.tasks, UNKNOWN)})
 
     def count_attempt(self, ended: Ended) -> None:
-        call, outcome = ended.call, ended.outcome
+        call = ended.call
+        outcome = ended.outcome
         if outcome.started_ms is not None:
             figures = self.tasks.get(call.task) or self._figures_of(call.task)
             figures.done += outcome.kind == "done"

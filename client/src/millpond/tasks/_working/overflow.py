@@ -50,7 +50,8 @@ class Overflow:
         self._forget_returned(now)
         if now > self.until + CALM_SECONDS:
             self._since = now
-        tenants, tenant = self._away[priority], fair[:TENANT_DIGITS]
+        tenants = self._away[priority]
+        tenant = fair[:TENANT_DIGITS]
         ahead = min(tenants.total(), tenants[tenant] * len(tenants))
         ahead += sum(self._away[each].total() for each in PRIORITIES[: PRIORITIES.index(priority)])
         # A job cannot be called back, so a short stall must not send it away for long.

@@ -42,7 +42,8 @@ class Overruns:
 
     async def wait(self, job: Current, message: Message[Any, Any], *, is_last: bool) -> None:
         """Wait until a body has ended, or its worker has to. `is_last`: the time of grace is over."""
-        patience_s, was_cancelled = max(self._grace_s, STUCK_SECONDS_MIN), message.is_cancelled
+        patience_s = max(self._grace_s, STUCK_SECONDS_MIN)
+        was_cancelled = message.is_cancelled
         until = self._now() + LAST_SECONDS if is_last else math.inf
         while is_at_work(job) and self._now() < min(until, self._ends_at):
             if job not in self.stuck and self._now() >= job.limit_at + patience_s:

@@ -149,7 +149,8 @@ class MemoryOwner:
 
     def catch_up(self) -> None:
         """Do all that is due by the test's clock."""
-        now_ms, keys = self._port.now_ms(), self.keys
+        now_ms = self._port.now_ms()
+        keys = self.keys
         must_check = now_ms >= self._checked_ms + CHECK_MS
         if self._is_at_work or (keys.index.next_due_ms > now_ms and not must_check):
             return

@@ -119,7 +119,8 @@ def found_of(message: Any) -> Found:
     """Convert what `find_message` or `peek` has found. The latter tells neither prefetched from begun,
     nor parked from ready.
     """
-    value, has_begun = message.record.value or b"", getattr(message, "has_begun", True)
+    value = message.record.value or b""
+    has_begun = getattr(message, "has_begun", True)
     is_parked = message.state == "ready" and getattr(message, "is_parked", False)
     return Found(
         "waiting" if is_parked else message.state,

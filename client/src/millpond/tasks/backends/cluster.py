@@ -114,7 +114,8 @@ class ClusterPort(RealPort):
 
     async def close_producer(self) -> None:
         if self._owns_producer and self._producer is not None:
-            producer, self._producer = self._producer, None
+            producer = self._producer
+            self._producer = None
             await producer.close()
 
     async def close(self) -> None:
@@ -129,7 +130,8 @@ class ClusterPort(RealPort):
         if lane is None:
             await state
             return
-        connection, topic = self._client.connection, self._topic(lane)
+        connection = self._client.connection
+        topic = self._topic(lane)
         answered = connection.loop.create_future()
 
         async def create_lane() -> None:
@@ -201,7 +203,8 @@ class ClusterPort(RealPort):
                 partition=IN_TURN,
             )
         else:
-            values, keys = [it.value for it in messages], [it.key.encode() for it in messages]
+            values = [it.value for it in messages]
+            keys = [it.key.encode() for it in messages]
             spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
             headers = [headers_for(each, trace) for each in values]
             await bound.send_many(
@@ -243,7 +246,8 @@ class ClusterPort(RealPort):
         return False
 
     async def find(self, lane: str, key: str) -> Found | None:
-        admin, topic = self._client.admin, self._topic(lane)
+        admin = self._client.admin
+        topic = self._topic(lane)
         with suppress(UnknownTopic):
             # Most messages were never scheduled. One that is produced meanwhile is found by the third call.
             message = await admin.find_message(topic, topic, key=key.encode())
@@ -260,7 +264,8 @@ class ClusterPort(RealPort):
         return None
 
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
-        admin, topic = self._client.admin, self._topic(lane)
+        admin = self._client.admin
+        topic = self._topic(lane)
         await self.find(lane, key)  # which waits for a scheduled message that is being produced
         done = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
         return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
@@ -276,7 +281,8 @@ class ClusterPort(RealPort):
         return [lane for name in names if (lane := lane_in(name.removeprefix(self._prefix))) is not None]
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
-        admin, topic = self._client.admin, self._topic(lane)
+        admin = self._client.admin
+        topic = self._topic(lane)
         assert place != "settled", "a queue does not list these"
         with suppress(UnknownTopic, UnknownGroup):
             if place == "scheduled":
@@ -289,7 +295,8 @@ class ClusterPort(RealPort):
         assert place != "settled", "a queue does not list these"
         if place == "scheduled":
             return await self._scheduled_page(lane, cursor)
-        topic, step = self._topic(lane), Scan[QueueMessage]([], lambda _: None)
+        topic = self._topic(lane)
+        step = Scan[QueueMessage]([], lambda _: None)
         with suppress(UnknownTopic, UnknownGroup):
             step = await self._client.admin.scan_queue(
                 topic, topic, state=place, after=cursor, each=PAGE_MESSAGES
@@ -333,7 +340,9 @@ class ClusterPort(RealPort):
             raise OperationTimeout(what="counting its jobs", timeout=seconds) from None
 
     async def _queue_conditions(self, lane: str, key: str) -> QueueConditions:
-        admin, topic, connection = self._client.admin, self._topic(lane), self._client.connection
+        admin = self._client.admin
+        topic = self._topic(lane)
+        connection = self._client.connection
         try:
             queue = await admin.describe_queue(topic, topic)
         except (UnknownTopic, UnknownGroup):  # no worker has ever come
@@ -342,7 +351,8 @@ class ClusterPort(RealPort):
             return QueueConditions(queue.paused, queue.workers, ready=queue.ready)
         settings = [each.settings for each in await admin.list_queues(topic) if each.group == topic]
         terms: list[QueueWorker | QueueSettings] = [*queue.members, *settings]
-        places, ahead = sum(each.concurrency for each in queue.members), None
+        places = sum(each.concurrency for each in queue.members)
+        ahead = None
         if not any(each.fair for each in terms) and (
             message := await admin.find_message(topic, topic, key=key.encode())
         ):
@@ -376,7 +386,8 @@ class ClusterPort(RealPort):
             await self._wait_for_level(STEPS_LEVEL)
         for lane in list(self._half_made):
             await self._create_queue(lane)
-        deadline, answers = connection.deadline(None), [b""] * len(commands)
+        deadline = connection.deadline(None)
+        answers = [b""] * len(commands)
         left = list(range(len(commands)))
         while True:
             sent = [commands[at] for at in left]
@@ -403,7 +414,8 @@ class ClusterPort(RealPort):
 
     async def _create_for_owner(self, full_name: str) -> None:
         """Create the topic of a lane, or of one of its priorities."""
-        connection, name = self._client.connection, full_name[full_name.find(self._prefix + LANE) :]
+        connection = self._client.connection
+        name = full_name[full_name.find(self._prefix + LANE) :]
         main = next(
             (it for each in PRIORITIES if name == companion(it := name.rpartition(".")[0], each)), name
         )
@@ -433,7 +445,8 @@ class ClusterPort(RealPort):
             view = await connection.topic(self._state, connection.deadline(None))
         except UnknownTopic:
             return []
-        place, partitions = KEY_HASHES[view.key_hash], len(view.partitions)
+        place = KEY_HASHES[view.key_hash]
+        partitions = len(view.partitions)
         ids: dict[int, str] = {}
         for number in count():
             ids.setdefault(place(f"{JOB}{number}".encode(), partitions), str(number))
@@ -501,5 +514,8 @@ class _ClusterWorker:
         source = worker._taking  # noqa: SLF001 - it is not for programs
         source.name_process(worker_name())
         source.let_acks_wait()
-        self.run, self.health_problems = worker.run, worker.troubles
-        self.pause, self.flush, self.look_ahead = source.pause, source.flush, source.look_ahead
+        self.run = worker.run
+        self.health_problems = worker.troubles
+        self.pause = source.pause
+        self.flush = source.flush
+        self.look_ahead = source.look_ahead

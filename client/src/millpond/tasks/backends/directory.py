@@ -240,7 +240,8 @@ class DirectoryPort(RealPort):
         """Return a page of messages, and where the next begins if there may be one."""
         if place == "scheduled":  # an embedded queue lists these only from the first on
             return await self.peek(lane, place, sys.maxsize), None
-        queue, offsets = self._queue(lane), dict(after or {})
+        queue = self._queue(lane)
+        offsets = dict(after or {})
         starts = {TopicPartition(topic, 0): offset for topic, offset in offsets.items()}
         messages = await self._in_thread(lambda: queue.peek(GROUP, state=place, limit=PAGE, after=starts))
         for record in (message.record for message in messages):
@@ -389,7 +390,9 @@ class _OwnerHost(RealPort):
         if (produced := self._produced) is None:
             produced = self._produced = asyncio.get_running_loop().create_future()
             await asyncio.sleep(0)
-            messages, self._to_produce, self._produced = self._to_produce, [], None
+            messages = self._to_produce
+            self._to_produce = []
+            self._produced = None
             try:
                 await self._port.produce(messages)
                 produced.set_result(None)
@@ -420,7 +423,8 @@ class _DirectoryWorker:
     """An embedded worker, as a `LaneWorker`."""
 
     def __init__(self, worker: Any, in_thread: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
-        self._worker, self._in_thread = worker, in_thread
+        self._worker = worker
+        self._in_thread = in_thread
 
     async def run(self, handler: Handler, grace: float, /) -> None:
         await self._worker.run_async(handler, grace)

@@ -90,11 +90,13 @@ class MemoryMessage:
         self._settle("expire", "settled")
 
     def nack(self, delay: float, reason: str) -> None:
-        self.failures, self.reason = self.failures + 1, reason
+        self.failures = self.failures + 1
+        self.reason = reason
         self._settle("nack", "waiting", delay)
 
     def reject(self, reason: str) -> _Done:
-        self.failures, self.reason = self.failures + 1, reason
+        self.failures = self.failures + 1
+        self.reason = reason
         self._settle("reject", "dead")
         return _Done()
 
@@ -103,7 +105,8 @@ class MemoryMessage:
 
     def _settle(self, outcome: str, place: Place, delay: float = 0.0) -> None:
         if self.outcome is None:
-            self.outcome, self.may_have_run = outcome, True
+            self.outcome = outcome
+            self.may_have_run = True
             self._port.move(self, "settled" if self.is_cancelled else place, round(delay * 1000))
 
 
@@ -167,7 +170,8 @@ class MemoryPort:
         while self._ready:
             message = self.messages.get(heappop(self._ready)[2])
             if message is not None and message.place == "ready":
-                message.place, message.outcome = "leased", None
+                message.place = "leased"
+                message.outcome = None
                 return message
         return None
 

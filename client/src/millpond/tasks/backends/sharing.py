@@ -189,7 +189,8 @@ class SharedDirectory(RealPort):
         self._abstains_until = self._loop.time() + ABSTAIN_SECONDS
 
     async def close(self) -> None:
-        holder, self._holder = self._holder, None
+        holder = self._holder
+        self._holder = None
         async with self._taking:
             if holder is not None:
                 await holder.close()

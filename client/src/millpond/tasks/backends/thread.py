@@ -239,7 +239,8 @@ class ThreadSession(AppSession):
 
     def close(self) -> None:
         with _forking:
-            connection, self._connection = self._connection, None
+            connection = self._connection
+            self._connection = None
             _open.pop(self, None)
             if connection is not None:
                 with connection.is_idle:

@@ -85,7 +85,8 @@ def _number(kind: str, number: float) -> float | str:
     if not math.isfinite(number):
         return _NOT_FINITE[repr(number)]
     if kind == "float" and abs(number) < 1e38:  # 0.1, and not 0.10000000149011612
-        short, layout = float(f"{number:.7g}"), FLOATS[kind]
+        short = float(f"{number:.7g}")
+        layout = FLOATS[kind]
         return short if layout.pack(short) == layout.pack(number) else float(f"{number:.9g}")
     return number
 

@@ -111,7 +111,8 @@ class Reader:
             cursor.parts_left -= parts
             if cursor.parts_left < 0:
                 _too_many_parts()
-            record, name = {}, None
+            record = {}
+            name = None
             try:
                 for name, read_field in compile_fields():
                     record[name] = read_field(cursor)
@@ -188,11 +189,13 @@ def _collection(is_map: bool, read: _Read, cursor: _Cursor) -> Any:
 
 
 def _long(cursor: _Cursor) -> int:
-    data, at = cursor.data, cursor.at
+    data = cursor.data
+    at = cursor.at
     try:
         number = byte = data[at]
         if byte > 0x7F:
-            number, shift = number & 0x7F, 0
+            number = number & 0x7F
+            shift = 0
             while byte > 0x7F and shift < 63:
                 at, shift = at + 1, shift + 7
                 byte = data[at]
@@ -206,7 +209,8 @@ def _long(cursor: _Cursor) -> int:
 
 
 def _int(cursor: _Cursor) -> int:
-    start, number = cursor.at, _long(cursor)
+    start = cursor.at
+    number = _long(cursor)
     if not -(1 << 31) <= number < 1 << 31:
         raise Mismatch(f"{number} is outside the range of an int")
     if cursor.at - start > 5:

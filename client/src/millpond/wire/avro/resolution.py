@@ -20,7 +20,8 @@ PROMOTIONS: Final = {
 
 def matching_type(reader: Type, writer: Type) -> Type | None:
     """Return the reader's type, or the branch of it, that reads a writer's type other than a union."""
-    kind, promoted = writer.kind, PROMOTIONS.get(writer.kind, ())
+    kind = writer.kind
+    promoted = PROMOTIONS.get(writer.kind, ())
     if reader.kind == "union":
         found = reader.branches.get((kind, writer.name)) or reader.branches.get(
             (kind, f".{writer.short_name}")
@@ -58,7 +59,8 @@ def mismatch(reader: Type, writer: Type) -> str:
 
 def incompatibilities(reader: Type, writer: Type) -> Iterator[str]:
     """Yield why a reader fails at, or misreads, values of a writer. Each pair of types is visited once."""
-    waiting, seen = deque([(reader, writer, "")]), set[tuple[Type, Type]]()
+    waiting = deque([(reader, writer, "")])
+    seen = set[tuple[Type, Type]]()
     while waiting:
         wanted, written, place = waiting.popleft()
         if written.kind == "union":
@@ -86,7 +88,8 @@ def _difference(reader: Type, writer: Type) -> str:
     lacking = [symbol for symbol in writer.symbols if symbol not in reader.symbols]
     if lacking and reader.default_symbol is None:
         return f"the reader's {reader} lacks the symbols {brief(lacking)}, and has no default"
-    ours, theirs = reader.logical, writer.logical
+    ours = reader.logical
+    theirs = writer.logical
     if ours is None or theirs is None:
         return ""
     if (ours.name, ours.scale) != (theirs.name, theirs.scale) or ours.precision < theirs.precision:

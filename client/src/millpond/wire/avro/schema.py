@@ -220,7 +220,8 @@ class _Parser:
             )
 
     def _add_symbols(self, enum: Type, document: dict[str, Any]) -> None:
-        symbols, default = document.get("symbols"), document.get("default")
+        symbols = document.get("symbols")
+        default = document.get("default")
         if isinstance(symbols, str | dict):
             self.faults.append(f'{enum.name}: "symbols" is not a list')
             symbols = list(symbols)
@@ -255,7 +256,8 @@ def _logical(document: dict[str, Any], kind: str, size: int) -> Logical | None:
     """Return the logical type. The specification says to ignore one that is unknown or invalid."""
     name = document.get("logicalType")
     if name == "decimal" and kind in ("bytes", "fixed"):
-        precision, scale = document.get("precision"), document.get("scale", 0)
+        precision = document.get("precision")
+        scale = document.get("scale", 0)
         if type(precision) is not int or type(scale) is not int:
             return None
         digits_max = (8 * min(size, 1 << 31) - 1) * math.log10(2) if kind == "fixed" else (1 << 31) - 1

@@ -141,7 +141,8 @@ class _Writer:
                 ((name, inner),) = value.items()
                 named = [(at, each, inner) for at, each, _ in attempts if name == (each.name or each.kind)]
                 attempts = named + attempts if its.has_several_objects else attempts + named
-        start, errors = len(self.output), []
+        start = len(self.output)
+        errors = []
         for index, branch, item in attempts:
             try:
                 self._long(index)

@@ -60,7 +60,8 @@ def caused(error: T, cause: MillpondError | None) -> T:
     `cause` is None if it is not known.
     """
     if cause is not None:
-        error.reason, error.retriable = _message_with_causes(cause), cause.retriable
+        error.reason = _message_with_causes(cause)
+        error.retriable = cause.retriable
     error.__cause__ = cause  # also None, so that an exception being handled is not shown as the cause
     return error
 

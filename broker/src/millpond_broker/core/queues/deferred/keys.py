@@ -47,7 +47,8 @@ class KeyIndex:
 
     def change(self, key: int, page: int, count: int) -> None:
         """Add to the number of a key's records in a page."""
-        rows, number = self.rows[key & KIND], key >> _BUCKET_SHIFT
+        rows = self.rows[key & KIND]
+        number = key >> _BUCKET_SHIFT
         rows[page] += count
         if not rows[page]:
             del rows[page]
@@ -74,7 +75,8 @@ class KeyIndex:
 
     def clear(self) -> None:
         """Remove all keys."""
-        self._buckets, self._numbers = {}, []
+        self._buckets = {}
+        self._numbers = []
         for each in (self.distinct, *self.rows.values()):
             each.clear()
 
@@ -83,7 +85,8 @@ class KeyIndex:
         if (bucket := self._buckets.get(key >> _BUCKET_SHIFT)) is None:
             return (), ()
         keys, pages, counts = bucket
-        first, end = bisect_left(keys, key), bisect_right(keys, key)
+        first = bisect_left(keys, key)
+        end = bisect_right(keys, key)
         return pages[first:end], counts[first:end]
 
     def __contains__(self, key: int) -> bool:

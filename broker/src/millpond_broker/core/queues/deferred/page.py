@@ -78,7 +78,8 @@ class Page:
         self.reasons: Counter[str] = Counter()
         if packed:
             summary, reasons = json.loads(packed[: packed.index(b"\n")])
-            self._summary, self.reasons = Summary(*summary), Counter(reasons)
+            self._summary = Summary(*summary)
+            self.reasons = Counter(reasons)
             self._due = 0, self._summary.first_due_ms, 0
             return
         # `dues` are in ms since 1970, and `notes` are numbers for `note`.
@@ -118,7 +119,9 @@ class Page:
 
     def rows_of(self, key: int) -> Iterator[int]:
         """Yield the numbers of the rows with this key. Bytes are searched ten times faster than an array."""
-        keys, wanted, at = self.keys.tobytes(), key.to_bytes(8, sys.byteorder), -1
+        keys = self.keys.tobytes()
+        wanted = key.to_bytes(8, sys.byteorder)
+        at = -1
         while (at := keys.find(wanted, at + 1)) >= 0:
             if at % 8 == 0:
                 yield at // 8
@@ -141,7 +144,8 @@ class Page:
         """Add equal rows for these places, none of which has a row."""
         if len(self._blocks) * BLOCK_NOTES > 2 * len(self) + BLOCK_NOTES:
             self._drop_unused_notes()
-        at, count = bisect_left(self.places, start), end - start
+        at = bisect_left(self.places, start)
+        count = end - start
         self.places[at:at] = array("H", range(start, end))
         for column, value in (self.dues, due_ms), (self.keys, key), (self.notes, self._number_of(note)):
             if count == 1:
@@ -152,7 +156,9 @@ class Page:
             reason = note.reason[:REASON_CHARACTERS_MAX]
             has_room = reason in self.reasons or len(self.reasons) < REASONS_MAX
             self.reasons[reason if has_room else OTHER_REASONS] += count
-        self._packed, self._due, self._summary = b"", (0, 0, 0), None
+        self._packed = b""
+        self._due = (0, 0, 0)
+        self._summary = None
 
     def remove(self, rows: range) -> None:
         """Remove rows by their numbers."""
@@ -165,13 +171,17 @@ class Page:
                     del self.reasons[reason]
         for column in self._columns:
             del column[rows.start : rows.stop]
-        self._packed, self._due, self._summary = b"", (0, 0, 0), None
+        self._packed = b""
+        self._due = (0, 0, 0)
+        self._summary = None
 
     def advance_dues(self, from_ms: int, by_ms: int) -> None:
         """Let the rows that are due after `from_ms` be due so much sooner."""
         dues = self.dues
         self.dues = array(dues.typecode, [max(1, due - by_ms) if due > from_ms else due for due in dues])
-        self._packed, self._due, self._summary = b"", (0, 0, 0), None
+        self._packed = b""
+        self._due = (0, 0, 0)
+        self._summary = None
 
     def _number_of(self, note: Note) -> int:
         if note not in self._recent:
@@ -183,7 +193,8 @@ class Page:
 
     def _drop_unused_notes(self) -> None:
         used = {number: self.note(number) for number in sorted(set(self.notes))}
-        self._blocks, self._recent = [], []
+        self._blocks = []
+        self._recent = []
         numbers = {number: self._number_of(note) for number, note in used.items()}
         self.notes = array("H", map(numbers.__getitem__, self.notes))
 
@@ -248,7 +259,8 @@ class Page:
             notes = {number: self.note(number) for number in sorted(set(self.notes))}
         except zlib.error as error:
             raise ValueError(f"a page of waiting messages is damaged: {error}") from None
-        kinds, limits = [*map(type, Note())], ((), (int, int), (int, int, float))
+        kinds = [*map(type, Note())]
+        limits = ((), (int, int), (int, int, float))
         if not (
             [*self.places] == sorted(set(self.places))
             and all([*map(type, it)] == kinds and (*map(type, it.limit),) in limits for it in notes.values())
@@ -256,7 +268,9 @@ class Page:
             and all(type(count) is int for count in self.reasons.values())
         ):
             raise ValueError("a page of waiting messages has impossible rows")
-        self._packed, self._due, self._summary = b"", (0, 0, 0), None
+        self._packed = b""
+        self._due = (0, 0, 0)
+        self._summary = None
 
 
 def _new_columns() -> tuple[array[int], ...]:

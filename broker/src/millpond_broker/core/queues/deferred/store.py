@@ -123,7 +123,8 @@ class DeferredMessages:
 
     def build_index(self) -> Iterator[None]:
         """Build `index`, and yield every few milliseconds. No record may change meanwhile."""
-        index, pairs = KeyIndex(), 0
+        index = KeyIndex()
+        pairs = 0
         for first, page in self.pages.items():
             for key, count in page.count_keys(range(len(page))).items():
                 index.change(key, first, count)
@@ -137,7 +138,8 @@ class DeferredMessages:
         """Add equal records, none of which is here."""
         due_ms = max(0, min(due_ms, OFFSET_MAX // 2))
         for first in range(start - start % PAGE_OFFSETS, end, PAGE_OFFSETS):
-            low, high = max(start - first, 0), min(end - first, PAGE_OFFSETS)
+            low = max(start - first, 0)
+            high = min(end - first, PAGE_OFFSETS)
             self._to_change(first).insert(low, high, due_ms, key, note)
             if self._index is not None:
                 self._index.change(key, first, high - low)
@@ -198,4 +200,5 @@ class DeferredMessages:
             page = self.pages[piece.first_offset] = Page(self._pieces)
             insort(self._firsts, piece.first_offset)
             self.count += len(page)
-            self._pieces, self._index = b"", None
+            self._pieces = b""
+            self._index = None

@@ -129,7 +129,8 @@ class Deferring(Placement):
             self._visit_at(records.start, due_ms)
 
     def _visit_at(self, offset: int, due_ms: int) -> None:
-        first, due_ms = self._deferred.page_of(offset), max(1, due_ms)
+        first = self._deferred.page_of(offset)
+        due_ms = max(1, due_ms)
         self._visit_ms[first] = min(due_ms, self._visit_ms.get(first, due_ms))
         self._first_visit_ms = min(self._first_visit_ms, due_ms)
 
@@ -146,7 +147,8 @@ class Deferring(Placement):
 
     def drop(self, records: OffsetSet) -> None:
         if sum(self._deferred.count_in(*part) for part in records) > WAITING_MAX:
-            self._visit_ms, self._first_visit_ms = dict.fromkeys(self._deferred.pages, 0), 0
+            self._visit_ms = dict.fromkeys(self._deferred.pages, 0)
+            self._first_visit_ms = 0
         else:
             for row in (row for part in records for row in self._deferred.rows(*part)):
                 self._want(row.key)
@@ -167,7 +169,8 @@ class Deferring(Placement):
         for key in self._parked.take_shortened():
             self._want(key_of_kind(SLOT, key))
         if not self._deferred.count:
-            self._visit_ms, self._first_visit_ms = {}, OFFSET_MAX
+            self._visit_ms = {}
+            self._first_visit_ms = OFFSET_MAX
             self._parked.resumed.clear()
             for wanted in self._wanted.values():
                 wanted.clear()
@@ -184,8 +187,10 @@ class Deferring(Placement):
             self._want(key)
         room = min(room, WAITING_MAX * 3 // 4 - len(self._waiting))
         self._visit_pages(now_ms, room if len(self._waiting) <= WAITING_MAX // 2 else 0)
-        wanted, waking_max = self._wanted[SLOT], len(self._waking) + WAITING_MAX // 2
-        before, self._earned_lines = self._earned_lines, self._parked.grants // GRANTS_FOR_LINE
+        wanted = self._wanted[SLOT]
+        waking_max = len(self._waking) + WAITING_MAX // 2
+        before = self._earned_lines
+        self._earned_lines = self._parked.grants // GRANTS_FOR_LINE
         for key in list(islice(wanted, max(self._earned_lines - before, WAITING_MAX - self._parked.unasked))):
             if len(self._waking) >= waking_max:
                 break
@@ -211,7 +216,8 @@ class Deferring(Placement):
     def _visit(self, first: int, since_ms: int, until_ms: int, room: int) -> int:
         """Return how many visits this counts as."""
         page = self._deferred.pages[first]
-        dues, keys = page.dues, page.keys
+        dues = page.dues
+        keys = page.keys
         due = list(compress(range(len(page)), map(until_ms.__ge__, dues)))
         found = {keys[at]: None for at in due if dues[at] >= since_ms}
         for key in found:
@@ -230,10 +236,12 @@ class Deferring(Placement):
         if all were like this one.
         """
         rows: list[Row] = []
-        count, note = OFFSET_MAX, None
+        count = OFFSET_MAX
+        note = None
         for row in self._deferred.rows_of(key):
             if row.note != note:
-                count, note = min(count, room(row)), row.note
+                count = min(count, room(row))
+                note = row.note
             if len(rows) >= count:
                 break
             if row.due_ms > now_ms + self._soon_ms:

@@ -190,7 +190,9 @@ class InOrder(Deferring):
             self._wake_keys(now_ms, min(room, self._waiting_max - len(self._waiting)))
 
     def _wake_keys(self, now_ms: int, room: int) -> None:
-        wanted, keys, count = self._wanted[ORDER], 0, 0
+        wanted = self._wanted[ORDER]
+        keys = 0
+        count = 0
 
         def room_for(row: Row) -> int:
             found = self._room_of(row.key, row.offset, row.note.size_bytes, now_ms)
@@ -205,7 +207,8 @@ class InOrder(Deferring):
             rows = self._wake_first(key, room_for, now_ms)
             for row in rows:
                 self._open.add(row.offset, key, row.note.size_bytes)
-            keys, count = keys + bool(rows), count + len(rows)
+            keys = keys + bool(rows)
+            count = count + len(rows)
         self._next_round = self._waiting.taken + count + min(keys, len(self._waiting))
         if wanted and room > 0 and not keys:  # no step follows that would bring the next tick
             self._go_on_ms = now_ms + 1

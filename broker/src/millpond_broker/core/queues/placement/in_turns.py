@@ -76,7 +76,8 @@ class InTurns(Deferring):
         keys = self._index.distinct[TURN]
         if not keys or (self._until_round > 0 and self._keys):
             return
-        room, share = min(room, 2 * ADMITTED_MAX) - len(self._keys), max(2, ADMITTED_MAX // 2 // keys)
+        room = min(room, 2 * ADMITTED_MAX) - len(self._keys)
+        share = max(2, ADMITTED_MAX // 2 // keys)
 
         def room_for(row: Row) -> int:
             return min(room, share - len(self._turns.get(row.key, ())))

@@ -47,7 +47,9 @@ def record_keys(batch: Batch, source: str) -> RecordKeys:
         size_bytes = declared_body_bytes(batch) // header.record_count
         offsets, keys = (span, None) if source in (ONE_KEY, UNKNOWN) else _decode(batch, source)
     except CorruptBatch:  # workers get such records without keys, and reject them
-        size_bytes, offsets, keys = 0, span, None
+        size_bytes = 0
+        offsets = span
+        keys = None
     return hashed(span, offsets, keys or [None] * len(offsets), source, size_bytes)
 
 
@@ -55,7 +57,9 @@ def _decode(batch: Batch, source: str) -> tuple[Sequence[int], Sequence[bytes | 
     if not source.startswith(HEADER):
         found = keys_of(batch)
         return found.offsets, found.keys
-    name, offsets, keys = source.removeprefix(HEADER), list[int](), list[bytes | None]()
+    name = source.removeprefix(HEADER)
+    offsets = list[int]()
+    keys = list[bytes | None]()
     for part in decode_batch_parts(batch):
         offsets += part.offsets
         keys += [None] * len(part.offsets) if part.headers is None else [it.get(name) for it in part.headers]

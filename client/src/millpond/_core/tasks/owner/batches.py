@@ -56,7 +56,8 @@ UNSENT: Final = "not all jobs of its batch were enqueued"
 
 def hold(change: Change, command: Hold) -> Answer:
     """Store a continuation, or note how far its caller has got."""
-    call, size = command.call, command.call.batch_size or 0
+    call = command.call
+    size = command.call.batch_size or 0
     change.require("start", call)
     if (stored := load(change, command.job)) is None:
         change.partition.check_room()
@@ -65,7 +66,8 @@ def hold(change: Change, command: Hold) -> Answer:
         raise OperationTimeout(what=f"enqueueing batch {command.job}", timeout=SILENT_MS / 1000)
     status = stored
     if status is None or is_given_up:
-        request, home = command.request, change.partition.home
+        request = command.request
+        home = change.partition.home
         owned = Owned(
             "asleep", request.id, home=home, trace=request.trace, baggage=request.baggage, awaits_batch=True
         )
@@ -91,7 +93,8 @@ def hold(change: Change, command: Hold) -> Answer:
 
 def waiting_again(change: Change, status: Status) -> Status:
     """Let a continuation wait for its batch again, after it had ended while it waited."""
-    steps, size = Steps.of(change, status), status.call.batch_size or 0
+    steps = Steps.of(change, status)
+    size = status.call.batch_size or 0
     if (group := steps.group("")) is None:  # a released SDK has counted the members
         group = Group(size, collects=False, enqueued_ms=status.call.enqueued_ms, sent=size)
         steps.set_group("", status.call.id, group)
@@ -102,7 +105,8 @@ def waiting_again(change: Change, status: Status) -> Status:
 
 def continued(change: Change, status: Status) -> Status:
     """Start a continuation. Its delay and its time to live begin now."""
-    call, held_ms = status.call, change.now_ms - status.call.enqueued_ms
+    call = status.call
+    held_ms = change.now_ms - status.call.enqueued_ms
     due_ms, expires_ms = (each and each + held_ms for each in (call.due_ms, call.expires_ms))
     status = without_message(status, replace(call, due_ms=due_ms, expires_ms=expires_ms), discards=False)
     return planned(change, with_owned(status, awaits_batch=False, has_groups=False), due_ms)
@@ -170,7 +174,8 @@ def wake(change: Change, command: Wake) -> Answer:
 
 def checks_of(change: Change, status: Status) -> list[Effect]:
     """Return the questions to the first uncounted member of each group that a job waits for."""
-    steps, checks = Steps.of(change, status), list[Effect]()
+    steps = Steps.of(change, status)
+    checks = list[Effect]()
     for name, batch in islice(steps.head.groups.items(), CHECKED_GROUPS_MAX):
         group = steps.group(name)
         if group is not None and (index := steps.first_uncounted(name, group)) is not None:

@@ -86,7 +86,8 @@ class Channels:
         """Store a new message. Raises InvalidRequest at a bound, unless the job waits for this message: a
         channel that it does not read must not block one that it does.
         """
-        head, inbox = self._steps.head, self._inbox()
+        head = self._steps.head
+        inbox = self._inbox()
         size_bytes = sum(it.size_bytes for it in inbox) + len(message.value)
         is_full = len(inbox) >= UNREAD_MAX or size_bytes > UNREAD_BYTES_MAX
         if is_full and not is_awaited:

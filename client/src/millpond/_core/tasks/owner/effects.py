@@ -88,7 +88,8 @@ def edit_of(change: Change, job: str) -> Edit:
 
 def message_name(status: Status) -> MessageName:
     """Name the current message of a job."""
-    call, place = status.call, "" if status.owned is None else status.owned.place
+    call = status.call
+    place = "" if status.owned is None else status.owned.place
     return MessageName(call.lane, call.message_key, call.priority, place)
 
 
@@ -155,7 +156,8 @@ def counts_for(status: Status, watcher: Watcher) -> bool:
 
 
 def _next_question(call: TaskCall, application: Application) -> Command:
-    request, is_new = application.request, application.purpose == "enqueue"
+    request = application.request
+    is_new = application.purpose == "enqueue"
     key = application.former_keys[0] if application.former_keys else call.key
     is_debounced = is_new and call.is_debounced
     if application.holder:
@@ -176,12 +178,14 @@ def _end_for(status: Status, watcher: Watcher) -> MemberEnded:
     call = status.call
     if not watcher.step:
         return MemberEnded(watcher.job, watcher, call.id)
-    value, error = status.result, None
+    value = status.result
+    error = None
     if status.phase != "done":
         facts = Raw(encode({"id": call.id, "task": call.task, "state": status.phase}))
         last = status.errors[-1] if status.phase == "failed" and status.errors else None
         described = ("", "", "") if last is None else (last.type, last.message, last.traceback)
         error = Raised(*described, attributes=facts)
-    at_ms, index = status.finished_ms or 0, watcher.member.index
+    at_ms = status.finished_ms or 0
+    index = watcher.member.index
     entry = Entry(watcher.step, "child", at_ms, "jobs", value=value, error=error, index=index, task=call.task)
     return MemberEnded(watcher.job, watcher, call.id, entry)

@@ -144,7 +144,8 @@ def _decide_local_effects(change: Change, savepoint: int) -> bool:
     """Decide the outgoing commands that stay in this partition. Returns whether there were any."""
     has_decided = False
     for _ in range(LOCAL_ROUNDS_MAX):
-        keys, savepoint = change.keys_since(savepoint), change.savepoint
+        keys = change.keys_since(savepoint)
+        savepoint = change.savepoint
         for key in keys:
             for effect in effects_for(change, key):
                 if isinstance(effect, Send) and _is_local(change, effect):
@@ -307,7 +308,8 @@ def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome:
 
 
 def _after_send(change: Change, status: Status, effect: Send, answer: Answer) -> None:
-    owned, command = owned_of(status), effect.commands[0]
+    owned = owned_of(status)
+    command = effect.commands[0]
     if isinstance(command, c.Watch):
         if isinstance(answer, c.Unknown):
             batches.member_missing(change, status, command, was_sent=effect.was_sent)
@@ -367,7 +369,8 @@ def _keep(change: Change, command: c.Keep) -> None:
 
 def _report(change: Change, command: c.Report) -> Answer:
     """As `finalizing.report`, and open a failed job again whose dead letter was redriven."""
-    status, sighting = load(change, command.job), command.sighting
+    status = load(change, command.job)
+    sighting = command.sighting
     is_failed = status is not None and status.phase == "failed" and status.stamp == command.stamp
     if status is None or not is_failed or sighting is None or sighting.place in ("dead", "settled"):
         return finalizing.report(change, command)

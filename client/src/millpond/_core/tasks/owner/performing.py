@@ -78,7 +78,8 @@ async def perform(backend: EffectBackend, effect: Effect) -> Outcome:
 
 async def _send(backend: EffectBackend, commands: Sequence[Command]) -> Answer:
     answers = await backend.send(commands)
-    last, answer = commands[-1], answers[-1]
+    last = commands[-1]
+    answer = answers[-1]
     if isinstance(answer, Occupied) and answer.claim is not None:
         await backend.send([OpenClaim(answer.job, answer.claim)])
     if isinstance(last, Offer) and isinstance(answer, Unchecked):

@@ -50,7 +50,8 @@ def save(change: Change, status: Status) -> Status:
         status = replace(status, finished_ms=max(change.now_ms, (status.finished_ms or 0) + 1))
     effects, due_ms = effects_of(change, status)
     due_ms = 0 if effects else due_ms
-    owned, mark = status.owned, None
+    owned = status.owned
+    mark = None
     if (owned is not None and not is_closed(status)) or due_ms != NEVER_MS:
         is_waiting = owned is not None and owned.stage == "asleep" and owned.has_groups
         is_checked = owned is not None and not status.is_final and (owned.stage == "sent" or is_waiting)

@@ -168,7 +168,9 @@ def _is_new_redrive(stored: Status | None, delivery: Delivery) -> bool:
 
 def _without_unbegun_attempts(change: Change, status: Status, command: Begin) -> Status:
     """Take off the attempts that the queue has counted for workers that died before the start (rule Q6)."""
-    call, lost, since_ms = status.call, command.delivery.attempt - 1, command.starts_stored_since_ms
+    call = status.call
+    lost = command.delivery.attempt - 1
+    since_ms = command.starts_stored_since_ms
     if since_ms is None or status.holder is not None or status.attempts > status.earlier_attempts:
         return status
     if not status.has_owned_message:
@@ -183,7 +185,8 @@ def _without_unbegun_attempts(change: Change, status: Status, command: Begin) ->
 
 def store(change: Change, command: Store) -> Answer:
     """Add to the history for the delivery that has the job. Without entries, only check that it has."""
-    delivery, entries = command.delivery, command.entries
+    delivery = command.delivery
+    entries = command.entries
     stored, status = _status_for(change, delivery)
     if status is None or status.phase != "open":
         return Overtaken()
@@ -267,7 +270,9 @@ def _appended(change: Change, status: Status, entries: Sequence[Entry], delivery
 
 def suspend(change: Change, command: Suspend) -> Answer:
     """Let a job wait without a message. It goes on at once if its pass has missed a signal or a child."""
-    delivery, pause, outcome = command.delivery, command.pause, command.outcome
+    delivery = command.delivery
+    pause = command.pause
+    outcome = command.outcome
     _, status = _status_for(change, delivery)
     if status is None:
         return Done()
@@ -304,7 +309,8 @@ def suspend(change: Change, command: Suspend) -> Answer:
 
 def continue_as(change: Change, command: Continue) -> Answer:
     """Give a job a new run. It keeps its record, and so its id, its unique key and its watchers."""
-    delivery, successor = command.delivery, command.successor
+    delivery = command.delivery
+    successor = command.successor
     check_call(successor)
     _, status = _status_for(change, delivery)
     if status is None:
@@ -403,7 +409,8 @@ def peek(change: Change, command: Peek) -> Answer:
 
 def signal(change: Change, command: Signal) -> Answer:
     """Store a signal, unless an earlier one of its name or its deadline has come first."""
-    name, value = command.name, command.value
+    name = command.name
+    value = command.value
     if len(value) > VALUE_BYTES_MAX:
         raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
     stored = load(change, command.job)
@@ -449,7 +456,8 @@ def signal(change: Change, command: Signal) -> Answer:
 
 def finish(change: Change, command: Finish) -> Answer:
     """Store the end of an attempt. The answer is Unknown, Overtaken or the job's status."""
-    delivery, outcome = command.delivery, command.outcome
+    delivery = command.delivery
+    outcome = command.outcome
     stored, status = _status_for(change, delivery)
     if status is None:
         return Unknown()

@@ -119,7 +119,8 @@ def _once_replaced(change: Change, job: str, call: TaskCall | None, answer: Answ
 
 
 def _enqueue(change: Change, command: Enqueue) -> Answer:
-    call, request = command.call, command.request
+    call = command.call
+    request = command.request
     change.require("start", call)
     note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
     if note := note or take_note(change, f"refusal:{request.id}"):
@@ -141,7 +142,8 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
             return Later()
         if is_late_edit:
             _note(change, call, request, Accepted(call.id))
-            call, request = _after(status.call, call), replace(request, passes_depth=True)
+            call = _after(status.call, call)
+            request = replace(request, passes_depth=True)
         change.delete(edit_key(call.id))
     change.partition.check_room()
     need: Need = "follow-ups" if request.passes_depth or call.is_follow_up else "new work"
@@ -247,7 +249,8 @@ def _wake_ms(change: Change, call: TaskCall, request: Request) -> int | None:
 
 def refuse(change: Change, status: Status, refusal: Refused) -> None:
     """Remove a new job whose queue has refused its message, and keep the error for its caller."""
-    call, owned = status.call, owned_of(status)
+    call = status.call
+    owned = owned_of(status)
     change.delete(JOB + call.id)
     change.write(f"refusal:{owned.request}", encode(refusal), RESENT_MS)
     # Elsewhere the key stays until its next applicant finds that it names no job.
@@ -268,7 +271,9 @@ def _is_replaceable(status: Status) -> bool:
 
 def _debounce(change: Change, status: Status, call: TaskCall, request: Request) -> Accepted | None:
     """Let an unfinished job stand for a debounced call. None: the call needs a job of its own."""
-    known, edit_ms, found = status.call, owned_of(status).edit_ms or 0, Accepted(status.call.id)
+    known = status.call
+    edit_ms = owned_of(status).edit_ms or 0
+    found = Accepted(status.call.id)
     if not request.is_stored:  # it is the latest call, whatever the clocks of other callers have said
         call = replace(call, enqueued_ms=max(call.enqueued_ms, known.enqueued_ms + 1, edit_ms + 1))
     elif edit_ms > call.enqueued_ms:
@@ -328,7 +333,8 @@ def offer(change: Change, command: Offer) -> Answer:
 
 
 def _offer(change: Change, command: Offer) -> Answer:
-    call, request = command.call, command.request
+    call = command.call
+    request = command.request
     if call is not None and (note := take_note(change, _note_key(call, request), keeps=True)):
         return note
     watched_key = request_note_key(f"watched:{request.id}")
@@ -355,7 +361,8 @@ def _offer(change: Change, command: Offer) -> Answer:
 
 def application_answered(change: Change, status: Status, application: Application, answer: Answer) -> None:
     """Take the next step towards a unique key."""
-    former_keys, request = application.former_keys, application.request
+    former_keys = application.former_keys
+    request = application.request
     freed_ms = answer.at_ms if isinstance(answer, Vacated) else 0
     if request.skips_overlap and has_overlapped(freed_ms, status.call.due_ms or 0, change.now_ms):
         answer = Accepted(status.call.id)
@@ -387,7 +394,8 @@ def _start_with_key(change: Change, status: Status, application: Application) ->
 def _give_up_application(
     change: Change, status: Status, application: Application, answer: Accepted | Refused
 ) -> None:
-    call, request = status.call, application.request
+    call = status.call
+    request = application.request
     if application.purpose != "enqueue":
         error = InvalidRequest(reason=f"an unfinished job has the unique key of job {call.id}")
         change.write(request_note_key(request.id), encode(Refused.of(error)), RESENT_MS)
@@ -453,7 +461,8 @@ def _start_again(
         ended = with_owned(
             ended, retries=ended.owned.retries + 1, undoing="resumed" if stays_cancelled else ""
         )
-    call, attempts = replace(ended.call, expires_ms=None, failures=0), ended.attempts
+    call = replace(ended.call, expires_ms=None, failures=0)
+    attempts = ended.attempts
     status = Status(
         call,
         "open",

@@ -203,7 +203,8 @@ class Steps:
     def append(self, entries: Iterable[Entry], attempt: int = 0) -> None:
         """Store the entries that have not lost a race, as one chunk."""
         if taken := [entry for entry in entries if self._take(entry)]:
-            head, chunk = self.head, encode(taken)
+            head = self.head
+            chunk = encode(taken)
             self._write_encoded(self._chunk_part(head.slots), chunk)
             head.slots += 1
             head.size_bytes += len(chunk)
@@ -228,7 +229,8 @@ class Steps:
 
     def page(self, status: Status, start: int, value_bytes_max: int | None = None) -> Page:
         """Return the chunks from this number on, as far as they fit a page and are in memory."""
-        head, owned = self.head, owned_of(status)
+        head = self.head
+        owned = owned_of(status)
         chunks: list[Raw] = []
         size_bytes = read_bytes = 0
         if head.size_bytes <= WHOLE_BYTES:
@@ -346,7 +348,8 @@ class Steps:
 
     def count(self, name: str, index: int, job: str) -> bool:
         """Count a member as ended. Returns False if it was. A step's group goes when it is complete."""
-        group, number = self.group(name), index // MEMBERS_PER_CHUNK
+        group = self.group(name)
+        number = index // MEMBERS_PER_CHUNK
         assert group is not None, "the caller has found it"
         chunk = self.member_chunk(name, number)
         if index in chunk or not 0 <= index < group.size:
@@ -362,7 +365,8 @@ class Steps:
         return True
 
     def first_uncounted(self, name: str, group: Group) -> int | None:
-        chunk, start = self.member_chunk(name, group.first_chunk), group.first_chunk * MEMBERS_PER_CHUNK
+        chunk = self.member_chunk(name, group.first_chunk)
+        start = group.first_chunk * MEMBERS_PER_CHUNK
         return next(
             (at for at in range(start, min(group.size, start + MEMBERS_PER_CHUNK)) if at not in chunk), None
         )
@@ -419,7 +423,8 @@ class Steps:
 
     def handle_timer(self) -> None:
         """Delete the chunks of earlier runs, and the whole history once the record of its job has gone."""
-        change, head = self._change, self.head
+        change = self._change
+        head = self.head
         if head.removed_slots < head.first_slot:
             self._remove_earlier_chunks()
             self.save()

@@ -22,7 +22,8 @@ from millpond._core.tasks.status import JOB, Status, put_of, status_in
 
 async def counts(jobs: Jobs, call: TaskCall, lease: Lease) -> bool:
     """Return whether the job's status names this message, after completing its claim."""
-    port, claim = jobs.port, call.claim
+    port = jobs.port
+    claim = call.claim
     assert claim is not None, "a plain message counts anyway"
     (stored,) = await port.get([JOB + call.id])
     before = status_in(stored)

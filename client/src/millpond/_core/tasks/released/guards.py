@@ -164,7 +164,8 @@ class Guards:
 
     async def _watch(self, watch: TaskCall) -> None:
         """Count the members that have ended. Callers of feature level 10 send a list, and no guard."""
-        members, ended = _decode_watched(watch.arguments), list[TaskCall]()
+        members = _decode_watched(watch.arguments)
+        ended = list[TaskCall]()
         for job, member in members:
             if not _counts(await self._status_of(job, None), collects=True):
                 break

@@ -37,7 +37,9 @@ def _chunk_key(run: str, number: int) -> str:
 
 
 async def _read(port: Port, call: TaskCall) -> JobHistory:
-    history, run, count = JobHistory(call), run_of(call), READ_CHUNKS[0]
+    history = JobHistory(call)
+    run = run_of(call)
+    count = READ_CHUNKS[0]
     while True:
         for stored in await port.get([_chunk_key(run, history.chunks + at) for at in range(count)]):
             if stored.value is None:
@@ -146,7 +148,8 @@ async def import_history(
     if released.chunks:
         known = known or await read_history(port, call)
         if has_dropped := released.generation > known.generation:  # a released caller has retried from a step
-            drop, names = _drop_of(released), tuple(known.names_from(released.dropped))
+            drop = _drop_of(released)
+            names = tuple(known.names_from(released.dropped))
             await ask(port, Import(call.id, (drop,), call=plain, generation=drop.index, dropped=names))
             known = await read_history(port, call)
         if released.generation >= known.generation:  # otherwise today's SDK has, and dropped some of these

@@ -49,7 +49,8 @@ async def _add_members(port: Port, calls: Sequence[TaskCall]) -> list[str]:
     places: dict[str, tuple[str, int, int]] = {}
     for call in calls:
         assert call.member is not None, "the caller has chosen them"
-        batch, number = call.member.batch, call.member.index // CHUNK
+        batch = call.member.batch
+        number = call.member.index // CHUNK
         key = _chunk_key(batch, number)
         chunks.setdefault(key, {})[call.member.index] = call.id
         places[key] = batch, number, call.member.size
@@ -97,7 +98,8 @@ async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, 
                 writes.append(Put(key, encode(members | additions[key]), stored.version, COUNTED_MS))
         if not writes:
             return sizes
-        keys, found = [each.key for each in writes], await port.put(writes)
+        keys = [each.key for each in writes]
+        found = await port.put(writes)
     raise too_many_conflicts()
 
 

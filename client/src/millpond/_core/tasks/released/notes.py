@@ -65,7 +65,8 @@ async def found_by_released(port: Port, commands: Sequence[Enqueue]) -> dict[int
     """Return, by position, the jobs that these calls found when a released SDK sent them before."""
     keys = {}
     for at, command in enumerate(commands):
-        call, request = command.call, command.request
+        call = command.call
+        request = command.request
         if request.is_stored and (call.key or request.is_named):
             keys[at] = found_key(call.id, call.enqueued_ms)
             if request.is_named and call.is_debounced:

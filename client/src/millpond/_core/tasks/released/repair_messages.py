@@ -57,8 +57,10 @@ async def handle(jobs: Jobs, message: TaskCall) -> bool:
 
 
 async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
-    call, port = edit.call, jobs.port
-    key, order = latest_edit_key(call), (call.enqueued_ms, edit.number)
+    call = edit.call
+    port = jobs.port
+    key = latest_edit_key(call)
+    order = (call.enqueued_ms, edit.number)
     (stored,) = await port.get([key])
     latest = decode_latest_edit(stored.value or b"{}")
     if latest.outdates(order):
@@ -80,7 +82,8 @@ async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
 
 
 async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
-    port, entry = jobs.port, wanted.entry
+    port = jobs.port
+    entry = wanted.entry
     (stored,) = await port.get([JOB + wanted.job])
     if (status := status_in(stored)) is None or run_of(status.call) != wanted.run:
         return True
