@@ -26,7 +26,7 @@ class Hello:
 
 
 @dataclass(frozen=True, slots=True)
-class Stated:
+class PositionReported:
     """A follower's position report for one partition. It opens a session if the leader accepts it."""
 
     topic_id: bytes
@@ -73,5 +73,5 @@ class Pushed:
     data: bytes
 
 
-FromFollower = Hello | Stated | Acknowledged | CreditReturned
+FromFollower = Hello | PositionReported | Acknowledged | CreditReturned
 FromLeader = Answered | Pushed

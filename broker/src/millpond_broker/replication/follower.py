@@ -19,7 +19,7 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push, Serving
 from millpond_broker.observe.logs import event
-from millpond_broker.peers.replication_messages import Acknowledged, Stated
+from millpond_broker.peers.replication_messages import Acknowledged, PositionReported
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 
@@ -357,7 +357,7 @@ class Following:
                     lacks_keys_below=log.producers.lacks_any_below,
                     lacks_producers=log.producers.lacks_below > 0,
                 )
-            send(Stated(topic_id, number, self._with_stored_start(report)))
+            send(PositionReported(topic_id, number, self._with_stored_start(report)))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))
 

@@ -28,8 +28,8 @@ from millpond_broker.peers.replication_messages import (
     CreditReturned,
     FromFollower,
     Hello,
+    PositionReported,
     Pushed,
-    Stated,
 )
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.partition import Key
@@ -226,7 +226,7 @@ class StreamToLeader:
         """Send a message of a partition, together with the credit that is due."""
         if self._stream is not None:
             self._stream.send(message)
-            if message.__class__ is Stated and self._reported_at is None:
+            if message.__class__ is PositionReported and self._reported_at is None:
                 self._reported_at = self._now()
             if self._taken_bytes >= TAKEN_BYTES_MIN:
                 self._return_credit()

@@ -28,8 +28,8 @@ from millpond_broker.peers.replication_messages import (
     Answered,
     CreditReturned,
     Hello,
+    PositionReported,
     Pushed,
-    Stated,
 )
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.system import Clock
@@ -170,7 +170,7 @@ class StreamToFollower:
                 case Acknowledged():
                     if (partition := self._find((message.topic_id, message.partition))) is not None:
                         partition.acknowledged(self._member, message.acknowledgement)
-                case Stated():
+                case PositionReported():
                     self._answer_report(message)
                 case CreditReturned(topic_id, number, size_bytes):
                     if not self._credit.returned((topic_id, number), size_bytes):
@@ -182,7 +182,7 @@ class StreamToFollower:
                     event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
                     self._stream.close()
 
-    def _answer_report(self, message: Stated) -> None:
+    def _answer_report(self, message: PositionReported) -> None:
         key = (message.topic_id, message.partition)
         report = message.report
         if (report.follower, report.broker_epoch) != self._member:

@@ -31,8 +31,8 @@ from millpond_broker.peers.replication_messages import (
     FromFollower,
     FromLeader,
     Hello,
+    PositionReported,
     Pushed,
-    Stated,
 )
 from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
@@ -54,13 +54,13 @@ def _copied(build: Callable[[Any], Message]) -> Callable[[Any, Message], None]:
     return lambda message, into: into.CopyFrom(build(message))
 
 
-def _encode_session(m: Stated | Answered, leader_epoch: int, session: int) -> pb.ReplicaSession:
+def _encode_session(m: PositionReported | Answered, leader_epoch: int, session: int) -> pb.ReplicaSession:
     return pb.ReplicaSession(
         topic_id=m.topic_id, partition=m.partition, leader_epoch=leader_epoch, session=session
     )
 
 
-def _encode_position_report(m: Stated) -> pb.ReplicaStatement:
+def _encode_position_report(m: PositionReported) -> pb.ReplicaStatement:
     s = m.report
     return pb.ReplicaStatement(
         session=_encode_session(m, s.leader_epoch, s.session),
@@ -78,7 +78,7 @@ def _encode_position_report(m: Stated) -> pb.ReplicaStatement:
     )
 
 
-def _decode_position_report(m: pb.ReplicaStatement) -> Stated:
+def _decode_position_report(m: pb.ReplicaStatement) -> PositionReported:
     report = PositionReport(
         follower=m.follower,
         broker_epoch=m.broker_epoch,
@@ -94,7 +94,7 @@ def _decode_position_report(m: pb.ReplicaStatement) -> Stated:
         lacks_producers=m.lacks_producers,
         log_start=m.log_start,
     )
-    return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, report)
+    return PositionReported(_checked_topic_id(m.session.topic_id), m.session.partition, report)
 
 
 def _encode_acknowledged(m: Acknowledged, into: pb.ReplicaAcknowledgement) -> None:
@@ -166,7 +166,7 @@ ROWS: Final[dict[type, Row]] = {
         ),
         lambda m: Hello(m.broker_id, m.broker_epoch, m.number),
     ),
-    Stated: Row("stated", _copied(_encode_position_report), _decode_position_report),
+    PositionReported: Row("stated", _copied(_encode_position_report), _decode_position_report),
     Acknowledged: Row("acknowledged", _encode_acknowledged, _decode_acknowledged),
     CreditReturned: Row(
         "taken",

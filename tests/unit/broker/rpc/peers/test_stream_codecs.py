@@ -53,7 +53,7 @@ reports = st.builds(
 )
 replications = st.one_of(
     st.builds(replication.Hello, u32, u64, u64),
-    st.builds(replication.Stated, ids, u32, reports),
+    st.builds(replication.PositionReported, ids, u32, reports),
     st.builds(
         replication.Acknowledged,
         ids,
