@@ -71,7 +71,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._key_context = SerdeContext(name, "key")
         self._value_context = SerdeContext(name, "value")
         self._seen: ClusterView | None = None
-        self.main_topic: str | None = None
+        self.companion_of: str | None = None
         """If this is a priority topic, the topic that it belongs to. It is created when first needed."""
         self._checked_id = _UNKNOWN_ID
         """The topic id that was last verified to belong to the main topic."""
@@ -110,7 +110,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
 
     def belong_to(self, owner: str) -> None:
         """Mark this as a priority topic of `owner`. Raises InvalidRequest if another topic has its name."""
-        self.main_topic = owner
+        self.companion_of = owner
         known = self.pipeline.connection.view.topics
         if (topic := known.get(self.name)) is not None and topic.topic_id != self._checked_id:
             check_priority_topic(self.name, owner, known)
@@ -127,14 +127,14 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         if not self.view.topic_id:
             connection = self.pipeline.connection
             try:
-                if self.main_topic is None:
+                if self.companion_of is None:
                     await connection.topic(self.name, deadline)
                 else:
-                    owner = await connection.topic(self.main_topic, deadline)
+                    owner = await connection.topic(self.companion_of, deadline)
                     async with asyncio.timeout_at(deadline.at), self._creating:
                         if self.name not in connection.view.topics:
                             await create_companion(connection, owner, self.name, deadline)
-                    self.belong_to(self.main_topic)
+                    self.belong_to(self.companion_of)
             except (ClusterUnavailable, TimeoutError) as error:
                 late = DeliveryTimeout(timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)
                 raise caused(late, error if isinstance(error, MillpondError) else None) from error
