@@ -10,7 +10,7 @@ from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import CorruptBatch, OutOfOrderSequence, QueueFull
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.serving.produce import Batch
-from millpond_broker.storage.appending import AppendingLog
+from millpond_broker.storage.log import Log
 from tests.sim.cluster.script import play, values_of, within
 
 STREAMS = 20
@@ -45,7 +45,7 @@ async def make_topic(world, client):
 
 
 def test_all_batches_after_the_first_share_a_write(monkeypatch):
-    append, writes = AppendingLog.append, []
+    append, writes = Log.append, []
 
     def counted(log, batches, epoch):
         writes.extend([len(batches)] * log.directory.name.startswith("t-"))
@@ -53,7 +53,7 @@ def test_all_batches_after_the_first_share_a_write(monkeypatch):
 
     async def story(world, client):
         await make_topic(world, client)
-        monkeypatch.setattr(AppendingLog, "append", counted)
+        monkeypatch.setattr(Log, "append", counted)
         results = await one_turn(world, [(number, batch(number, count=2)) for number in range(STREAMS)])
         assert [each.base_offset for each in results] == list(range(0, 2 * STREAMS, 2))
         assert writes == [1, STREAMS - 1]

@@ -42,7 +42,7 @@ def test_nothing_is_left_of_a_job_in_a_queue_that_is_no_longer_used(tmp_path, mo
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 8 * DAY_NS)
     monkeypatch.setattr(directory, "UNUSED_SECONDS", 0)
     monkeypatch.setattr("millpond.embedded.upkeep.COMPACTION_SECONDS", 0.05)
-    monkeypatch.setattr("millpond_broker.storage.compacting.ERASURE_MS", 200)
+    monkeypatch.setattr("millpond_broker.storage.cleaning_planner.ERASURE_MS", 200)
     with closing(App("shop", directory=tmp_path, timeout=WAIT_SECONDS)) as app:
         app.task(name="other")(lambda: None).enqueue()
         block_until(lambda: not holders_of_secret(tmp_path))

@@ -58,7 +58,7 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.schedules.coordinator import ScheduleCoordinator
 from millpond_broker.schedules.target_writer import TargetWriter
 from millpond_broker.serving import admin_topics, fetch
-from millpond_broker.storage import compacting
+from millpond_broker.storage import cleaning_planner
 from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.loss_mutants import LOSSES
@@ -453,7 +453,7 @@ COMPACTION: Final = (
     Mutant(
         "nothing bounds how long an old value stays",
         ("not-erased",),
-        ((compacting, "is_full_compaction_due", lambda *_: False),),
+        ((cleaning_planner, "is_full_compaction_due", lambda *_: False),),
         story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0, erases_within=2000),
     ),
     Mutant(

@@ -15,7 +15,7 @@ from unittest.mock import patch
 from millpond._runtime import at_exit
 from millpond_broker.core.storage import compaction
 from millpond_broker.replication import cleaner
-from millpond_broker.storage import compacting
+from millpond_broker.storage import cleaning_planner
 from millpond_broker.transactions import coordinator as transactions
 from tests.sim.cluster.covered import covering
 from tests.sim.cluster.deferred_messages import watching_deferred_messages
@@ -280,7 +280,7 @@ def _small() -> Iterator[None]:
     constants = (
         (cleaner, "POLL_SECONDS", 1.0),
         (compaction, "DIRTY_BYTES_MIN", 2048),
-        (compacting, "DIRTY_BYTES_MIN", 2048),
+        (cleaning_planner, "DIRTY_BYTES_MIN", 2048),
         (transactions, "FORGET_SECONDS", 2.0),
     )
     with ExitStack() as stack:

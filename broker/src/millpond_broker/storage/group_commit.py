@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from millpond_broker.storage.files import File, Files, FileSystem
 
 if TYPE_CHECKING:
-    from millpond_broker.storage.appending import AppendingLog
+    from millpond_broker.storage.log import Log
     from millpond_broker.storage.side_by_side import SideBySide
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class PendingSync(NamedTuple):
     once.
     """
 
-    log: AppendingLog
+    log: Log
     file: File
     path: Path
     generation: int

@@ -7,12 +7,14 @@ The log determines at each call what may be read. Damage that is found is report
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
 
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, StorageFailed
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import BatchHeader
-from millpond_broker.storage.health import Health
+from millpond.wire.record import TopicPartition
+from millpond_broker.storage.recovery import Corruption
 from millpond_broker.storage.scan import LogDamaged, ScanStopped, StoredBatch, Wants, first_at
 from millpond_broker.storage.segments import Segments
 
@@ -39,13 +41,29 @@ class Framed(NamedTuple):
     next_offset: int
 
 
+class LogHealth(Protocol):
+    """What a reader needs of its `Log`: to ask for known damage, and to report new damage."""
+
+    partition: TopicPartition
+    directory: Path
+    corruption: Corruption | None
+
+    def check_readable(self, offset: int) -> None: ...
+
+    def covers(self, next_offset: int) -> bool: ...
+
+    def corrupt(self, corruption: Corruption) -> CorruptBatch: ...
+
+    def note_damage(self, found: LogDamaged) -> None: ...
+
+
 class LogReader:
     """Reads and verifies the batches of one log. `readable` is called for each request."""
 
     def __init__(
         self,
         segments: Segments,
-        health: Health,
+        health: LogHealth,
         readable: Callable[[], Readable],
     ) -> None:
         self._segments = segments

@@ -12,7 +12,7 @@ from millpond.wire.batch import encode_batch
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.storage import compaction
-from millpond_broker.storage import compacting
+from millpond_broker.storage import cleaning_planner
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.log import Log, LogOptions
@@ -68,7 +68,7 @@ class Cleaned:
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (compaction, compacting):
+    for module in (compaction, cleaning_planner):
         monkeypatch.setattr(module, "DIRTY_BYTES_MIN", 2000)
 
 

@@ -9,14 +9,13 @@ import pytest
 
 from millpond.wire.errors import StorageFailed
 from millpond.wire.record import TopicPartition
-from millpond_broker.storage import appending
 from millpond_broker.storage import journal as journal_module
 from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.document import read_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal, journal_files
 from millpond_broker.storage.journal_file import pack
-from millpond_broker.storage.log import Log
+from millpond_broker.storage.log import JOURNALED_BYTES_MAX, Log
 from millpond_broker.storage.set_aside import copies_in
 from tests.sim.disk import SimulatedCrash
 from tests.support.builders.storage import batch, begun, contents, disk, expected, fill, per_segment, tiny
@@ -149,7 +148,7 @@ def test_beyond_its_bounds_logs_sync_their_own_files(monkeypatch):
     assert [broker.write() for _ in range(4)] == [3, 3, 0, 0]
     assert broker.journal.is_full
     broker.journal.write_back()
-    broker.logs[0].append([batch(bytes(appending.JOURNALED_BYTES_MAX))], 3)
+    broker.logs[0].append([batch(bytes(JOURNALED_BYTES_MAX))], 3)
     assert broker.write() == 2
     broker.journal.write_back()
     broker.files.capacity_bytes = journal_module.FREE_BYTES_MIN
