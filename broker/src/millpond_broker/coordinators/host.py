@@ -1,8 +1,14 @@
-"""One state machine on one partition, for as long as one leadership of this broker lasts.
+"""Runs one state machine on one internal partition, for as long as this broker leads it in one epoch.
 
 The host loads the state from the partition's log, appends events the way producers' batches are appended, and
 releases replies at the high watermark. Everything runs on the event loop. `core/coordination.py` defines the
-order of these steps.
+order of these steps. The invariants are:
+
+    no request is served before the state is loaded (rule H6)
+    no reply or effect leaves before the events that it depends on are committed (rule H4)
+    a host and its machine are never used in a later leader epoch (rule H5)
+
+The coordinators in `groups/`, `queues/`, `schedules/`, `schemas/` and `transactions/` each own a host.
 """
 
 from __future__ import annotations
@@ -51,12 +57,12 @@ TURN_SECONDS: Final = 0.02
 LOAD_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a load that failed with a retriable error."""
 SNAPSHOT_SECONDS: Final = 1.0
-"""How often it is checked whether a snapshot is due, while events are appended."""
+"""How often the host checks whether a snapshot is due, while events are being appended."""
 SEGMENT_SECONDS: Final = 10.0
-"""How often it is checked whether a log without new events has outlived its segment, which takes hours."""
+"""How often an idle host checks whether its log's first segment is too old, which takes hours."""
 WAITING_MAX: Final = 20_000
-"""The most replies that may wait to be committed. Beyond that, requests are refused, because nothing is being
-committed.
+"""The most replies that may wait to be committed. With so many, nothing is being committed, and further
+requests are refused.
 """
 
 
@@ -64,9 +70,7 @@ class Caller(Protocol):
     """Something that waits for the answer to a request."""
 
     def answer(self, reply: object) -> None:
-        """Receive the reply, which may be a MillpondError. Called once, and must not make a request
-        itself.
-        """
+        """Receive the reply, which may be a MillpondError. Called once, and must not make a request."""
 
 
 class Reply:
@@ -88,8 +92,9 @@ class Reply:
 
 
 class MachineHost:
-    """Runs a state machine on a partition that this broker leads. `run` is its task, and ends with the
-    leadership.
+    """Runs a state machine on a partition that this broker leads.
+
+    `run` is the host's task, and ends with the leadership.
     """
 
     def __init__(
@@ -115,15 +120,19 @@ class MachineHost:
         self._on_effects = on_effects
         self._snapshots = snapshots
         self._coordinator: Coordinator | None = None
+        """Serves the requests. None until the state is loaded, and again once `run` has ended."""
         self._waiting = 0
+        """How many replies wait to be committed."""
         self._error: MillpondError = CoordinatorLoading(reason="it has only just taken over")
-        # Each event is used once: `wake` sets it for the tasks that wait, and creates a new one.
+        """The error that requests get while `_coordinator` is None."""
         self._moved = asyncio.Event()
+        """Set when the partition changes. It is never cleared: `wake` replaces it with a new event."""
         self._appended = asyncio.Event()
         self._may_need_snapshot = asyncio.Event()
         self._event_bytes = self._snapshot_bytes = 0
-        # Whether the state in the log is lost. A snapshot then replaces what is left of it.
+        """The size of the events since the last snapshot, and the size of that snapshot."""
         self._begins_anew = False
+        """Whether the stored state is lost and the machine began empty, until a snapshot has stored that."""
 
     @property
     def is_leading(self) -> bool:
@@ -132,11 +141,14 @@ class MachineHost:
 
     @property
     def _is_loss_accepted(self) -> bool:
+        """Whether an administrator has accepted, in this leadership, that the state is lost (rule H6)."""
         return self.partition.loss_accepted_by is self.leader
 
     def check_serving(self) -> None:
-        """Raise unless the host is serving: NotLeader, CoordinatorLoading, or the error in loading the
-        log.
+        """Raise unless the host is serving.
+
+        Raises NotLeader, CoordinatorLoading, the error with which loading failed, or BrokerNotReady if the
+        broker has lost its lease (rule 39).
         """
         if not self.is_leading:
             self.partition.leading()  # raises, unless this broker was elected again
@@ -153,8 +165,9 @@ class MachineHost:
     # --- requests -------------------------------------------------------------------------------------
 
     def serve(self, calls: Sequence[CoordinatorCall]) -> None:
-        """Carry out requests. Each `CoordinatorCall.caller` is a `Caller` or None, and is answered once the
-        outcome is committed. As `Coordinator.serve`; also raises what `check_serving` does.
+        """Carry out requests, as `Coordinator.serve` does. Also raises what `check_serving` raises.
+
+        Each `CoordinatorCall.caller` is a `Caller`, which is answered once the outcome is committed, or None.
         """
         self.check_serving()
         assert self._coordinator is not None, "it serves"
@@ -165,14 +178,16 @@ class MachineHost:
         self._send_committed_replies()
 
     async def ask(self, request: object) -> object:
-        """Serve one request and return the reply, or raise it if it is an error. The caller sets the
-        deadline, after which the outcome is unknown (rule H4).
+        """Serve one request and return the reply, or raise the reply if it is an error.
+
+        The caller sets the deadline, after which the outcome is unknown (rule H4).
         """
         reply = Reply()
         self.serve([CoordinatorCall(reply, request)])
         return await reply.wait()
 
     def _append(self, events: Sequence[bytes]) -> int:
+        """Append events as one batch, if there are any, and return the log end."""
         log, leader = self.partition.leading()
         assert leader is self.leader, "it was checked in this step"
         if events:
@@ -184,7 +199,7 @@ class MachineHost:
 
     async def next_change(self) -> None:
         """Wait until a request changes the machine's state. The change may not be committed yet."""
-        self._appended.clear()  # whoever waits already is woken by the next `set` all the same
+        self._appended.clear()  # harmless for other tasks that wait: the next `set` wakes them too
         await self._appended.wait()
 
     def _send_committed_replies(self) -> None:
@@ -208,7 +223,10 @@ class MachineHost:
         await moved.wait()
 
     async def run(self, serving: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Load, serve, and end with the leadership. `serving` runs from when the state is loaded."""
+        """Load the state, and serve until the leadership ends.
+
+        `serving` is the owner's own work. It starts once the state is loaded, and is cancelled at the end.
+        """
         try:
             if not await self._load():
                 return
@@ -239,7 +257,10 @@ class MachineHost:
     # --- loading (rule H6) ----------------------------------------------------------------------------
 
     async def _load(self) -> bool:
-        """Load the state, and return whether that succeeded. False if the leadership ended first."""
+        """Load the state, and return whether that succeeded. Retries after a retriable error.
+
+        Returns False if the leadership ended first, or if a new host has to try again.
+        """
         while self.is_leading:
             try:
                 began = self._clock.monotonic()
@@ -273,12 +294,14 @@ class MachineHost:
         return True
 
     async def _read_stored_state(self) -> StoredState | None:
+        """Wait until the whole log is committed, and read it. Return None if the leadership ended first."""
         while self.is_leading and not self.leader.can_report_offsets:
             await self._wait_for_partition_change()
         if not self.is_leading:
             return None
         log, _ = self.partition.leading()
-        end = log.log_end  # past the epoch's start if a host before this one failed in the same leadership
+        # The log end is past the start of the epoch if an earlier host has failed in this leadership.
+        end = log.log_end
         while self.is_leading and self.leader.high_watermark < end:
             await self._wait_for_partition_change()
         stored = StoredState(log.log_start)
@@ -297,6 +320,11 @@ class MachineHost:
         return stored if self.is_leading else None
 
     async def _apply_stored_state(self, stored: StoredState) -> bool:
+        """Apply the stored events to the machine, and return whether this broker still leads.
+
+        If a part of the state is lost, this raises CorruptBatch, unless an administrator has accepted the
+        loss. The machine then stays empty.
+        """
         if stored.lacks_beginning:
             if not self._is_loss_accepted:
                 raise CorruptBatch(reason=self._recovery_advice(stored.lost_to))
@@ -334,6 +362,7 @@ class MachineHost:
                 event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
                 self._may_need_snapshot.set()
             await next_tick(SNAPSHOT_SECONDS)
+            # If time alone will make a snapshot due, keep checking. Otherwise sleep until events come.
             comes_with_age = is_snapshot_due(
                 self._event_bytes, self._snapshot_bytes, math.inf, self._snapshots
             )
@@ -341,11 +370,15 @@ class MachineHost:
                 await event_or_tick(self._may_need_snapshot, SEGMENT_SECONDS)
 
     def _has_outlived_segment(self) -> bool:
-        """Whether the log is to be trimmed however small it is, so that obsolete records leave the disk."""
+        """Whether the log's first segment is so old that a snapshot is due, however small the log is.
+
+        The trim after that snapshot takes obsolete records off the disk (rule H7).
+        """
         log = self.partition.log
         return log is not None and log.has_outlived_segment(self._clock.now_ms())
 
     async def _write_snapshot(self) -> None:
+        """Write a snapshot slice by slice while the machine serves, and trim the log once it is committed."""
         taken_at = self.partition.leading()[0].log_end
         parts = slices(self.machine)
         size = 0
@@ -362,6 +395,7 @@ class MachineHost:
         self.partition.trim(taken_at)
 
     def _append_snapshot_batch(self, batch: bytes) -> int:
+        """Append a batch of a snapshot, and return the log end. Raises if this host's leadership is over."""
         log, leader = self.partition.leading()
         if leader is not self.leader:
             raise CoordinatorLoading(reason="it has only just taken over")
@@ -384,6 +418,7 @@ class TimeSlice:
 
 
 async def _run(serving: Callable[[], Awaitable[None]]) -> None:
+    """Wrap `serving` in a coroutine, which `create_task` needs."""
     await serving()
 
 

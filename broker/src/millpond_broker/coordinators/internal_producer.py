@@ -1,7 +1,10 @@
-"""The broker's internal producer: it produces the messages of state machines to topics (rule S1).
+"""The broker's internal producer: it appends the broker's own batches to topics, on any leader (rule S1).
 
-A batch carries the machine's own producer id and sequence. So it can be resent until it is acknowledged, and
-is stored only once.
+The caller puts its own producer id and sequence into the batch. So the caller can resend the batch until it
+is acknowledged, and the batch is stored only once. This module never retries.
+
+`schedules/` produces scheduled messages with it, `queues/dead_letters.py` dead letters, and `jobs/` the
+messages of jobs.
 """
 
 from __future__ import annotations
@@ -39,9 +42,10 @@ class InternalProducer:
         self._broker_id = broker_id
 
     async def produce(self, topic_id: bytes, partition: int, batch: bytes) -> None:
-        """Append a batch to a partition, whichever broker leads it. Returns once it is committed. Raises
-        UnknownTopic and UnknownPartition, the leader's errors, and BrokerNotReady or TimeoutError, after
-        which the outcome is unknown.
+        """Append a batch to a partition, whichever broker leads it, and return once the batch is committed.
+
+        Raises UnknownTopic, UnknownPartition, and the leader's errors. After BrokerNotReady or TimeoutError,
+        the outcome is unknown.
         """
         topic = self._metadata.image.topics.get(topic_id)
         if topic is None:
@@ -62,7 +66,7 @@ class InternalProducer:
             await self.append(question.topic_id, question.partition, question.batch)
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
-        except TimeoutError:  # the other broker produces it again
+        except TimeoutError:  # the other broker sends the batch again
             return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
         return Coordinated(b"")
 
@@ -73,7 +77,8 @@ class InternalProducer:
         try:
             is_committed = replica.produce(batch, Acks.ALL, _AckWaiter(done)).settled
         except OutOfOrderSequence:
-            # The error tells how far the log has got, and the caller may rely on that (rule Q9).
+            # The error tells which sequence the log has reached, and the caller may take the earlier
+            # batches as written (rule Q9). So raise it only once the log is committed up to its end.
             log, leader = replica.leading()
             if not leader.wait(log.log_end, Acks.ALL, _AckWaiter(done)):
                 await _wait_for_commit(done)

@@ -1,4 +1,11 @@
-"""The coordinators of one internal topic: one for each partition that this broker leads."""
+"""Runs the coordinators of one internal topic: one for each partition that this broker leads.
+
+This module also creates the topic on first use (rule H1), and finds the coordinator for a name. A coordinator
+lives for one leader epoch at most. If it fails, a new coordinator loads the state again.
+
+The coordinator modules of `groups/`, `queues/`, `schedules/` and `transactions/`, and `schemas/registry.py`,
+each have one `Coordinators`.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +34,8 @@ local replicas have applied newer metadata.
 """
 CREATION_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a failure to create the topic."""
-
-
 RESTART_BACKOFF: Final = Backoff.fixed(5.0)
-"""How long to wait after a fault in a coordinator, which then loads its state again."""
+"""The pause after a fault in a coordinator, before a new coordinator loads the state again."""
 
 
 class HostedCoordinator(Protocol):
@@ -67,7 +72,9 @@ class Coordinators(Generic[H]):
         self._start = start
         self._broker_id = broker_id
         self._hosted: dict[int, H] = {}
+        """The latest coordinator of each partition, by partition number. It may be loading or ending."""
         self._is_wanted = asyncio.Event()
+        """Set by a request that found the topic missing."""
 
     async def run(self) -> None:
         """Coordinate until cancelled."""
@@ -94,6 +101,7 @@ class Coordinators(Generic[H]):
                     yield number, partition
 
     async def _run(self, number: int, hosted: H) -> None:
+        """Run one coordinator to its end. Then forget it, so that `run` can start another one."""
         try:
             await hosted.run()
         except Exception as error:  # a fault in one coordinator must not end the broker, which has others
@@ -101,7 +109,7 @@ class Coordinators(Generic[H]):
             event(_log, logging.ERROR, "coordinator_failed", log=name, error=repr(error), trace=error)
             hosted.host.fail(InternalError(reason=f"the coordinator of {name} failed; the log says more"))
             await asyncio.sleep(RESTART_BACKOFF.fixed_s)
-        if self._hosted.get(number) is hosted:
+        if self._hosted.get(number) is hosted:  # that of a later leader epoch may have replaced it
             del self._hosted[number]
 
     # --- the topic ------------------------------------------------------------------------------------
@@ -114,8 +122,9 @@ class Coordinators(Generic[H]):
             try:
                 if not self.exists:
                     await self._metadata.propose(new_internal_topic(self._metadata.image, self._topic))
-            except MillpondError as error:  # callers ask again
-                level = logging.DEBUG if self.exists else logging.WARNING  # another broker may have made it
+            except MillpondError as error:  # the clients retry, which asks for the topic again
+                # The error is harmless if another broker has created the topic first.
+                level = logging.DEBUG if self.exists else logging.WARNING
                 event(_log, level, "topic_not_created", topic=self._topic.name, error=str(error))
                 await asyncio.sleep(CREATION_BACKOFF.fixed_s)
 
@@ -127,8 +136,11 @@ class Coordinators(Generic[H]):
     # --- finding a coordinator ------------------------------------------------------------------------
 
     def of(self, name: str) -> H:
-        """Return the serving coordinator for a name. Raises NotLeader if it is on another broker, and
-        CoordinatorLoading while it loads or the topic is being created. This call triggers the creation.
+        """Return the serving coordinator for a name, such as a group's. Has the topic created if it is
+        missing.
+
+        Raises NotLeader if the coordinator is on another broker, and CoordinatorLoading while it loads or the
+        topic is being created.
         """
         return self.at(partition_for(name.encode(), self._topic.partitions))
 
@@ -138,7 +150,7 @@ class Coordinators(Generic[H]):
             self._is_wanted.set()
             raise CoordinatorLoading(reason=f"{self._topic.name} is being created")
         partition = self._partitions.find(self._topic.topic_id, number)
-        partition.leading()
+        partition.leading()  # raises unless this broker leads the partition
         hosted = self._hosted.get(number)
         if hosted is None:
             raise CoordinatorLoading(reason="it has only just taken over")
@@ -153,8 +165,9 @@ class Coordinators(Generic[H]):
                 yield hosted
 
     def here(self, numbers: Collection[int] = ()) -> list[H]:
-        """Return the coordinators of these partitions, or else all on this broker. Raises as `of` if one of
-        them does not serve here.
+        """Return the coordinators of these partitions, or without `numbers` of all that this broker leads.
+
+        Raises as `of` if one of them is not serving on this broker, so the result is never partial.
         """
         if numbers:
             return [self.at(number) for number in sorted(set(numbers))]

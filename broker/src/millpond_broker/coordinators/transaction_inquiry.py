@@ -1,7 +1,10 @@
-"""Asks for the outcome of transactions whose end is awaited but has not been reported.
+"""Asks transaction coordinators how the transactions have ended that still look open here (rule 22).
 
-Usually the transaction coordinator reports how a transaction has ended. This module covers transactions that
+Usually the transaction coordinator reports the end of a transaction. This module covers transactions that
 stay open for a long time, and the loss of a producer or coordinator.
+
+It is polled for partitions by `transactions/open_transactions.py`, for consumer groups by
+`groups/staged_offsets.py`, and for queues by `queues/transactions.py`.
 """
 
 from __future__ import annotations
@@ -20,18 +23,21 @@ INQUIRY_BACKOFF: Final = Backoff.between(1.0, 5.0)
 ended before the first inquiry."""
 
 Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
-"""Asks the coordinators. None means that there was no answer."""
+"""Asks the coordinators, and returns an outcome for each inquiry. None means that there was no answer."""
 
 
 class TransactionInquiry:
-    """Asks transaction coordinators for the outcome of open transactions, with growing pauses. Inquiries that
-    differ only in their times and `is_abandoned` count as one.
+    """Asks transaction coordinators for the outcome of open transactions, with growing pauses.
+
+    An inquiry is remembered under a copy of itself with `open_ms` 0 and `is_abandoned` False, so that it
+    keeps its age when those fields change.
     """
 
     def __init__(self, clock: Clock, ask: Ask) -> None:
         self._clock = clock
         self._ask = ask
         self._since: dict[Inquiry, float] = {}
+        """When each open transaction was first seen, by the monotonic clock."""
         self._asked_at: dict[Inquiry, float] = {}
 
     async def find_aborted(self, found: Iterable[Inquiry]) -> list[Inquiry]:

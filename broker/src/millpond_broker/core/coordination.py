@@ -7,6 +7,8 @@ consists of events, too: applied to a new machine, they make the same state.
 
 The host owns the partition, the clock and the callers. `Coordinator` is the part of the host that fixes the
 order of the steps (decide, append, apply, reply), so that every host follows the same order.
+
+The hosts are `coordinators/host.py` in a broker, and `embedded/work_log.py` in the SDK's embedded queue.
 """
 
 from __future__ import annotations
@@ -30,16 +32,18 @@ SNAPSHOT_AFTER_BYTES: Final = 1 << 20
 
 
 class SnapshotRule(NamedTuple):
-    """A snapshot is due when the events since the last one exceed `floor` times SNAPSHOT_AFTER_BYTES and
-    `share` times its size, and it is at least `age_s` old (rule H7).
-    """
+    """One condition under which a snapshot is due (rule H7). All three of its thresholds must be met."""
 
     floor: float = 1.0
+    """The events since the last snapshot must exceed this many times SNAPSHOT_AFTER_BYTES."""
     share: float = 2.0
+    """Those events must also exceed this many times the size of the last snapshot."""
     age_s: float = 0.0
+    """The last snapshot must be at least this old."""
 
 
 SNAPSHOTS: Final = (SnapshotRule(),)
+"""The rules for a machine that has none of its own."""
 
 
 class Decision(NamedTuple):
@@ -50,8 +54,10 @@ class Decision(NamedTuple):
     """
 
     events: Sequence[Event] = ()
+    """The changes of the state. The host appends them to the log, and then applies them."""
     reply: object = None
     effects: Sequence[object] = ()
+    """Messages for others than the caller, such as a group's members. They leave with the reply."""
 
 
 class StateMachine(Protocol):
@@ -76,12 +82,13 @@ class StateMachine(Protocol):
 class EventCodec:
     """Encodes events as bytes, and decodes them.
 
-    `kinds`: the event classes by their stored names. `levels`: for kinds that were added later, the feature
-    level that the cluster needs. Such an event is not stored until all brokers know its kind.
-    `level_of_fields` returns the level that an event needs for the values in it.
+    `kinds`: the event classes by their stored names. `levels`: for each kind that older brokers do not know,
+    the feature level that the cluster needs before an event of this kind may be stored. `level_of_fields`
+    returns the feature level that an event needs because of the values in it.
 
-    A kind may gain fields at its end, with defaults, which are not stored. An event that has more fields than
-    this version knows is refused, like one of an unknown kind.
+    A kind may gain fields at its end. These must have defaults, and trailing defaults are not stored, so
+    older brokers can read the events that do not use the new fields. An event that has more fields than this
+    version knows is refused, like an event of an unknown kind.
     """
 
     def __init__(
@@ -125,7 +132,7 @@ class EventCodec:
         kind = self._kinds.get(name) if isinstance(name, str) else None
         if kind is None:
             raise UnsupportedFormat(what=f"this version does not support events of kind {name!r}")
-        try:
+        try:  # JSON has turned the tuples into lists
             return kind(*[tuple(field) if type(field) is list else field for field in fields])
         except TypeError:
             raise UnsupportedFormat(what=f"this version does not support all fields of {name!r}") from None
@@ -139,7 +146,10 @@ class CoordinatorCall(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """A reply and its effects. `caller` may already have been told that the outcome is unknown."""
+    """A reply and its effects, which wait until the decision is committed.
+
+    The caller may have timed out by then, and been told that the outcome is unknown (rule H4).
+    """
 
     caller: object
     reply: object
@@ -149,8 +159,8 @@ class Answer(NamedTuple):
 class Coordinator:
     """Serves requests to a loaded state machine in one leader epoch. Each election needs a new machine.
 
-    `append` writes events as one batch under this epoch, or raises; it returns the log end. Without events it
-    writes nothing. `feature_level` returns the cluster's feature level.
+    `append` writes events as one batch in this epoch and returns the log end, or raises. Without events it
+    writes nothing, and only returns the log end. `feature_level` returns the cluster's feature level.
     """
 
     def __init__(
@@ -165,10 +175,12 @@ class Coordinator:
         self._waiting: Waiters[Answer] = Waiters()
 
     def serve(self, calls: Sequence[CoordinatorCall], now_ms: int) -> None:
-        """Decide, append and apply in one synchronous step (rule H3).
+        """Decide, append and apply in one synchronous step (rule H3). `committed` returns the answers later.
 
-        Raises what `append` raises, and then leaves the state unchanged. Calls may share a batch only if none
-        changes what another reads, as is the case for offset commits.
+        All calls are decided before any of their events is applied. So calls may be served together only if
+        none changes what another reads, as is the case for offset commits.
+
+        Raises what `append` raises, and then leaves the state unchanged.
         """
         decisions = [self._decide(call.request, now_ms) for call in calls]
         events = [event for decision in decisions for event in decision.events]
@@ -179,7 +191,10 @@ class Coordinator:
             self._waiting.add(log_end, Answer(call.caller, decision.reply, decision.effects))
 
     def _decide(self, request: object, now_ms: int) -> Decision:
-        """Decide a request, but refuse events that an older broker, which may lead next, cannot load (H2)."""
+        """Decide a request, but refuse it if its events need a higher feature level (rule H2).
+
+        An older broker may be the next coordinator, and could not load those events.
+        """
         decision = self.machine.decide(request, now_ms)
         level = self.machine.codec.level_of(decision.events)
         if level > self._feature_level():
@@ -188,7 +203,10 @@ class Coordinator:
         return decision
 
     def committed(self, high_watermark: int) -> list[Answer]:
-        """Return, in order, the answers that may be sent now, including those without events (rule H4)."""
+        """Return, in order, the answers that may be sent now (rule H4).
+
+        An answer waits for the log end that its decision saw, even if the decision had no events of its own.
+        """
         return self._waiting.reached(high_watermark)
 
     def lost(self) -> list[object]:
@@ -200,9 +218,10 @@ class Coordinator:
 
 
 def load(machine: StateMachine, records: Iterable[bytes]) -> None:
-    """Apply a snapshot's events, then all events written since the snapshot was taken.
+    """Rebuild a new machine from stored events: a snapshot's, then all written since it was taken.
 
-    The latter include events that lie between the snapshot's slices. Raises UnsupportedFormat (rule H2).
+    The machine serves while a snapshot is written, so some of the later events lie between the snapshot's
+    slices in the log. Raises UnsupportedFormat (rule H2).
     """
     for record in records:
         machine.apply(machine.codec.decode(record))

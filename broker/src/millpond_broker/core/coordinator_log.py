@@ -2,6 +2,9 @@
 
 A record without a key is an event. Records with a key form a snapshot: the key is the offset at which the
 snapshot was taken, and identifies it. A last record without a value marks the snapshot as complete.
+Events may lie between the records of a snapshot, because the machine serves while the snapshot is written.
+
+`coordinators/host.py` uses this format, and so does `embedded/work_log.py` in the SDK.
 """
 
 from __future__ import annotations
@@ -33,11 +36,17 @@ class StoredState:
     def __init__(self, log_start: int) -> None:
         self._log_start = log_start
         self.lost_to = 0
-        """The end of the last records that were given up (rule 52); 0 if there are none."""
+        """The end of the last range of records that the log has lost, or 0. The reader of the log sets it.
+
+        Records are lost if an administrator gave them up (rule 52), or if their segment went missing.
+        """
         self._snapshot_at: int | None = None
+        """The offset at which the newest complete snapshot was taken; None if there is none."""
         self._snapshot: list[bytes] = []
         self._events: list[tuple[int, bytes]] = []
+        """The events since that snapshot was taken, each with its offset."""
         self._open: dict[int, list[bytes]] = {}
+        """The events of snapshots whose end marker has not been read, by the offset of the snapshot."""
 
     def add(self, batch: DecodedBatch) -> None:
         """Add the next batch of the log. Raises UnsupportedFormat."""
@@ -54,7 +63,7 @@ class StoredState:
 
     def _complete_snapshot(self, taken_at: int) -> None:
         self._snapshot_at, self._snapshot = taken_at, self._open.get(taken_at, [])
-        self._open.clear()  # snapshots are written one after another, so any older one was abandoned
+        self._open.clear()  # snapshots are written one at a time, so any other one was abandoned
         self._events = [event for event in self._events if event[0] >= taken_at]
 
     @property
@@ -69,7 +78,7 @@ class StoredState:
 
     @property
     def lacks_beginning(self) -> bool:
-        """Whether events were lost that no snapshot replaces, so that the later ones cannot be applied."""
+        """Whether events are lost that no snapshot replaces, so that the later events cannot be applied."""
         if self._snapshot_at is None:
             return self._log_start > 0 or self.lost_to > 0
         return self._snapshot_at < self.lost_to
