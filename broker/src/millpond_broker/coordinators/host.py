@@ -270,12 +270,8 @@ class MachineHost:
                 self._error = error
                 event(_log, logging.ERROR, "not_loaded", log=str(self.partition.name), error=str(error))
                 if not error.retriable:
-                    was_accepted = self._is_loss_accepted
-                    while self.is_leading and self._is_loss_accepted == was_accepted:
-                        with suppress(TimeoutError):
-                            async with asyncio.timeout(LOAD_BACKOFF.fixed_s):
-                                await self._wait_for_partition_change()
-                    return False  # if the leadership lasts, a new host begins
+                    await self._wait_until_loss_is_accepted()
+                    return False  # if the leadership lasts, `Coordinators` starts a new host
                 await asyncio.sleep(LOAD_BACKOFF.fixed_s)
             else:
                 self._coordinator = Coordinator(self.machine, self._append, self._feature_level)
@@ -283,6 +279,17 @@ class MachineHost:
                 event(_log, logging.DEBUG, "loaded", log=str(self.partition.name), seconds=seconds)
                 return True
         return False
+
+    async def _wait_until_loss_is_accepted(self) -> None:
+        """Wait until an administrator accepts the loss of the state, or the leadership ends.
+
+        If the load failed although the loss was accepted already, only the end of the leadership helps.
+        """
+        was_accepted = self._is_loss_accepted
+        while self.is_leading and self._is_loss_accepted == was_accepted:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOAD_BACKOFF.fixed_s):
+                    await self._wait_for_partition_change()
 
     async def _restore(self) -> bool:
         """Apply the log's contents. Return False if the leadership ended first."""
@@ -307,16 +314,17 @@ class MachineHost:
         stored = StoredState(log.log_start)
         offset = log.log_start
         stored.lost_to = max(log.hole_ends, default=0)
-        turn = TimeSlice(self._clock)
+        time_slice = TimeSlice(self._clock)
         while self.is_leading and offset < end:
-            if await self.partition.preloader.wait(offset, READ_BYTES) and not self.is_leading:
+            has_yielded = await self.partition.preloader.wait(offset, READ_BYTES)
+            if has_yielded and not self.is_leading:
                 break
-            for found in self.partition.read(offset, READ_BYTES):
-                stored.add(decode_batch(found.batch))
-                offset = found.batch.header.next_offset
-                if is_lost(found.batch.header):
+            for stored_batch in self.partition.read(offset, READ_BYTES):
+                stored.add(decode_batch(stored_batch.batch))
+                offset = stored_batch.batch.header.next_offset
+                if is_lost(stored_batch.batch.header):
                     stored.lost_to = max(stored.lost_to, offset)
-            await turn.over()
+            await time_slice.over()
         return stored if self.is_leading else None
 
     async def _apply_stored_state(self, stored: StoredState) -> bool:
@@ -330,17 +338,19 @@ class MachineHost:
                 raise CorruptBatch(reason=self._recovery_advice(stored.lost_to))
             self._begins_anew = True
             return self.is_leading
-        turn = TimeSlice(self._clock)
+        time_slice = TimeSlice(self._clock)
         codec = self.machine.codec
         for record in stored.records():
             self.machine.apply(codec.decode(record))
-            await turn.over()
+            await time_slice.over()
         return self.is_leading
 
     def _recovery_advice(self, lost_to: int) -> str:
         topic, number = self.partition.name
         start = self.partition.bounds().log_start
-        what = f"has lost records before {lost_to}" if lost_to else f"begins at {start}"
+        what = f"begins at {start}"
+        if lost_to:
+            what = f"has lost records before {lost_to}"
         return (
             f"{topic}-{number} {what}, without a complete snapshot. To go on without the"
             f" state that is lost: millpond topic trim {topic} --partition {number} --before {start}"
@@ -357,16 +367,17 @@ class MachineHost:
             try:
                 if self._begins_anew or has_grown or self._has_outlived_segment():
                     await self._write_snapshot()
-                    self._begins_anew, written_at = False, self._clock.monotonic()
+                    self._begins_anew = False
+                    written_at = self._clock.monotonic()
             except MillpondError as error:  # the next attempt starts from scratch
                 event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
                 self._may_need_snapshot.set()
             await next_tick(SNAPSHOT_SECONDS)
             # If time alone will make a snapshot due, keep checking. Otherwise sleep until events come.
-            comes_with_age = is_snapshot_due(
+            becomes_due_with_age = is_snapshot_due(
                 self._event_bytes, self._snapshot_bytes, math.inf, self._snapshots
             )
-            if not comes_with_age:
+            if not becomes_due_with_age:
                 await event_or_tick(self._may_need_snapshot, SEGMENT_SECONDS)
 
     def _has_outlived_segment(self) -> bool:
@@ -379,16 +390,18 @@ class MachineHost:
 
     async def _write_snapshot(self) -> None:
         """Write a snapshot slice by slice while the machine serves, and trim the log once it is committed."""
-        taken_at = self.partition.leading()[0].log_end
-        parts = slices(self.machine)
+        log, _ = self.partition.leading()
+        taken_at = log.log_end
+        snapshot_slices = slices(self.machine)
         size = 0
-        before = self._event_bytes
-        for part in parts:
-            self._append_snapshot_batch(snapshot_batch(taken_at, part, self._clock.now_ms()))
-            size += sum(map(len, part))
+        replaced_bytes = self._event_bytes
+        for records in snapshot_slices:
+            self._append_snapshot_batch(snapshot_batch(taken_at, records, self._clock.now_ms()))
+            size += sum(map(len, records))
             await asyncio.sleep(0)
-        end = self._append_snapshot_batch(snapshot_batch(taken_at, (), self._clock.now_ms()))
-        self._event_bytes = self._event_bytes - before
+        end_marker = snapshot_batch(taken_at, (), self._clock.now_ms())
+        end = self._append_snapshot_batch(end_marker)
+        self._event_bytes -= replaced_bytes  # the events that came between the slices still count
         self._snapshot_bytes = size
         while self.leader.high_watermark < end:
             await self._wait_for_partition_change()

@@ -80,21 +80,24 @@ class Coordinators(Generic[H]):
         """Coordinate until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._create_topic_on_demand(), name=f"creation of {self._topic.name}")
-            version = 0
+            next_version = 0
             while True:
                 await self._partitions.wait_for_topic(self._topic.topic_id)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(seconds_to_tick(POLL_SECONDS_MAX)):
-                        await self._partitions.reached(version)
-                version = self._metadata.image.version + 1
+                        await self._partitions.reached(next_version)
+                next_version = self._metadata.image.version + 1
                 for number, partition in self._led_partitions():
                     hosted = self._hosted.get(number)
                     if hosted is None or hosted.host.leader is not partition.leader:
-                        self._hosted[number] = hosted = self._start(partition)
+                        hosted = self._start(partition)
+                        self._hosted[number] = hosted
                         tasks.create_task(self._run(number, hosted), name=str(partition.name))
 
     def _led_partitions(self) -> Iterator[tuple[int, Partition]]:
-        for number in range(self._topic.partitions if self.exists else 0):
+        if not self.exists:
+            return
+        for number in range(self._topic.partitions):
             with suppress(MillpondError):  # the partition is on other brokers, or not open yet
                 partition = self._partitions.find(self._topic.topic_id, number)
                 if partition.leader is not None:
@@ -171,14 +174,16 @@ class Coordinators(Generic[H]):
         """
         if numbers:
             return [self.at(number) for number in sorted(set(numbers))]
-        found = []
         topic = self._metadata.image.topics.get(self._topic.topic_id)
-        for number, partition in enumerate(() if topic is None else topic.partitions):
+        if topic is None:
+            return []
+        coordinators = []
+        for number, partition in enumerate(topic.partitions):
             if partition.leader != self._broker_id:
                 continue
             hosted = self._hosted.get(number)
             if hosted is None:
                 raise CoordinatorLoading(reason="it has only just taken over")
             hosted.host.check_serving()
-            found.append(hosted)
-        return found
+            coordinators.append(hosted)
+        return coordinators

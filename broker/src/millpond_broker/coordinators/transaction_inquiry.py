@@ -40,24 +40,26 @@ class TransactionInquiry:
         """When each open transaction was first seen, by the monotonic clock."""
         self._asked_at: dict[Inquiry, float] = {}
 
-    async def find_aborted(self, found: Iterable[Inquiry]) -> list[Inquiry]:
-        """Ask about the transactions that are due, and return the aborted ones. `found`: all transactions
-        that are open now, without times.
+    async def find_aborted(self, still_open: Iterable[Inquiry]) -> list[Inquiry]:
+        """Ask about the transactions whose turn has come, and return the aborted ones.
+
+        `still_open`: all transactions that are open now, with `open_ms` 0. All others are forgotten. An
+        abandoned transaction is asked about in every call, without a pause.
         """
         now = self._clock.monotonic()
-        abandoned = {each._replace(is_abandoned=False): each.is_abandoned for each in found}
-        self._since = {each: self._since.get(each, now) for each in abandoned}
-        self._asked_at = {each: at for each, at in self._asked_at.items() if each in abandoned}
-        due = [each for each, is_abandoned in abandoned.items() if is_abandoned or self._is_due(each, now)]
+        is_abandoned = {inquiry._replace(is_abandoned=False): inquiry.is_abandoned for inquiry in still_open}
+        self._since = {inquiry: self._since.get(inquiry, now) for inquiry in is_abandoned}
+        self._asked_at = {inquiry: at for inquiry, at in self._asked_at.items() if inquiry in is_abandoned}
+        due = [inquiry for inquiry in is_abandoned if is_abandoned[inquiry] or self._is_due(inquiry, now)]
         if not due:
             return []
-        asked = [
-            each._replace(open_ms=int((now - self._since[each]) * 1000), is_abandoned=abandoned[each])
-            for each in due
-        ]
-        outcomes = await self._ask(asked)
+        questions = []
+        for inquiry in due:
+            open_ms = int((now - self._since[inquiry]) * 1000)
+            questions.append(inquiry._replace(open_ms=open_ms, is_abandoned=is_abandoned[inquiry]))
+        outcomes = await self._ask(questions)
         self._asked_at |= dict.fromkeys(due, now)
-        return [each for each, outcome in zip(due, outcomes, strict=True) if outcome is Outcome.ABORTED]
+        return [inquiry for inquiry, outcome in zip(due, outcomes, strict=True) if outcome is Outcome.ABORTED]
 
     def _is_due(self, inquiry: Inquiry, now: float) -> bool:
         age = now - self._since[inquiry]

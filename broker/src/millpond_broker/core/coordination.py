@@ -107,9 +107,10 @@ class EventCodec:
         """Return the feature level that these events need, or 0 if any level will do."""
         if not self._levels:
             return 0
-        return max(
-            (max(self._levels.get(type(each), 0), self._level_of_fields(each)) for each in events), default=0
-        )
+        needed = 0
+        for event in events:
+            needed = max(needed, self._levels.get(type(event), 0), self._level_of_fields(event))
+        return needed
 
     def encode(self, event: Event) -> bytes:
         """Encode an event as JSON, without trailing fields that have their default value."""
@@ -253,9 +254,12 @@ def _slices(codec: EventCodec, events: Iterable[Event], bytes_max: int) -> Itera
 def is_snapshot_due(
     event_bytes: int, snapshot_bytes: int, age_s: float = 0.0, rules: Sequence[SnapshotRule] = SNAPSHOTS
 ) -> bool:
-    """Whether any of the rules calls for a new snapshot."""
-    return any(
-        age_s >= rule.age_s
-        and event_bytes > max(rule.floor * SNAPSHOT_AFTER_BYTES, rule.share * snapshot_bytes)
-        for rule in rules
-    )
+    """Whether any of the rules calls for a new snapshot.
+
+    `event_bytes` were appended since the last snapshot, which has `snapshot_bytes` and is `age_s` old.
+    """
+    for rule in rules:
+        threshold_bytes = max(rule.floor * SNAPSHOT_AFTER_BYTES, rule.share * snapshot_bytes)
+        if age_s >= rule.age_s and event_bytes > threshold_bytes:
+            return True
+    return False

@@ -45,7 +45,7 @@ class StoredState:
         self._snapshot: list[bytes] = []
         self._events: list[tuple[int, bytes]] = []
         """The events since that snapshot was taken, each with its offset."""
-        self._open: dict[int, list[bytes]] = {}
+        self._incomplete: dict[int, list[bytes]] = {}
         """The events of snapshots whose end marker has not been read, by the offset of the snapshot."""
 
     def add(self, batch: DecodedBatch) -> None:
@@ -57,14 +57,15 @@ class StoredState:
             elif key is None or len(key) != _KEY_BYTES:
                 raise UnsupportedFormat(what=f"record {offset} of a coordinator's log is of an unknown kind")
             elif value is not None:
-                self._open.setdefault(int.from_bytes(key, "big"), []).append(value)
+                self._incomplete.setdefault(int.from_bytes(key, "big"), []).append(value)
             else:
                 self._complete_snapshot(int.from_bytes(key, "big"))
 
     def _complete_snapshot(self, taken_at: int) -> None:
-        self._snapshot_at, self._snapshot = taken_at, self._open.get(taken_at, [])
-        self._open.clear()  # snapshots are written one at a time, so any other one was abandoned
-        self._events = [event for event in self._events if event[0] >= taken_at]
+        self._snapshot_at = taken_at
+        self._snapshot = self._incomplete.get(taken_at, [])
+        self._incomplete.clear()  # snapshots are written one at a time, so any other one was abandoned
+        self._events = [(offset, event) for offset, event in self._events if offset >= taken_at]
 
     @property
     def snapshot_bytes(self) -> int:
