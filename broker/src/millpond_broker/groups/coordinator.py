@@ -1,6 +1,11 @@
 """The coordinator of consumer groups: streams and sessions around the replicated machine (rules G1 to G4).
 
 `core/groups` decides; this module supplies the time, the streams, and the topics of this broker's metadata.
+Offset commits are gathered into batches, but any other request stores them first, so requests take effect in
+the order of their arrival.
+
+`features.py` builds `Groups`. Its callers are `rpc/groups.py` for members and administrators, the transaction
+coordinator for staged offsets, and `queues/` for the names of queue groups.
 """
 
 from __future__ import annotations
@@ -63,19 +68,21 @@ _log: Final = logging.getLogger(__name__)
 TICK_SECONDS: Final = 0.2
 """How often sessions and topics are checked."""
 DRAIN_TURNS: Final = 3
-"""Event loop iterations in which heartbeats that have arrived are read before a session expires."""
+"""How many turns of the event loop pass before sessions are checked. Heartbeats that have arrived are read in
+those turns, so that their sessions do not expire.
+"""
 REBALANCE_SECONDS: Final = 0.05
 """The delay of a rebalance after members change, so that members that start together are assigned together.
 """
 COMMIT_SECONDS: Final = 0.01
 """The time for which commits are gathered, to be replicated as one batch."""
 COMMIT_TICK_SECONDS: Final = 0.1
-"""The interval at which all coordinators of a broker store the commits that may wait. What they append at the
-same time is also replicated and synced together.
+"""The interval at which all coordinators of a broker store the commits that may wait. Batches that they
+append at the same time are also replicated and synced together.
 """
 EXPIRE_SECONDS_MAX: Final = 600.0
-"""The longest time between two checks for groups that have been empty for too long. A tenth of the retention
-time is often enough.
+"""The longest time between two checks for groups that have been empty for too long. Otherwise, that time is a
+tenth of the retention time.
 """
 
 
@@ -138,23 +145,28 @@ class GroupCoordinator:
         self._retention_ms = retention_ms
         self._feature_level = feature_level
         self._known_topics: object = None
+        """The object `Topics.by_name` as of the last tick. Another object means that topics have changed."""
         self._known_level = 0
+        """The feature level as of the last tick. A higher level lets a rebalance store more (rule G10)."""
         self._sessions: Sessions | None = None
-        # The latest stream of each member. Bounded by the number of streams that a broker accepts.
         self._streams: dict[tuple[str, str], MemberStream] = {}
-        # Bounded by the number of unanswered requests that a stream may have.
+        """The latest stream of each member, by group and id. Bounded by the streams that a broker accepts."""
         self._commits: list[CoordinatorCall] = []
+        """The gathered offset commits. Bounded by the unanswered requests that each stream may have."""
         self._has_commits = asyncio.Event()
         self._is_awaited = asyncio.Event()
+        """Set if one of the gathered commits may not wait for the next commit tick."""
         self._due: set[str] = set()
+        """The groups to rebalance, besides those whose members have changed."""
         self._is_due = asyncio.Event()
+        """Set if any group may need a rebalance."""
 
     # --- requests -------------------------------------------------------------------------------------
 
     def serve(self, caller: Caller | None, request: object, *, may_wait: bool = False) -> None:
         """Submit a request; `caller` receives the reply later. If this raises, the request had no effect.
 
-        `may_wait`: a commit may be stored at the next tick.
+        `may_wait`: an offset commit may wait for the next multiple of COMMIT_TICK_SECONDS.
         """
         self.host.check_serving()
         if isinstance(request, Commit):
@@ -163,7 +175,7 @@ class GroupCoordinator:
             if not may_wait:
                 self._is_awaited.set()
             return
-        self._store_commits()
+        self._store_commits()  # first, or a member that commits and then gives a partition up is refused
         self.host.serve([CoordinatorCall(caller, request)])
         self.reassignments.update(getattr(request, "group", ""))
         if isinstance(request, ResetPositions | CommitUnsubscribed):
@@ -171,9 +183,7 @@ class GroupCoordinator:
         self._is_due.set()
 
     async def ask(self, request: object) -> Any:
-        """Serve a request and return the reply, or raise it if it is an error. The caller sets the
-        deadline.
-        """
+        """Serve a request and return the reply, or raise an error reply. The caller sets the deadline."""
         reply = Reply()
         self.serve(reply, request)
         return await reply.wait()
@@ -186,7 +196,7 @@ class GroupCoordinator:
             return
         try:
             self.host.serve(calls)
-        except RecordTooLarge:
+        except RecordTooLarge:  # together they do not fit into one batch
             for call in calls:
                 self._serve_single_commit(call)
         except MillpondError as error:
@@ -202,8 +212,9 @@ class GroupCoordinator:
     # --- members --------------------------------------------------------------------------------------
 
     def renew(self, group: str, member: str) -> bool:
-        """Renew a member's session, and return whether to answer its heartbeat. Raises UnknownMember, and as
-        `MachineHost.check_serving`.
+        """Renew a member's session, and return whether to answer its heartbeat.
+
+        Raises UnknownMember, and what `MachineHost.check_serving` raises.
         """
         self.host.check_serving()
         return self._live_sessions().renew(group, member, self._now_ms())
@@ -213,6 +224,7 @@ class GroupCoordinator:
         return self._live_sessions().renewed_at_ms(group, member)
 
     def _live_sessions(self) -> Sessions:
+        """Return the sessions. They begin at first use, when the state is loaded (rule H8)."""
         if self._sessions is None:
             self._sessions = Sessions(
                 self._machine.state, self._now_ms(), on_overdue=self.reassignments.count_timeout
@@ -235,6 +247,7 @@ class GroupCoordinator:
             del self._streams[stream.name]
 
     def _notify_members(self, effects: Sequence[Any]) -> None:
+        """Send committed changes of the assignment to the members that they concern, in one message each."""
         by_member: dict[tuple[str, str], list[Event]] = {}
         for effect in effects:
             by_member.setdefault((effect.group, effect.member), []).append(effect)
@@ -259,6 +272,7 @@ class GroupCoordinator:
                 stream.fail(error)
 
     async def _serve(self) -> None:
+        """Run the background tasks and the ticks, from when the state is loaded."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._gather_commits(), name="commits")
             tasks.create_task(self._rebalance(), name="rebalances")
@@ -279,13 +293,15 @@ class GroupCoordinator:
         return has_live_groups or bool(self._due)
 
     async def _rest(self) -> None:
-        """Wait until the groups change. That time is no pause of the broker, which would extend sessions."""
+        """Skip the ticks until the groups change."""
         await self.host.next_change()
         if self._sessions is not None:
+            # Otherwise the time without ticks would look like a pause of the broker, and extend sessions.
             self._sessions.resume(self._now_ms())
         await next_tick(TICK_SECONDS)
 
     async def _gather_commits(self) -> None:
+        """Store the gathered commits at the next commit tick, or COMMIT_SECONDS after an urgent one."""
         while True:
             await self._has_commits.wait()
             with suppress(TimeoutError):
@@ -299,6 +315,7 @@ class GroupCoordinator:
             self._store_commits()
 
     async def _tick(self) -> None:
+        """Remove the members whose sessions have ended, and have groups rebalanced if topics have changed."""
         for _ in range(DRAIN_TURNS):
             await asyncio.sleep(0)
         for group, members in self._live_sessions().tick(self._now_ms()).items():
@@ -318,6 +335,7 @@ class GroupCoordinator:
             self._is_due.set()
 
     async def _rebalance(self) -> None:
+        """Rebalance the groups that need it, one in each turn of the event loop, until cancelled."""
         while True:
             await self._is_due.wait()
             await asyncio.sleep(REBALANCE_SECONDS)
@@ -356,6 +374,7 @@ class _RebalanceRetrier:
 
 
 async def _no_outcomes(inquiries: Sequence[Inquiry]) -> Sequence[None]:
+    """Answer no inquiry. This stands in until `Groups.ask_about` is set."""
     return [None] * len(inquiries)
 
 
@@ -379,7 +398,7 @@ class Groups:
         """Asks for the outcome of transactions. Set this before `run`."""
 
         def ask_about(inquiries: Sequence[Inquiry]) -> Awaitable[Any]:
-            return self.ask_about(inquiries)
+            return self.ask_about(inquiries)  # looked up for each call, because it is set later
 
         def start(partition: Partition) -> GroupCoordinator:
             return GroupCoordinator(
@@ -416,8 +435,9 @@ class Groups:
         return MemberStream(self._coordinators.of)
 
     async def ask(self, group: str, request: object) -> Any:
-        """Return the reply of the group's coordinator. Raises UnknownGroup, NotLeader, CoordinatorLoading,
-        and the state machine's errors. The caller sets the deadline.
+        """Return the reply of the group's coordinator. The caller sets the deadline.
+
+        Raises UnknownGroup, NotLeader, CoordinatorLoading, and the state machine's errors.
         """
         if not self._coordinators.exists:
             raise UnknownGroup(group=group)
@@ -435,7 +455,10 @@ class Groups:
             yield from coordinator.groups
 
     async def list(self, partitions: Collection[int] = ()) -> list[GroupSummary]:
-        """Return the groups of the coordinators that `Coordinators.here` finds. Raises as that does."""
+        """Return the groups in these partitions of `__groups`, or else in all that this broker leads.
+
+        Raises as `Coordinators.here`.
+        """
         return [
             group
             for coordinator in self._coordinators.here(partitions)

@@ -2,6 +2,9 @@
 
 Each measurement copies the groups' positions, queries the leaders of these partitions, and keeps the results
 for metrics and for `describe`.
+
+`groups/coordinator.py` runs the monitor. Its results are read by `features.py` for the metrics, by
+`rpc/groups.py`, and by `rpc/activity.py` and `serving/activity.py`.
 """
 
 from __future__ import annotations
@@ -41,23 +44,25 @@ _log: Final = logging.getLogger(__name__)
 POLL_SECONDS_MIN: Final = 5.0
 """The shortest time between two measurements."""
 POSITIONS_PER_SECOND_MAX: Final = 500
-"""With many groups, measurements are rarer: wherever a group is behind, a leader reads a batch to get its
-timestamp.
+"""Makes measurements rarer if there are many positions. Each position that is behind costs its leader the
+read of a batch, for the timestamp.
 """
 POSITIONS_MAX: Final = 10_000
 """How many positions one broker measures and exports, since each is two metric series. Groups with members
-come first, then those that will soon expire, then small ones.
+come first, then groups that will soon expire, then small groups.
 """
 FRESH_POSITIONS_MIN: Final = 100
+"""How many positions each measurement asks about before any group may keep its last result."""
 RESTING_SECONDS: Final = 60.0
-"""Once a measurement has that many positions, groups without members keep their last result for this long."""
+"""For how long a group without members may then keep its last result."""
 TURN_GROUPS: Final = 50
-"""Other tasks run after so many groups that keep their result."""
+"""Groups that keep their result are cheap, so the monitor yields only once for this many groups."""
 WARNING_MS_MAX: Final = 10 * DAY_MS
 """For how much uptime brokers warn before a group expires; at most for half of its retention."""
 QUERY_POSITIONS_MAX: Final = 1000
 """The maximum number of positions in one request."""
 ASK_SECONDS_MAX: Final = 3.0
+"""The timeout of one request to another broker."""
 SILENT_BROKER_BACKOFF: Final = Backoff.fixed(30.0)
 """How long a broker that did not respond is not asked again."""
 
@@ -69,7 +74,7 @@ class _GroupMeasurement(NamedTuple):
     name: str
     group: Group
     positions: Mapping[Partition, Position]
-    """Where it reads next in each of the group's partitions."""
+    """Where the group reads next in each of its partitions."""
     lags: dict[Partition, Lag]
     """The lag of each partition whose leader has responded."""
     measured_at: float
@@ -80,7 +85,7 @@ class _GroupMeasurement(NamedTuple):
         return coordinator.host.is_leading and coordinator.groups.get(self.name) is self.group
 
     def may_be_kept(self, group: Group, positions: Mapping[Partition, Position], now: float) -> bool:
-        """Whether this is a recent and complete result for a group that nobody uses."""
+        """Whether this is a recent and complete result for a group that has no members and has not moved."""
         if group is not self.group or group.members or positions != self.positions:
             return False
         return len(self.lags) == len(positions) and now - self.measured_at < RESTING_SECONDS
@@ -109,6 +114,7 @@ class LagMonitor:
         """
         self._health_monitor = partitions.health_monitor
         self._warned_after_ms = retention_ms - min(WARNING_MS_MAX, retention_ms // 2)
+        """The uptime without members after which the broker warns that a group will expire."""
         self._retention_ms = retention_ms
         self._coordinators = coordinators
         self._topics = topics
@@ -119,9 +125,12 @@ class LagMonitor:
         self._streams = streams
         self._clients: dict[int, ControlClient] = {}  # one for each broker that was ever asked
         self._silent_until: dict[int, float] = {}
+        """By broker id, until when a broker that did not respond is not asked again."""
         self._measured: list[_GroupMeasurement] = []
         self._unmeasured = 0
+        """How many groups the latest measurement has left out because of POSITIONS_MAX."""
         self._asked_positions = 0
+        """How many positions the latest measurement has asked about."""
         self._stuck = StuckMembers()
 
     async def run(self) -> None:
@@ -218,6 +227,7 @@ class LagMonitor:
     # --- asking the leaders ---------------------------------------------------------------------------
 
     async def _query_lags(self, leader: int, questions: Sequence[_Question]) -> None:
+        """Ask one leader about its partitions, and enter each answer in the measurement that asked."""
         for start in range(0, len(questions), QUERY_POSITIONS_MAX):
             some = questions[start : start + QUERY_POSITIONS_MAX]
             positions = [_question(partition, each.positions[partition]) for each, partition in some]
@@ -232,6 +242,7 @@ class LagMonitor:
     async def _query_remote_leader(
         self, leader: int, positions: Sequence[ReadPosition]
     ) -> Sequence[Lag | None]:
+        """Return the lags that another broker reports; none if it cannot be asked or does not respond."""
         now = self._clock.monotonic()
         # An older broker would end the stream.
         is_supported = self._metadata.image.feature_level >= LAG_LEVEL
@@ -328,8 +339,9 @@ class LagMonitor:
 
 
 def label_of(group: str) -> str:
-    """Return a group's name for metrics, which repeat it for each partition. A long one is cut and gets a
-    digest, which makes it longer than any name that stays whole.
+    """Return a group's name for metrics, which repeat it for each partition.
+
+    A long name is cut and gets a digest. The result is longer than any whole name, so it cannot equal one.
     """
     if len(group) <= NAME_CHARACTERS_MAX:
         return group
@@ -341,15 +353,17 @@ def _is_empty_since(group: Group, time_ms: int) -> bool:
 
 
 def _question(partition: Partition, position: Position) -> ReadPosition:
+    """Convert a committed position to the form in which a leader is asked for the lag."""
     topic_id, number = partition
     epoch = position.leader_epoch if position.leader_epoch >= 0 else None
     return ReadPosition(bytes.fromhex(topic_id), number, position.next_offset, epoch)
 
 
 def _read_positions(group: Group, topics: Topics) -> dict[Partition, Position]:
-    """Return the position in each partition of the topics that the group reads; 0 where it has committed
-    nothing. A group without members counts as reading what it read before. Topics that its members have left
-    are omitted.
+    """Return the position in each partition of the topics that the group reads; 0 where it has none.
+
+    A group without members counts as reading all topics in which it has positions. For a group with members,
+    the topics that all of them have left are omitted.
     """
     found: dict[Partition, Position] = {}
     held = {topic_id for topic_id, _ in group.held}

@@ -1,4 +1,11 @@
-"""The stream between a consumer group member and its coordinator: requests in, responses and changes out."""
+"""The stream between a consumer group member and its coordinator: requests in, responses and changes out.
+
+A stream belongs to one member and one coordinator, from its first `join` on. The member gets its whole
+assignment before any change of it. The member's session outlives the stream.
+
+`rpc/groups.py` passes in the requests and takes the responses. `groups/coordinator.py` sends the replies and
+the changes.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +36,7 @@ class Change(NamedTuple):
     assigned: tuple[Partition, ...]
     revoked: tuple[Partition, ...]
     removed: tuple[Partition, ...]
+    """The partitions whose topic was deleted. They need no confirmation."""
 
 
 class Response(NamedTuple):
@@ -47,8 +55,9 @@ class Committed(NamedTuple):
 
 
 class MemberStream:
-    """Passes a member's requests to its coordinator, and queues the responses. A session in the sense of
-    `rpc.streams`.
+    """Passes a member's requests to its coordinator, and queues the responses.
+
+    This is a `StreamSession` of `rpc/streams.py`.
     """
 
     def __init__(self, find: Callable[[str], GroupCoordinator]) -> None:
@@ -57,11 +66,13 @@ class MemberStream:
         self._coordinator: GroupCoordinator | None = None
         self._group = self._member = ""
         self._epoch = 0
+        """The latest epoch that the member was told."""
         self._responses: list[Response] = []
         self._unanswered = 0
         self._is_over = self._input_ended = False
         self._is_closed = False
         self._error: MillpondError | None = None
+        """The error that ends the stream, once all earlier requests are answered."""
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self._has_room = asyncio.Event()
@@ -118,13 +129,16 @@ class MemberStream:
             caller.answer(error)
 
     def answered(self, request_id: int, request: object, reply: object, *, is_renewed: bool) -> None:
-        """Queue the response to a request whose outcome is now known."""
+        """Queue the response to a request whose outcome is now known.
+
+        A request with the id 0 wants no response, unless its error says that the coordinator has moved.
+        """
         self._unanswered -= 1
         self._has_room.set()
         if not request_id and not (isinstance(reply, MillpondError) and reply.refresh_metadata):
             if self._input_ended or self._error is not None:
                 self.wake()  # this may let the stream end
-            return  # no answer is wanted
+            return
         if isinstance(reply, MillpondError):
             self._send_error(request_id, reply)
             return

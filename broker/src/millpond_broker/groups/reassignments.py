@@ -1,4 +1,7 @@
-"""How often the partitions of groups are reassigned, and how long that takes."""
+"""Counts how often the partitions of groups are reassigned, and measures how long that takes.
+
+`groups/coordinator.py` reports the changes, and `groups/lag.py` exports the counts as metrics.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,14 @@ class Reassignments:
         self.counts: Final[dict[str, int]] = {}
         """Finished reassignments by group, since this coordinator took over."""
         self.moved: Final[Counter[str]] = Counter()
-        """By group, the partitions that were given to a member."""
+        """By group, how many partitions were given to members."""
         self.timed_out: Final[Counter[str]] = Counter()
-        """By group, the members that were removed because they did not give partitions up in time."""
+        """By group, how many members were removed because they did not give partitions up in time."""
         self._groups = groups
         self._clock = clock
         self._seconds = seconds
         self._began: dict[str, float] = {}
+        """By group, when the reassignment that is under way began, by the monotonic clock."""
 
     def update(self, name: str) -> None:
         """Check whether a reassignment of this group has begun or ended, and forget deleted groups."""

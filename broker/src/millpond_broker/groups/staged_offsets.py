@@ -1,7 +1,9 @@
-"""Resolves offsets that transactions have staged (rule 23).
+"""Drops the offsets that aborted transactions have staged in consumer groups (rule 23).
 
 The next member of a group waits until it is known whether staged offsets were committed. If a transaction
 stays open for long, or the member that staged its offsets is lost, the group asks for the outcome.
+
+Each coordinator in `groups/coordinator.py` runs one `StagedOffsets`.
 """
 
 from __future__ import annotations
@@ -29,9 +31,13 @@ class StagedOffsets:
         self._undecided = TransactionInquiry(clock, ask)
         self._serve = serve
         self._lost: dict[tuple[str, str], None] = {}
+        """The members whose sessions ended while their group had staged offsets, by group and member id."""
 
     def note_expired_members(self, group: str, members: Iterable[str]) -> None:
-        """Note that these members' sessions have ended: the offsets they staged block others needlessly."""
+        """Note that these members' sessions have ended.
+
+        Their transactions count as abandoned, so that their staged offsets do not hold up the next member.
+        """
         if group in self._groups and self._groups[group].staged:
             self._lost |= {(group, member): None for member in members}
 

@@ -2,6 +2,8 @@
 
 An assignor is a function of the members' subscriptions, how many partitions each topic has, and where
 partitions are now. Its result depends on nothing else, not even on the order in which a set is iterated.
+
+`rebalance.py` calls the assignor that the group's members have asked for.
 """
 
 from __future__ import annotations
@@ -21,14 +23,17 @@ Assignor = Callable[[Mapping[str, Collection[str]], Mapping[str, int], Mapping[P
 
 
 VISITS_MAX: Final = 500_000
-"""The most members visited while loads are evened out, which takes about 50 ms. Only hundreds of members that
-all subscribe to different topics need more; their loads stay less even than they could be.
+"""The most members that `balanced` visits while it evens out loads, which takes about 50 ms.
+
+Only a group with hundreds of members that all subscribe to different topics needs more. Its loads then stay
+less even than they could be.
 """
 
 
 class Pools(NamedTuple):
-    """Topics grouped into pools. A pool's topics have the same subscribers, so its partitions are
-    interchangeable.
+    """Topics grouped into pools, which are numbered from 0.
+
+    The topics of a pool have the same subscribers, so its partitions are interchangeable.
     """
 
     members: Sequence[Sequence[str]]
@@ -85,10 +90,11 @@ class _BalancedAssignment:
         self._pools = of
         self._members = sorted(subscriptions)
         self._load = dict.fromkeys(self._members, 0)
+        """How many partitions each member has."""
         self._held: dict[str, dict[int, list[Partition]]] = {member: {} for member in self._members}
-        """Each member's partitions, by pool. Newly received ones come last, and are the first to move again.
-        """
+        """Each member's partitions, by pool. The newest come last, and are the first to move again."""
         self._free: list[list[Partition]] = [[] for _ in of.members]
+        """By pool, the partitions that `keep_current` could not leave where they were."""
         self._visits = 0
 
     def keep_current(self, partitions: Mapping[str, int], current: Mapping[Partition, str]) -> None:
@@ -117,8 +123,9 @@ class _BalancedAssignment:
     def even_out(self) -> None:
         """Move partitions from the most loaded member to the least loaded one that subscriptions allow.
 
-        A move may pass through other members. If all reachable members have the same load or one partition
-        less, the member is finished, and so are they: no later move touches them.
+        A move may pass through other members: A gives a partition to B, and B gives one of another pool to C.
+        If no member that can be reached has at least two partitions less, then the loaded member and all
+        those members are finished: no later move touches them.
         """
         todo = dict.fromkeys(self._members)
         level = sum(self._load.values()) // max(1, len(self._load))
@@ -133,8 +140,8 @@ class _BalancedAssignment:
                 for member in reached:
                     todo.pop(member, None)
                 continue
-            # Move as many at once as keep the source above the average and the target below: that many must
-            # move anyway.
+            # Move as many partitions at once as leave the source above the average, and the target not
+            # above it. That many have to move anyway.
             count = max(1, min(self._load[source] - level - 1, level - self._load[target]))
             self._move_along_path(reached, target, count)
 
@@ -142,7 +149,7 @@ class _BalancedAssignment:
         """Find the members that a partition of `source` can reach, breadth first, starting with `source`.
 
         Each member maps to its predecessor on the path, and to the pool of the partition that would move
-        between the two. The search stops at a member whose load is `least`.
+        between the two. `source` is its own predecessor. The search stops at a member with the least load.
         """
         reached = {source: (source, -1)}
         queue = [source]
@@ -162,6 +169,11 @@ class _BalancedAssignment:
         return reached
 
     def _move_along_path(self, reached: Mapping[str, tuple[str, int]], target: str, count: int) -> None:
+        """Move up to `count` partitions over each step of the path that `_reachable_members` found to
+        `target`.
+
+        Only the loads of the path's first and last member change.
+        """
         steps = []
         receiver = target
         while reached[receiver][0] != receiver:

@@ -1,8 +1,10 @@
-"""The events that a group coordinator stores in its log.
+"""The events that a group coordinator stores in its log. `machine` decides them, and `state` applies them.
 
 Each event is about one group. Topics are named by their ids in hexadecimal, so that a topic that was deleted
-and recreated counts as a different topic. Fields are only added at the end, with a default that means what
-their absence did.
+and recreated counts as a different topic.
+
+The events are a stored format. A field may only be added at the end, and its default must mean what the event
+meant without the field.
 """
 
 from __future__ import annotations
@@ -142,18 +144,18 @@ class StagedEnded(NamedTuple):
 
 
 class Counted(NamedTuple):
-    """Records a topic's partition count, so that partitions added later are known to be new to the group."""
+    """The group has seen this many partitions of a topic. Any added later are new to the group (rule G10)."""
 
     group: str
     topic_id: str
     partitions: int
     """The partition count; 0 if the topic was deleted."""
     topic: str = ""
-    """The topic's name. A later topic with the same name is also newer than the group."""
+    """The topic's name. If a topic is created again under this name, all its partitions are new."""
 
 
 class PatternBegun(NamedTuple):
-    """All matches of this pattern are `Counted`, so any later match is newer than the group."""
+    """The group has `Counted` all current matches of this pattern. Any later match is new (rule G10)."""
 
     group: str
     pattern: str
@@ -179,6 +181,7 @@ class EpochReached(NamedTuple):
 
 
 def _level_of_fields(event: Event) -> int:
+    """Return the feature level that an event needs because of its values, or 0."""
     if isinstance(event, Committed | Staged) and max(map(len, event.notes)) > SHORT_NOTE_CHARACTERS_MAX:
         return LONG_NOTES_LEVEL
     if isinstance(event, GroupCreated) and not is_plain_name(event.group):

@@ -1,4 +1,7 @@
-"""How far a partition's consumer is behind, as the partition's leader reports it (rule G8)."""
+"""How far a partition's consumer is behind, as the partition's leader reports it (rule G8).
+
+`groups/lag.py` asks with a `ReadPosition`, and `replication/lag.py` on the leader answers with a `Lag`.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ class ReadPosition(NamedTuple):
 class Lag(NamedTuple):
     """The records of one partition that a group has not committed.
 
-    `records` counts those below the high watermark. `timestamp` (ms) is that of the first, or None if there
-    are none.
+    `records` counts the uncommitted records below the high watermark. `timestamp` (ms) is that of the first
+    such record, or None if there is none.
     """
 
     records: int
     timestamp: int | None
 
     def seconds(self, now_ms: int) -> float:
-        """Return the age of the first record, or 0 if its timestamp is in the future."""
+        """Return the age of the first uncommitted record; 0 if there is none or it is dated ahead."""
         return 0.0 if self.timestamp is None else max(0, now_ms - self.timestamp) / 1000

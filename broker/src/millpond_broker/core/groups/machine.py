@@ -1,4 +1,11 @@
-"""The state machine of consumer groups, which decides each request (rule H2)."""
+"""The state machine of consumer groups, which decides each request (rule H2).
+
+A handler reads the state and returns a `Decision`, or raises the error that becomes the reply. It never
+changes the state: `GroupsState.apply` does that, with the decision's events. `requests.py` says what each
+request means and what its reply is.
+
+`groups/coordinator.py` runs one machine for each partition of `__groups` that the broker leads.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +45,8 @@ MEMBERS_MAX: Final = 1000
 """The maximum number of members in one group. Members beyond the number of partitions have nothing to read.
 """
 TOPICS_MAX: Final = 2000
-"""The maximum number of topics in a subscription. With the longest names they take 512 KiB, which one record
-must hold.
+"""The maximum number of topics in a subscription, which must fit into one record. With the longest names, so
+many topics take 512 KiB.
 """
 TEXT_CHARACTERS_MAX: Final = 1024
 """The maximum length of a member id, pattern, client id or address."""
@@ -80,6 +87,7 @@ class GroupMachine:
     def _join(self, request: r.Join, now_ms: int) -> Decision:
         _check_join(request)
         name = request.group
+        # The first member creates the group. The state does not have it yet, so an empty group stands in.
         events = list(self._claim_name(r.ClaimName(name), now_ms).events)
         group = self.state.groups.get(name) or Group(CONSUMERS, now_ms)
         known = group.members.get(request.member)
@@ -111,7 +119,7 @@ class GroupMachine:
 
     def _confirm_revocation(self, request: r.Confirm, _now_ms: int) -> Decision:
         group = self._group_with_member(request.group, request.member)
-        moving: dict[tuple[str, str], list[int]] = {}
+        moving: dict[tuple[str, str], list[int]] = {}  # partition numbers, by receiver and topic id
         for partition in dict.fromkeys(request.partitions):
             holding = group.held.get(partition)
             if holding is not None and holding.allows_confirmation(request.member, request.epoch):
@@ -269,6 +277,7 @@ class GroupMachine:
         return group
 
     def _group_without_members(self, name: str) -> Group:
+        """Return a consumer group that an administrator may change. Raises unless it exists and is empty."""
         group = self._existing_group(name)
         if group.kind != CONSUMERS:
             raise InvalidRequest(reason=f"group {name!r} belongs to {group.kind}")
@@ -375,6 +384,7 @@ def _check_join(request: r.Join) -> None:
 
 
 def _check_partitions(group: Group, partitions: Iterable[Partition], topics: r.Topics) -> None:
+    """Raise unless all these partitions exist, by metadata that are at least as new as the group's."""
     if topics.version < group.metadata_version:
         raise BrokerNotReady(reason="its metadata are older than the group's")
     for topic_id, number in partitions:

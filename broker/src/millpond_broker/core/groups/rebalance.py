@@ -1,7 +1,10 @@
 """Fits a group's assignment to its members and topics, without stopping unaffected members.
 
-The assignor says which member each partition is meant for. A partition without a holder is assigned at once;
-one that another member holds is revoked, and moves when that member confirms (rules G3 and G4).
+The assignor says which member each partition is meant for. A partition without a holder is assigned at once.
+A partition that another member holds is revoked, and moves when that member confirms (rules G3 and G4).
+
+A rebalance also follows the topics: it starts the group at offset 0 in new partitions (rule G10), and drops
+its offsets in deleted topics (rule G9). `machine.py` calls it for each `Rebalance` request.
 """
 
 from __future__ import annotations
@@ -17,7 +20,11 @@ from millpond_broker.core.groups.state import Group, Matches, Position, committe
 
 
 def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
-    """Decide one rebalance. `epoch` is a new epoch, for whatever is assigned or revoked now."""
+    """Decide one rebalance. `epoch` is a new epoch, for whatever is assigned or revoked now.
+
+    The reply is False if the request's metadata are older than the group's. They could lack a topic that
+    exists, which would then be taken for deleted (rule G9).
+    """
     name, topics, counts_partitions, remembers_patterns = request
     if topics.version < group.metadata_version:
         return Decision(reply=False)
@@ -52,17 +59,18 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
 
 
 def _are_known(matches: Matches, topics: Topics) -> bool:
-    """Whether the coordinator has heard of all these matches. The member's metadata may be newer."""
+    """Whether the coordinator's metadata cover a pattern's matches. A member's metadata may be newer."""
     return matches.metadata_version <= topics.version or all(it in topics.by_name for it in matches.topics)
 
 
 def _start_new_partitions(
     name: str, group: Group, topics: Topics, topic_ids: Iterable[str]
 ) -> Iterator[Event]:
-    """Yield events that start the group at offset 0 in partitions newer than the group (rule G10).
+    """Yield events that start the group at offset 0 in the partitions that are new to it (rule G10).
 
-    Such partitions were added to a topic that the group reads, or belong to a topic that was recreated,
-    or that did not exist when the group began with a pattern that it matches.
+    A partition is new in three cases: it was added to a topic in which the group has positions; its topic was
+    deleted and created again; or its topic matches a pattern of the group, and did not exist when the group
+    began with that pattern. Also yields `Counted` for each topic with partitions that are not counted yet.
     """
     matched = {it for pattern, of in group.patterns.items() if pattern in group.begun for it in of.topics}
     for topic_id in topic_ids:
@@ -127,9 +135,13 @@ class _Moves:
         self._group = group
         self._epoch = epoch
         self._assigned: dict[tuple[str, str], list[int]] = {}
+        """The numbers of the partitions that nobody holds, by their new member and topic id."""
         self._revoked: dict[tuple[str, str, str], list[int]] = {}
+        """The numbers of the partitions to revoke, by holder, topic id and receiver ("" for none)."""
         self._redirected: dict[tuple[str, str, str], list[int]] = {}
+        """Likewise for revoked partitions whose receiver changes. Their holder need not be told again."""
         self._released: dict[tuple[str, str], list[int]] = {}
+        """The numbers of the partitions whose topic was deleted, by holder and topic id."""
 
     def move_to_member(self, partition: Partition, member: str, group: Group) -> None:
         """Record the step, if any, that moves `partition` towards `member`."""

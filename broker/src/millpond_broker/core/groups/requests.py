@@ -1,4 +1,8 @@
-"""The requests that a group coordinator serves, and their replies."""
+"""The requests that a group coordinator serves, and their replies. `machine.py` decides each request.
+
+The requests of members and administrators are built in `rpc/groups.py`, and those of the host in
+`groups/coordinator.py`.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,14 @@ class Join(NamedTuple):
     pattern: str = ""
     metadata_version: int = 0
     is_returning: bool = False
-    """Whether the member had an assignment under this id. If the group has dropped it, it starts over."""
+    """Whether the member had an assignment under this id.
+
+    If the group has dropped the member since, the reply is UnknownMember, and the member starts over.
+    """
     previous: str = ""
-    """The member's id before it started over. It no longer reads anything under that id."""
+    """The member's id before it started over. It reads nothing under that id, so the group can remove the id
+    without waiting for its session to end.
+    """
     assignor: str = DEFAULT
     session_ms: int = 10_000
     client_id: str = ""
@@ -79,7 +88,8 @@ class Leave(NamedTuple):
 class Confirm(NamedTuple):
     """A member confirms that it has released the partitions that were revoked up to this epoch.
 
-    Other partitions are ignored: a late request must not give away one that the member has since got back.
+    Other partitions are ignored: a late request must not give away a partition that the member has got back
+    since.
     """
 
     group: str
@@ -159,9 +169,9 @@ class Rebalance(NamedTuple):
     group: str
     topics: Topics
     counts_partitions: bool = False
-    """Whether the cluster's feature level allows rule G10."""
+    """Whether the cluster's feature level allows starting the group in new partitions (rule G10)."""
     remembers_patterns: bool = False
-    """Whether it allows that for the later matches of a pattern."""
+    """Whether the feature level also allows that for topics that match a pattern later."""
 
 
 class ExpireGroups(NamedTuple):

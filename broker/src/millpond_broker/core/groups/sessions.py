@@ -2,6 +2,8 @@
 
 Sessions are not part of the replicated state: a heartbeat costs no write, and a new coordinator restarts
 their timers. Times come from a monotonic clock (ms), unlike the timestamps that the state machine stores.
+
+A session that has ended is never renewed. `groups/coordinator.py` reports the heartbeats and the time.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ class SessionOptions:
 @dataclass(slots=True)
 class _MemberSession:
     joined_epoch: int
+    """The epoch in which the member joined. It tells a member from an earlier one with the same id."""
     expires_at_ms: int
     renewed_at_ms: int = 0
     is_over: bool = False
@@ -48,7 +51,7 @@ class Sessions:
         options: SessionOptions | None = None,
         on_overdue: Callable[[str], None] = lambda _group: None,
     ) -> None:
-        """`on_overdue` is called for each session that ends with a revocation overdue (rule G4)."""
+        """`on_overdue` gets the group of each session that ends with a revocation overdue (rule G4)."""
         self._state = state
         self._on_overdue = on_overdue
         self._options = options or SessionOptions()
@@ -64,7 +67,8 @@ class Sessions:
     def renew(self, group: str, member: str, now_ms: int) -> bool:
         """Renew a member's session, and return whether to answer its heartbeat. Raises UnknownMember.
 
-        The member counts the renewed session from when it sent the heartbeat.
+        The member counts the renewed session from when it sent the heartbeat, so it stops reading before the
+        session ends here (rule G3).
         """
         of = self._state.groups.get(group)
         known = None if of is None else of.members.get(member)
@@ -83,7 +87,10 @@ class Sessions:
         return 0 if session is None else session.renewed_at_ms
 
     def resume(self, now_ms: int) -> None:
-        """Note that the host has left out the ticks until now on purpose, because there were no members."""
+        """Note that the host has skipped the ticks until now on purpose, because there were no members.
+
+        The next `tick` then does not take that time for a pause of the coordinator.
+        """
         self._ticked_at_ms = now_ms
 
     def tick(self, now_ms: int) -> dict[str, list[str]]:
@@ -91,12 +98,13 @@ class Sessions:
         gap_ms = now_ms - self._ticked_at_ms
         self._ticked_at_ms = now_ms
         if gap_ms > self._options.tick_gap_ms_max:
+            # The coordinator was paused and read no heartbeats, which must not count against the members.
             for session in self._sessions.values():
                 session.expires_at_ms += gap_ms - self._options.tick_gap_ms_max
         self._track_revocations(now_ms)
         ended: dict[str, list[str]] = {}
         before = self._sessions
-        self._sessions = {}
+        self._sessions = {}  # built anew, which drops the sessions of members that have left
         for name, group in self._state.groups.items():
             for member_id, member in group.members.items():
                 if (name, member_id) in before:
@@ -120,6 +128,7 @@ class Sessions:
         return session
 
     def _track_revocations(self, now_ms: int) -> None:
+        """Start the timer of each new revocation, and drop the timers of those that have ended."""
         before = self._revoked_at_ms
         self._revoked_at_ms = {
             key: before.get(key, now_ms)

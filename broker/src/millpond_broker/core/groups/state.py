@@ -1,4 +1,13 @@
-"""The state of consumer groups, and the only code that changes it: `GroupsState.apply`."""
+"""The state of consumer groups, and the only code that changes it: `GroupsState.apply`.
+
+The invariants are:
+
+    a partition has at most one holder in a group, and the holder is a member
+    `Group.revoked` lists exactly the holdings that have a `revoked_epoch`
+    no group's epoch is above `GroupsState.epoch`, which never decreases
+
+`machine.py` applies the events. `sessions.py` and the package `groups/` only read the state.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +21,20 @@ from millpond_broker.core.groups.assignors import Partition
 from millpond_broker.core.transactions.log import Transaction
 
 CONSUMERS: Final = "consumers"
+"""The kind of a consumer group."""
 WORKERS: Final = "workers"
+"""The kind of a queue's group, which only reserves its name here (rule G2)."""
 
 POSITIONS_PER_EVENT_MAX: Final = 500
 """The maximum number of partition positions in one `Committed` event. A larger commit is split."""
 NOTES_CHARACTERS_PER_EVENT_MAX: Final = 60_000
-"""Likewise for the length of all its notes. A character takes up to 12 bytes, and an event is one record."""
+"""The maximum length of all notes in one event. A character takes up to 12 bytes in JSON, and an event must
+fit into one record.
+"""
 DELETED_NAMES_MAX: Final = 1000
 """How many names of deleted topics a group remembers. A group with a pattern may keep seeing new names."""
 BEGUN_PATTERNS_MAX: Final = 16
-"""How many patterns a group remembers besides those of its members."""
+"""How many patterns a group remembers that none of its members uses any more (rule G10)."""
 
 
 class Member(NamedTuple):
@@ -44,7 +57,7 @@ class Matches(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """A partition's assignment to a member, which lasts until it confirms a revocation (rule G3)."""
+    """A partition's assignment to a member, which lasts until the member confirms a revocation (rule G3)."""
 
     member: str
     since_epoch: int
@@ -93,11 +106,14 @@ class Group:
 
     kind: str
     empty_since_ms: int | None
-    """None while there are members."""
+    """When the last member left, or the group was created. None while there are members."""
     epoch: int = 0
     """The epoch of the latest change of members or assignment."""
     metadata_version: int = 0
-    """No topic in this group's state is newer than this version. Older metadata prove nothing (rule G9)."""
+    """No topic in this group's state is newer than this version of the metadata.
+
+    If older metadata lack a topic, that does not prove that the topic was deleted (rule G9).
+    """
     is_balanced: bool = True
     """False from a change of members until the next rebalance."""
     members: dict[str, Member] = field(default_factory=dict)
@@ -106,6 +122,7 @@ class Group:
     applies to all of them, so that a new topic moves partitions only once.
     """
     held: dict[Partition, Holding] = field(default_factory=dict)
+    """The assignment: the holder of each partition that has one."""
     revoked: dict[str, dict[Partition, int]] = field(default_factory=dict)
     """By member, the revoked partitions that it still holds, each with the epoch of its revocation."""
     positions: dict[str, dict[int, Position]] = field(default_factory=dict)
@@ -121,7 +138,7 @@ class Group:
 
     @property
     def depends_on_topics(self) -> bool:
-        """Whether a change of topics can affect the group. Never true if it only reserves a queue's name."""
+        """Whether a change of topics can affect the group. Never true for the group of a queue."""
         return bool(self.members or self.held or self.positions or self.counted)
 
     def is_staged(self, partitions: Iterable[Partition]) -> bool:
@@ -203,6 +220,7 @@ class GroupsState:
         self._mark_unbalanced(group, group.epoch)
 
     def _drop_unused_patterns(self, group: Group) -> None:
+        """Forget the matches of patterns that no member uses. `begun` keeps the latest such patterns."""
         if group.patterns:
             used = {member.pattern for member in group.members.values()}
             group.patterns = {pattern: of for pattern, of in group.patterns.items() if pattern in used}
@@ -220,7 +238,7 @@ class GroupsState:
     def _apply_assigned(self, event: e.Assigned) -> None:
         group = self.groups[event.group]
         partitions = [(event.topic_id, number) for number in event.partitions]
-        if group.revoked:
+        if group.revoked:  # only then can the new holder end a revocation
             for partition in partitions:
                 group.set_holder(partition, None)
         group.held.update(dict.fromkeys(partitions, Holding(event.member, event.epoch)))
@@ -384,6 +402,7 @@ def committed_events(
 
 
 def _split_for_events(positions: Mapping[int, Position]) -> Iterator[dict[int, Position]]:
+    """Split a topic's positions into parts that each fit into one event."""
     some: dict[int, Position] = {}
     characters = 0
     for number, position in positions.items():
@@ -415,6 +434,7 @@ def staged_events(
 
 
 def _assignment_events(name: str, held: Mapping[Partition, Holding]) -> Iterator[Event]:
+    """Yield the events that rebuild an assignment. Partitions of a topic with equal holdings share them."""
     alike: dict[tuple[str, Holding], list[int]] = {}
     for (topic_id, number), holding in held.items():
         alike.setdefault((topic_id, holding), []).append(number)

@@ -1,4 +1,7 @@
-"""Detects members that are alive but make no progress while their lag grows (rule G8)."""
+"""Detects members that are alive but make no progress while their lag grows (rule G8).
+
+`groups/lag.py` reports the progress of all members after each measurement of lag.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.groups.assignors import Partition
 
 STUCK_MS: Final = 60_000
-"""How long a member may go without a commit. It has the same time to confirm a revocation."""
+"""How long a lagging member may go without a commit. A member has as long to confirm a revocation."""
 
 MemberName = tuple[str, str]
 """A group, and the id of one of its members."""
@@ -32,6 +35,7 @@ class _Stall:
     positions: Mapping[Partition, int]
     since_ms: int
     lag_records_min: int
+    """The least lag since the stall began. The lag has grown if it is above this."""
     is_stuck: bool = False
 
 
