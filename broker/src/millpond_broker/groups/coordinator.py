@@ -101,13 +101,15 @@ class KnownTopics:
         if image is not before:
             by_name = self._topics.by_name
             if image.topics is not before.topics:
-                found = {
+                current = {
                     topic.name: Topic(topic_id.hex(), len(topic.partitions))
                     for topic_id, topic in image.topics.items()
                     if not is_internal(topic_id)
                 }
-                by_name = by_name if found == by_name else found
-            self._image, self._topics = image, Topics(image.version, by_name)
+                if current != by_name:
+                    by_name = current
+            self._image = image
+            self._topics = Topics(image.version, by_name)
         return self._topics
 
 
@@ -154,11 +156,11 @@ class GroupCoordinator:
         self._commits: list[CoordinatorCall] = []
         """The gathered offset commits. Bounded by the unanswered requests that each stream may have."""
         self._has_commits = asyncio.Event()
-        self._is_awaited = asyncio.Event()
+        self._has_urgent_commit = asyncio.Event()
         """Set if one of the gathered commits may not wait for the next commit tick."""
         self._due: set[str] = set()
         """The groups to rebalance, besides those whose members have changed."""
-        self._is_due = asyncio.Event()
+        self._may_need_rebalance = asyncio.Event()
         """Set if any group may need a rebalance."""
 
     # --- requests -------------------------------------------------------------------------------------
@@ -173,14 +175,14 @@ class GroupCoordinator:
             self._commits.append(CoordinatorCall(caller, request))
             self._has_commits.set()
             if not may_wait:
-                self._is_awaited.set()
+                self._has_urgent_commit.set()
             return
         self._store_commits()  # first, or a member that commits and then gives a partition up is refused
         self.host.serve([CoordinatorCall(caller, request)])
         self.reassignments.update(getattr(request, "group", ""))
         if isinstance(request, ResetPositions | CommitUnsubscribed):
             self._due.add(request.group)  # the group may not have read these topics before
-        self._is_due.set()
+        self._may_need_rebalance.set()
 
     async def ask(self, request: object) -> Any:
         """Serve a request and return the reply, or raise an error reply. The caller sets the deadline."""
@@ -284,7 +286,7 @@ class GroupCoordinator:
                 if self._needs_ticks():
                     await next_tick(TICK_SECONDS)
                 else:
-                    await self._rest()
+                    await self._wait_for_group_change()
 
     def _needs_ticks(self) -> bool:
         """Whether a tick could find work. Groups that only reserve the name of a queue need none."""
@@ -292,7 +294,7 @@ class GroupCoordinator:
         has_live_groups = any(group.depends_on_topics or not group.is_balanced for group in groups)
         return has_live_groups or bool(self._due)
 
-    async def _rest(self) -> None:
+    async def _wait_for_group_change(self) -> None:
         """Skip the ticks until the groups change."""
         await self.host.next_change()
         if self._sessions is not None:
@@ -304,14 +306,13 @@ class GroupCoordinator:
         """Store the gathered commits at the next commit tick, or COMMIT_SECONDS after an urgent one."""
         while True:
             await self._has_commits.wait()
+            seconds_to_tick = COMMIT_TICK_SECONDS - self._clock.monotonic() % COMMIT_TICK_SECONDS
             with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    COMMIT_TICK_SECONDS - self._clock.monotonic() % COMMIT_TICK_SECONDS
-                ):
-                    await self._is_awaited.wait()
+                async with asyncio.timeout(seconds_to_tick):
+                    await self._has_urgent_commit.wait()
                     await asyncio.sleep(COMMIT_SECONDS)
             self._has_commits.clear()
-            self._is_awaited.clear()
+            self._has_urgent_commit.clear()
             self._store_commits()
 
     async def _tick(self) -> None:
@@ -332,20 +333,23 @@ class GroupCoordinator:
                 self._known_level = level
                 self._due.update(name for name, group in groups.items() if group.depends_on_topics)
         if self._due or self._machine.unbalanced():
-            self._is_due.set()
+            self._may_need_rebalance.set()
 
     async def _rebalance(self) -> None:
         """Rebalance the groups that need it, one in each turn of the event loop, until cancelled."""
         while True:
-            await self._is_due.wait()
+            await self._may_need_rebalance.wait()
             await asyncio.sleep(REBALANCE_SECONDS)
-            self._is_due.clear()
+            self._may_need_rebalance.clear()
             due = self._due.union(self._machine.unbalanced())
             self._due.clear()  # cleared in place: replies may add a group to this set later
             for group in sorted(due):
                 level = self._feature_level()
                 request = Rebalance(
-                    group, self._topics(), level >= GROUP_BEGINNINGS_LEVEL, level >= PATTERNS_LEVEL
+                    group,
+                    self._topics(),
+                    counts_partitions=level >= GROUP_BEGINNINGS_LEVEL,
+                    remembers_patterns=level >= PATTERNS_LEVEL,
                 )
                 try:
                     self.host.serve([CoordinatorCall(_RebalanceRetrier(self._due, group), request)])
@@ -356,7 +360,8 @@ class GroupCoordinator:
 
     async def _expire_empty_groups(self) -> None:
         while True:
-            await asyncio.sleep(min(EXPIRE_SECONDS_MAX, self._retention_ms / 10_000))
+            tenth_of_retention_s = self._retention_ms / 10_000
+            await asyncio.sleep(min(EXPIRE_SECONDS_MAX, tenth_of_retention_s))
             with suppress(MillpondError):  # the next check finds the groups again
                 self.serve(None, ExpireGroups(self._clock.calendar_ms(self._retention_ms)))
 

@@ -86,12 +86,44 @@ class _GroupMeasurement(NamedTuple):
 
     def may_be_kept(self, group: Group, positions: Mapping[Partition, Position], now: float) -> bool:
         """Whether this is a recent and complete result for a group that has no members and has not moved."""
-        if group is not self.group or group.members or positions != self.positions:
+        if group is not self.group or group.members:
             return False
-        return len(self.lags) == len(positions) and now - self.measured_at < RESTING_SECONDS
+        if positions != self.positions:
+            return False
+        is_complete = len(self.lags) == len(positions)
+        return is_complete and now - self.measured_at < RESTING_SECONDS
+
+    def partitions_by_member(self) -> dict[str, list[Partition]]:
+        """Return, for each member, the measured partitions that it holds now."""
+        held: dict[str, list[Partition]] = {member_id: [] for member_id in self.group.members}
+        for partition, holding in self.group.held.items():
+            if partition in self.positions and holding.member in held:
+                held[holding.member].append(partition)
+        return held
+
+    def progress_of(self, member_id: str, partitions: Sequence[Partition]) -> Progress:
+        """Return the progress of a member in its partitions."""
+        lag_records = None
+        if all(partition in self.lags for partition in partitions):
+            lag_records = sum(self.lags[partition].records for partition in partitions)
+        return Progress(
+            {partition: self.positions[partition].next_offset for partition in partitions},
+            lag_records,
+            self.coordinator.heard_at_ms(self.name, member_id),
+        )
 
 
 _Question = tuple[_GroupMeasurement, Partition]
+"""A partition whose leader is to be asked, and the measurement that gets the answer."""
+
+
+class _Candidate(NamedTuple):
+    """A group that may be measured."""
+
+    rank: tuple[bool, bool, int, str]
+    """Sorts the groups as POSITIONS_MAX describes, the most important first."""
+    name: str
+    coordinator: GroupCoordinator
 
 
 class LagMonitor:
@@ -151,12 +183,15 @@ class LagMonitor:
         measured, asked = await self._choose_groups()
         by_leader: dict[int, list[_Question]] = {}
         topics = self._metadata.image.topics
-        for each in asked:
-            for partition in each.positions:
-                topic = topics.get(bytes.fromhex(partition[0]))
-                leader = None if topic is None else topic.partitions[partition[1]].leader
+        for measurement in asked:
+            for partition in measurement.positions:
+                topic_id, number = partition
+                topic = topics.get(bytes.fromhex(topic_id))
+                if topic is None:
+                    continue
+                leader = topic.partitions[number].leader
                 if leader is not None:
-                    by_leader.setdefault(leader, []).append((each, partition))
+                    by_leader.setdefault(leader, []).append((measurement, partition))
             await asyncio.sleep(0)
         async with asyncio.TaskGroup() as tasks:
             for leader, questions in by_leader.items():
@@ -165,92 +200,102 @@ class LagMonitor:
         self._report_stuck_members()
         self._warn_of_expiry()
 
+    def _rank_groups(self) -> list[_Candidate]:
+        """Return the consumer groups that this broker coordinates, the most important first."""
+        warned_ms = self._clock.uptime.time_before(self._warned_after_ms)
+        candidates = []
+        for coordinator in self._coordinators():
+            for name, group in coordinator.groups.items():
+                if group.kind != CONSUMERS:
+                    continue
+                expires_soon = _is_empty_since(group, warned_ms)
+                size = sum(map(len, group.positions.values()))
+                rank = (not group.members, not expires_soon, size, name)
+                candidates.append(_Candidate(rank, name, coordinator))
+        return sorted(candidates, key=lambda candidate: candidate.rank)
+
     async def _choose_groups(self) -> tuple[list[_GroupMeasurement], list[_GroupMeasurement]]:
         """Return the groups to export with their current positions, and those of them to measure anew."""
-        warned_ms = self._clock.uptime.time_before(self._warned_after_ms)
-        found = [
-            (
-                not group.members,
-                not _is_empty_since(group, warned_ms),
-                sum(map(len, group.positions.values())),
-                name,
-                coordinator,
-            )
-            for coordinator in self._coordinators()
-            for name, group in coordinator.groups.items()
-            if group.kind == CONSUMERS
-        ]
-        found.sort(key=lambda each: each[:4])
-        before = {each.name: each for each in self._measured}
+        candidates = self._rank_groups()
+        previous = {measurement.name: measurement for measurement in self._measured}
         measured: list[_GroupMeasurement] = []
         asked: list[_GroupMeasurement] = []
         asked_partitions: set[Partition] = set()
         self._asked_positions = 0
-        left = POSITIONS_MAX
+        positions_left = POSITIONS_MAX
         now = self._clock.monotonic()
-        for *_, name, coordinator in found:
+        for _, name, coordinator in candidates:
             group = coordinator.groups.get(name)
             if group is None:  # it was deleted meanwhile
                 continue
             positions = _read_positions(group, self._topics())
-            left -= max(1, len(positions))
-            if left < 0:
+            positions_left -= max(1, len(positions))
+            if positions_left < 0:
                 break
-            # Each partition is asked about every time, so its leader knows that a group reads it (rule 73).
+            # A group keeps its result only if other groups ask about all its partitions. So each leader
+            # hears every time that a group reads its partition, and spares it from early trims (rule 73).
             may_rest = self._asked_positions >= FRESH_POSITIONS_MIN and positions.keys() <= asked_partitions
-            last = before.get(name) if may_rest else None
+            last = previous.get(name) if may_rest else None
             if last is not None and last.may_be_kept(group, positions, now):
                 measured.append(last)
                 if len(measured) % TURN_GROUPS:
                     continue
             else:
-                measured.append(_GroupMeasurement(coordinator, name, group, positions, {}, now))
-                asked.append(measured[-1])
+                measurement = _GroupMeasurement(coordinator, name, group, positions, {}, now)
+                measured.append(measurement)
+                asked.append(measurement)
                 asked_partitions.update(positions)
                 self._asked_positions += len(positions)
             await asyncio.sleep(0)
-        self._unmeasured = len(found) - len(measured)
+        self._unmeasured = len(candidates) - len(measured)
         return measured, asked
 
     def _warn_of_expiry(self) -> None:
         """Report the groups that will soon lose their offsets, and have records left to read (rule G9)."""
         warned_ms = self._clock.uptime.time_before(self._warned_after_ms)
-        names = [
-            repr(label_of(each.name))  # the groups of Kafka's clients can have any characters
-            for each in self._measured
-            if _is_empty_since(each.group, warned_ms) and any(lag.records for lag in each.lags.values())
-        ]
-        days = self._retention_ms / DAY_MS
-        reason = f"{first_names(names)}; after {days:g} days without members, a group loses its offsets"
-        self._health_monitor.announce(HealthProblemKind.GROUP_UNATTENDED, reason if names else "")
+        names = []
+        for measurement in self._measured:
+            expires_soon = _is_empty_since(measurement.group, warned_ms)
+            if expires_soon and any(lag.records for lag in measurement.lags.values()):
+                # Quoted, because the groups of Kafka's clients can have any characters.
+                names.append(repr(label_of(measurement.name)))
+        reason = ""  # which ends an earlier warning
+        if names:
+            days = self._retention_ms / DAY_MS
+            reason = f"{first_names(names)}; after {days:g} days without members, a group loses its offsets"
+        self._health_monitor.announce(HealthProblemKind.GROUP_UNATTENDED, reason)
 
     # --- asking the leaders ---------------------------------------------------------------------------
 
     async def _query_lags(self, leader: int, questions: Sequence[_Question]) -> None:
         """Ask one leader about its partitions, and enter each answer in the measurement that asked."""
         for start in range(0, len(questions), QUERY_POSITIONS_MAX):
-            some = questions[start : start + QUERY_POSITIONS_MAX]
-            positions = [_question(partition, each.positions[partition]) for each, partition in some]
+            chunk = questions[start : start + QUERY_POSITIONS_MAX]
+            positions = [
+                _question(partition, measurement.positions[partition]) for measurement, partition in chunk
+            ]
             if leader == self._broker_id:
                 lags: Sequence[Lag | None] = await self._reader.lags_at(positions)
             else:
                 lags = await self._query_remote_leader(leader, positions)
-            for (each, partition), lag in zip(some, lags, strict=False):
+            for (measurement, partition), lag in zip(chunk, lags, strict=False):
                 if lag is not None:
-                    each.lags[partition] = lag
+                    measurement.lags[partition] = lag
 
     async def _query_remote_leader(
         self, leader: int, positions: Sequence[ReadPosition]
     ) -> Sequence[Lag | None]:
         """Return the lags that another broker reports; none if it cannot be asked or does not respond."""
         now = self._clock.monotonic()
-        # An older broker would end the stream.
-        is_supported = self._metadata.image.feature_level >= LAG_LEVEL
-        if self._streams is None or not is_supported or self._silent_until.get(leader, now) > now:
+        is_supported = self._metadata.image.feature_level >= LAG_LEVEL  # an older broker would end the stream
+        if self._streams is None or not is_supported:
+            return ()
+        if self._silent_until.get(leader, now) > now:
             return ()
         client = self._clients.get(leader)
         if client is None:
-            client = self._clients[leader] = ControlClient(self._streams, partial(self._target, leader))
+            client = ControlClient(self._streams, partial(self._target, leader))
+            self._clients[leader] = client
         try:
             reply = await client.ask(LagQuery(tuple(positions)), ASK_SECONDS_MAX)
         except Unanswered:
@@ -268,33 +313,24 @@ class LagMonitor:
 
     def _report_stuck_members(self) -> None:
         progress: dict[MemberName, Progress] = {}
-        known: dict[MemberName, Member] = {}
-        for each in self._measured:
-            if not each.group.members:
+        members: dict[MemberName, Member] = {}
+        for measurement in self._measured:
+            if not measurement.group.members:
                 continue
-            held: dict[str, list[Partition]] = {member: [] for member in each.group.members}
-            for partition, holding in each.group.held.items():
-                if partition in each.positions and holding.member in held:
-                    held[holding.member].append(partition)
-            for member, partitions in held.items():
-                lags = [each.lags.get(partition) for partition in partitions]
-                known[each.name, member] = each.group.members[member]
-                records = sum(lag.records for lag in lags if lag is not None)
-                progress[each.name, member] = Progress(
-                    {partition: each.positions[partition].next_offset for partition in partitions},
-                    None if None in lags else records,
-                    each.coordinator.heard_at_ms(each.name, member),
-                )
+            for member_id, partitions in measurement.partitions_by_member().items():
+                members[measurement.name, member_id] = measurement.group.members[member_id]
+                progress[measurement.name, member_id] = measurement.progress_of(member_id, partitions)
         now_ms = int(self._clock.monotonic() * 1000)
         for name in self._stuck.update(progress, now_ms):
+            group, member_id = name
             event(
                 _log,
                 logging.WARNING,
                 "member_stuck",
-                group=name[0],
-                member=name[1],
-                client=known[name].client_id,
-                address=known[name].address,
+                group=group,
+                member=member_id,
+                client=members[name].client_id,
+                address=members[name].address,
                 lag_records=progress[name].lag_records,
             )
 
@@ -309,31 +345,38 @@ class LagMonitor:
         its partitions.
         """
         by_id = self._topics().by_id
-        for each in self._measured:
-            if each.is_current():
-                lags = [(by_id[key][0], lag) for (key, _), lag in each.lags.items() if key in by_id]
-                yield each.name, len(self._stuck.of(each.name) & each.group.members.keys()), lags
+        for measurement in self._measured:
+            if not measurement.is_current():
+                continue
+            lags = []
+            for (topic_id, _), lag in measurement.lags.items():
+                if topic_id in by_id:
+                    topic, _ = by_id[topic_id]
+                    lags.append((topic, lag))
+            stuck = self._stuck.of(measurement.name) & measurement.group.members.keys()
+            yield measurement.name, len(stuck), lags
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics of the groups that exist and were measured."""
         yield "groups_not_measured", {}, self._unmeasured
         by_id = self._topics().by_id
         now_ms = self._clock.now_ms()
-        for each in self._measured:
-            if not each.is_current():
+        for measurement in self._measured:
+            if not measurement.is_current():
                 continue
-            label = label_of(each.name)
+            label = label_of(measurement.name)
             labels = {"group": label}
-            stuck = self._stuck.of(each.name) & each.group.members.keys()
-            yield "group_members", labels, len(each.group.members)
+            stuck = self._stuck.of(measurement.name) & measurement.group.members.keys()
+            yield "group_members", labels, len(measurement.group.members)
             yield "group_members_stuck", labels, len(stuck)
-            reassignments = each.coordinator.reassignments
-            yield "group_reassignments_total", labels, reassignments.counts.get(each.name, 0)
-            yield "group_partitions_moved_total", labels, reassignments.moved[each.name]
-            yield "group_revocations_timed_out_total", labels, reassignments.timed_out[each.name]
-            for (topic_id, number), lag in each.lags.items():
+            reassignments = measurement.coordinator.reassignments
+            yield "group_reassignments_total", labels, reassignments.counts.get(measurement.name, 0)
+            yield "group_partitions_moved_total", labels, reassignments.moved[measurement.name]
+            yield "group_revocations_timed_out_total", labels, reassignments.timed_out[measurement.name]
+            for (topic_id, number), lag in measurement.lags.items():
                 if topic_id in by_id:
-                    labels = {"group": label, "topic": by_id[topic_id][0], "partition": str(number)}
+                    topic, _ = by_id[topic_id]
+                    labels = {"group": label, "topic": topic, "partition": str(number)}
                     yield "group_lag_records", labels, lag.records
                     yield "group_lag_seconds", labels, lag.seconds(now_ms)
 
@@ -365,14 +408,15 @@ def _read_positions(group: Group, topics: Topics) -> dict[Partition, Position]:
     A group without members counts as reading all topics in which it has positions. For a group with members,
     the topics that all of them have left are omitted.
     """
-    found: dict[Partition, Position] = {}
-    held = {topic_id for topic_id, _ in group.held}
-    wanted = {name for member in group.members.values() for name in group.topics_of(member)}
-    for topic_id in held | group.positions.keys():
+    read: dict[Partition, Position] = {}
+    held_topic_ids = {topic_id for topic_id, _ in group.held}
+    subscribed_names = {name for member in group.members.values() for name in group.topics_of(member)}
+    for topic_id in held_topic_ids | group.positions.keys():
         positions = group.positions.get(topic_id, {})
         name, partitions = topics.by_id.get(topic_id, ("", 0))
-        if wanted and name not in wanted and topic_id not in held:
+        is_read_now = name in subscribed_names or topic_id in held_topic_ids
+        if subscribed_names and not is_read_now:
             continue
         for number in range(partitions):
-            found[topic_id, number] = positions.get(number, Position(0))
-    return found
+            read[topic_id, number] = positions.get(number, Position(0))
+    return read

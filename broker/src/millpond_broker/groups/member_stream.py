@@ -69,7 +69,9 @@ class MemberStream:
         """The latest epoch that the member was told."""
         self._responses: list[Response] = []
         self._unanswered = 0
-        self._is_over = self._input_ended = False
+        self._has_left = False
+        """Whether the member has left the group. The reply to its `Leave` is the last response."""
+        self._input_ended = False
         self._is_closed = False
         self._error: MillpondError | None = None
         """The error that ends the stream, once all earlier requests are answered."""
@@ -135,7 +137,8 @@ class MemberStream:
         """
         self._unanswered -= 1
         self._has_room.set()
-        if not request_id and not (isinstance(reply, MillpondError) and reply.refresh_metadata):
+        has_coordinator_moved = isinstance(reply, MillpondError) and reply.refresh_metadata
+        if not request_id and not has_coordinator_moved:
             if self._input_ended or self._error is not None:
                 self.wake()  # this may let the stream end
             return
@@ -151,7 +154,8 @@ class MemberStream:
             assert isinstance(reply, tuple), "these partitions are refused"
             reply = Committed(reply, is_renewed)
         self._respond(Response(request_id, reply))
-        self._is_over |= isinstance(request, Leave)
+        if isinstance(request, Leave):
+            self._has_left = True
 
     def _send_error(self, request_id: int, error: MillpondError) -> None:
         if error.refresh_metadata:  # another broker coordinates the group
@@ -169,10 +173,16 @@ class MemberStream:
             partitions[type(event)] += [(event.topic_id, number) for number in event.partitions]
             if not isinstance(event, Released):
                 self._epoch = max(self._epoch, event.epoch)
-        self._respond(Response(0, Change(self._epoch, *map(tuple, partitions.values()))))
+        change = Change(
+            self._epoch,
+            assigned=tuple(partitions[Assigned]),
+            revoked=tuple(partitions[Revoked]),
+            removed=tuple(partitions[Released]),
+        )
+        self._respond(Response(0, change))
 
     def _respond(self, response: Response) -> None:
-        if self._is_closed or self._is_over:
+        if self._is_closed or self._has_left:
             return
         if len(self._responses) >= UNREAD_MAX:
             self.fail(InvalidRequest(reason=f"{UNREAD_MAX} responses were not read"))
@@ -185,7 +195,10 @@ class MemberStream:
         if not self._responses:
             if self._error is not None and not self._unanswered:
                 raise self._error
-            return None if self._is_over or (self._input_ended and not self._unanswered) else []
+            is_all_answered = self._input_ended and not self._unanswered
+            if self._has_left or is_all_answered:
+                return None
+            return []
         responses = self._responses
         self._responses = []
         self._has_room.set()

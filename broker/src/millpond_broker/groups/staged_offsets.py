@@ -28,9 +28,9 @@ class StagedOffsets:
     ) -> None:
         """`groups`: a live view of the groups. `serve`: carries out a request."""
         self._groups = groups
-        self._undecided = TransactionInquiry(clock, ask)
+        self._inquiry = TransactionInquiry(clock, ask)
         self._serve = serve
-        self._lost: dict[tuple[str, str], None] = {}
+        self._expired_members: dict[tuple[str, str], None] = {}
         """The members whose sessions ended while their group had staged offsets, by group and member id."""
 
     def note_expired_members(self, group: str, members: Iterable[str]) -> None:
@@ -39,7 +39,7 @@ class StagedOffsets:
         Their transactions count as abandoned, so that their staged offsets do not hold up the next member.
         """
         if group in self._groups and self._groups[group].staged:
-            self._lost |= {(group, member): None for member in members}
+            self._expired_members |= {(group, member): None for member in members}
 
     async def run(self, next_change: Callable[[], Awaitable[None]]) -> None:
         """Drop the offsets of aborted transactions, until cancelled. `next_change` waits until the groups
@@ -47,15 +47,17 @@ class StagedOffsets:
         """
         while True:
             await next_tick(POLL_SECONDS)
-            found = [
-                Inquiry(transaction, 0, group=name, is_abandoned=(name, each.member) in self._lost)
+            still_open = [
+                Inquiry(
+                    transaction, 0, group=name, is_abandoned=(name, staged.member) in self._expired_members
+                )
                 for name, group in self._groups.items()
                 if group.staged
-                for transaction, each in group.staged.items()
+                for transaction, staged in group.staged.items()
             ]
-            for aborted in await self._undecided.find_aborted(found):
+            for aborted in await self._inquiry.find_aborted(still_open):
                 with suppress(MillpondError):  # the next round asks about the transaction again
                     self._serve(None, EndStaged(aborted.group, aborted.transaction, is_committed=False))
             if not any(group.staged for group in self._groups.values()):
-                self._lost.clear()
+                self._expired_members.clear()
                 await next_change()

@@ -43,27 +43,28 @@ class Pools(NamedTuple):
 
 
 def group_into_pools(subscriptions: Mapping[str, Collection[str]], partitions: Mapping[str, int]) -> Pools:
-    """Group topics into pools by their subscribers.
+    """Group topics into pools by their subscribers. A topic without subscribers is in no pool.
 
-    Members with equal subscriptions, of which there may be hundreds, are examined once.
+    Members with equal subscriptions form a team. A team may have hundreds of members, and is examined once.
     """
-    alike: dict[frozenset[str], list[str]] = {}
+    team_by_topics: dict[frozenset[str], list[str]] = {}
     for member in sorted(subscriptions):
-        alike.setdefault(frozenset(subscriptions[member]), []).append(member)
-    teams = list(alike.values())
-    interested: dict[str, list[int]] = {topic: [] for topic in partitions}
-    for team, topics in enumerate(alike):
+        team_by_topics.setdefault(frozenset(subscriptions[member]), []).append(member)
+    teams = list(team_by_topics.values())
+
+    teams_by_topic: dict[str, list[int]] = {topic: [] for topic in partitions}
+    for team, topics in enumerate(team_by_topics):
         for topic in topics:
-            if topic in interested:
-                interested[topic].append(team)
-    numbers: dict[tuple[int, ...], int] = {}
-    by_topic = {
-        topic: numbers.setdefault(tuple(of_topic), len(numbers))
-        for topic, of_topic in interested.items()
-        if of_topic
-    }
-    members = [sorted(chain.from_iterable(teams[team] for team in of_pool)) for of_pool in numbers]
-    return Pools(members, by_topic)
+            if topic in teams_by_topic:
+                teams_by_topic[topic].append(team)
+
+    pool_by_teams: dict[tuple[int, ...], int] = {}
+    pool_by_topic: dict[str, int] = {}
+    for topic, subscribed_teams in teams_by_topic.items():
+        if subscribed_teams:
+            pool_by_topic[topic] = pool_by_teams.setdefault(tuple(subscribed_teams), len(pool_by_teams))
+    members = [sorted(chain.from_iterable(teams[team] for team in of_pool)) for of_pool in pool_by_teams]
+    return Pools(members, pool_by_topic)
 
 
 def balanced(
@@ -86,14 +87,14 @@ def balanced(
 class _BalancedAssignment:
     """The working state of the `balanced` assignor."""
 
-    def __init__(self, of: Pools, subscriptions: Mapping[str, Collection[str]]) -> None:
-        self._pools = of
+    def __init__(self, pools: Pools, subscriptions: Mapping[str, Collection[str]]) -> None:
+        self._pools = pools
         self._members = sorted(subscriptions)
         self._load = dict.fromkeys(self._members, 0)
         """How many partitions each member has."""
         self._held: dict[str, dict[int, list[Partition]]] = {member: {} for member in self._members}
         """Each member's partitions, by pool. The newest come last, and are the first to move again."""
-        self._free: list[list[Partition]] = [[] for _ in of.members]
+        self._free: list[list[Partition]] = [[] for _ in pools.members]
         """By pool, the partitions that `keep_current` could not leave where they were."""
         self._visits = 0
 
@@ -127,25 +128,25 @@ class _BalancedAssignment:
         If no member that can be reached has at least two partitions less, then the loaded member and all
         those members are finished: no later move touches them.
         """
-        todo = dict.fromkeys(self._members)
-        level = sum(self._load.values()) // max(1, len(self._load))
-        while todo and self._visits < VISITS_MAX:
-            source = max(todo, key=self._load.__getitem__)
-            least = min(self._load.values())
-            if self._load[source] - least < 2:
+        unfinished = dict.fromkeys(self._members)
+        average = sum(self._load.values()) // max(1, len(self._load))
+        while unfinished and self._visits < VISITS_MAX:
+            source = max(unfinished, key=self._load.__getitem__)
+            least_load = min(self._load.values())
+            if self._load[source] - least_load < 2:
                 return
-            reached = self._reachable_members(source, least)
+            reached = self._reachable_members(source, least_load)
             target = min(reached, key=self._load.__getitem__)
             if self._load[source] - self._load[target] < 2:
                 for member in reached:
-                    todo.pop(member, None)
+                    unfinished.pop(member, None)
                 continue
             # Move as many partitions at once as leave the source above the average, and the target not
             # above it. That many have to move anyway.
-            count = max(1, min(self._load[source] - level - 1, level - self._load[target]))
+            count = max(1, min(self._load[source] - average - 1, average - self._load[target]))
             self._move_along_path(reached, target, count)
 
-    def _reachable_members(self, source: str, least: int) -> dict[str, tuple[str, int]]:
+    def _reachable_members(self, source: str, least_load: int) -> dict[str, tuple[str, int]]:
         """Find the members that a partition of `source` can reach, breadth first, starting with `source`.
 
         Each member maps to its predecessor on the path, and to the pool of the partition that would move
@@ -153,17 +154,17 @@ class _BalancedAssignment:
         """
         reached = {source: (source, -1)}
         queue = [source]
-        seen = set()
+        seen_pools = set()
         for member in queue:  # the queue grows during the loop
             for pool, held in self._held[member].items():
-                if not held or pool in seen:
+                if not held or pool in seen_pools:
                     continue
-                seen.add(pool)
+                seen_pools.add(pool)
                 self._visits += len(self._pools.members[pool])
                 for other in self._pools.members[pool]:
                     if other not in reached:
                         reached[other] = (member, pool)
-                        if self._load[other] == least:
+                        if self._load[other] == least_load:
                             return reached
                         queue.append(other)
         return reached
@@ -176,8 +177,10 @@ class _BalancedAssignment:
         """
         steps = []
         receiver = target
-        while reached[receiver][0] != receiver:
+        while True:
             giver, pool = reached[receiver]
+            if giver == receiver:  # the beginning of the path
+                break
             steps.append((giver, receiver, pool))
             receiver = giver
         count = min(count, *(len(self._held[giver][pool]) for giver, _, pool in steps))
@@ -212,14 +215,16 @@ def ranges(
     In topics with the same subscribers, equal partition numbers go to the same member, so that it can join
     the topics. If a topic does not divide evenly, the first members get one more partition.
     """
-    of = group_into_pools(subscriptions, partitions)
+    pools = group_into_pools(subscriptions, partitions)
     plan: Plan = {}
-    for topic, pool in of.by_topic.items():
-        members = of.members[pool]
-        size, larger = divmod(partitions[topic], len(members))
+    for topic, pool in pools.by_topic.items():
+        members = pools.members[pool]
+        size, remainder = divmod(partitions[topic], len(members))
         first = 0
         for place, member in enumerate(members):
-            end = first + size + (place < larger)
+            end = first + size
+            if place < remainder:
+                end += 1
             plan.update(((topic, number), member) for number in range(first, end))
             first = end
     return plan
@@ -231,11 +236,11 @@ def round_robin(
     _current: Mapping[Partition, str],
 ) -> Plan:
     """Deal partitions out round robin, across all topics that have the same subscribers."""
-    of = group_into_pools(subscriptions, partitions)
-    dealt = [0] * len(of.members)
+    pools = group_into_pools(subscriptions, partitions)
+    dealt = [0] * len(pools.members)
     plan: Plan = {}
-    for topic, pool in of.by_topic.items():
-        members = of.members[pool]
+    for topic, pool in pools.by_topic.items():
+        members = pools.members[pool]
         for number in range(partitions[topic]):
             plan[topic, number] = members[dealt[pool] % len(members)]
             dealt[pool] += 1

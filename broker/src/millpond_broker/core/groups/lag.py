@@ -30,4 +30,6 @@ class Lag(NamedTuple):
 
     def seconds(self, now_ms: int) -> float:
         """Return the age of the first uncommitted record; 0 if there is none or it is dated ahead."""
-        return 0.0 if self.timestamp is None else max(0, now_ms - self.timestamp) / 1000
+        if self.timestamp is None:
+            return 0.0
+        return max(0, now_ms - self.timestamp) / 1000

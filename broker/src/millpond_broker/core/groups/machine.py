@@ -56,6 +56,8 @@ SESSION_MS_MIN: Final = 1000
 """The shortest session timeout. Three heartbeats must fit in a session."""
 SESSION_MS_MAX: Final = 30 * 60_000
 """The longest session timeout. The partitions of a dead member can go unread for this long."""
+NAMED_MEMBERS_MAX: Final = 5
+"""How many of a group's members the error GroupNotEmpty names."""
 
 
 class GroupMachine:
@@ -105,7 +107,9 @@ class GroupMachine:
             epoch = group.epoch
         else:
             matches = group.patterns.get(joined.pattern)
-            if not request.previous and matches is not None and matches.topics == joined.topics:
+            has_same_matches = matches is not None and matches.topics == joined.topics
+            # Matches that the group has are not stored again, unless the `Left` above could drop them.
+            if has_same_matches and not request.previous:
                 joined = joined._replace(topics=(), metadata_version=e.AS_KNOWN)
             events.append(joined)
         held = [partition for partition, holding in group.held.items() if holding.member == request.member]
@@ -114,8 +118,12 @@ class GroupMachine:
 
     def _leave(self, request: r.Leave, now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
-        members = tuple(m for m in dict.fromkeys(request.members) if group is not None and m in group.members)
-        return Decision([e.Left(request.group, members, now_ms)] if members else ())
+        if group is None:
+            return Decision()
+        members = tuple(member for member in dict.fromkeys(request.members) if member in group.members)
+        if not members:
+            return Decision()
+        return Decision([e.Left(request.group, members, now_ms)])
 
     def _confirm_revocation(self, request: r.Confirm, _now_ms: int) -> Decision:
         group = self._group_with_member(request.group, request.member)
@@ -125,7 +133,8 @@ class GroupMachine:
             if holding is not None and holding.allows_confirmation(request.member, request.epoch):
                 # If the receiver has just left, the rebalance that is due finds another one.
                 receiver = holding.receiver if holding.receiver in group.members else ""
-                moving.setdefault((receiver, partition[0]), []).append(partition[1])
+                topic_id, number = partition
+                moving.setdefault((receiver, topic_id), []).append(number)
         epoch = self.state.epoch + 1
         events: list[Event] = []
         for (receiver, topic_id), numbers in moving.items():
@@ -151,14 +160,13 @@ class GroupMachine:
     def _stage_positions(self, request: r.Stage, _now_ms: int) -> Decision:
         group = self._group_with_member(request.group, request.member)
         _check_positions(request.positions)
-        refused = tuple(
-            partition
-            for partition in request.positions
-            if (holding := group.held.get(partition)) is None
-            or not holding.allows_commit(request.member, request.epoch)
-        )
+        refused = []
+        for partition in request.positions:
+            holding = group.held.get(partition)
+            if holding is None or not holding.allows_commit(request.member, request.epoch):
+                refused.append(partition)
         if refused:
-            return Decision(reply=refused)
+            return Decision(reply=tuple(refused))
         return Decision(_stage_events(request, request.transaction), reply=())
 
     def _commit_unsubscribed(self, request: r.CommitUnsubscribed, _now_ms: int) -> Decision:
@@ -166,15 +174,18 @@ class GroupMachine:
         _check_partitions(group, request.positions, request.topics)
         _check_positions(request.positions)
         subscribed = {topic for member in group.members.values() for topic in group.topics_of(member)}
-        stored = {
-            partition: position
-            for partition, position in request.positions.items()
-            if partition not in group.held and request.topics.by_id[partition[0]][0] not in subscribed
-        }
+        stored: dict[Partition, Position] = {}
+        for partition, position in request.positions.items():
+            topic_id, _ = partition
+            topic_name, _ = request.topics.by_id[topic_id]
+            if partition not in group.held and topic_name not in subscribed:
+                stored[partition] = position
         refused = tuple(partition for partition in request.positions if partition not in stored)
         if request.transaction is None:
             return Decision(_commit_events(request.group, stored, request.topics.version), reply=refused)
-        return Decision(() if refused else _stage_events(request, request.transaction), reply=refused)
+        if refused:  # a transaction stages all of its offsets, or none
+            return Decision(reply=refused)
+        return Decision(_stage_events(request, request.transaction), reply=())
 
     def _end_staged(self, request: r.EndStaged, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
@@ -184,14 +195,18 @@ class GroupMachine:
 
     def _fetch_positions(self, request: r.FetchPositions, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
-        if group is not None and group.is_staged(request.partitions):
-            # Clients of every version retry this error after a moment.
+        if group is None:
+            return Decision(reply={})
+        if group.is_staged(request.partitions):
+            # The position is unknown until the transaction ends (rule 23). This error is chosen because
+            # clients of every version retry it after a moment.
             raise OperationTimeout(what="a transaction that commits these offsets", timeout=0.0)
-        known = {} if group is None else group.positions
-        found = (
-            (partition, known.get(partition[0], {}).get(partition[1])) for partition in request.partitions
-        )
-        return Decision(reply={partition: position for partition, position in found if position is not None})
+        positions: dict[Partition, Position] = {}
+        for topic_id, number in request.partitions:
+            position = group.positions.get(topic_id, {}).get(number)
+            if position is not None:
+                positions[topic_id, number] = position
+        return Decision(reply=positions)
 
     def _group_with_member(self, name: str, member: str) -> Group:
         group = self.state.groups.get(name)
@@ -211,9 +226,7 @@ class GroupMachine:
         names = tuple(
             name
             for name, group in self.state.groups.items()
-            if group.kind == CONSUMERS
-            and group.empty_since_ms is not None
-            and group.empty_since_ms + request.retention_ms <= now_ms
+            if _has_expired(group, request.retention_ms, now_ms)
         )
         return Decision([e.GroupDeleted(name) for name in names], reply=names)
 
@@ -221,7 +234,10 @@ class GroupMachine:
 
     def _claim_name(self, request: r.ClaimName, now_ms: int) -> Decision:
         name, kind = request
-        (check_consumer_group_name if kind == CONSUMERS else check_group_name)(name)
+        if kind == CONSUMERS:
+            check_consumer_group_name(name)
+        else:
+            check_group_name(name)
         if kind not in (CONSUMERS, WORKERS):
             raise InvalidRequest(reason=f"the kind of a group must be {CONSUMERS} or {WORKERS}, not {kind!r}")
         group = self.state.groups.get(name)
@@ -233,8 +249,9 @@ class GroupMachine:
 
     def _release_name(self, request: r.ReleaseName, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
-        is_workers = group is not None and group.kind == WORKERS
-        return Decision([e.GroupDeleted(request.group)] if is_workers else ())
+        if group is None or group.kind != WORKERS:
+            return Decision()
+        return Decision([e.GroupDeleted(request.group)])
 
     def _reset_positions(self, request: r.ResetPositions, _now_ms: int) -> Decision:
         group = self._group_without_members(request.group)
@@ -282,12 +299,7 @@ class GroupMachine:
         if group.kind != CONSUMERS:
             raise InvalidRequest(reason=f"group {name!r} belongs to {group.kind}")
         if group.members:
-            some = ", ".join(
-                f"{member.client_id or member_id} at {member.address or 'an unknown address'}"
-                for member_id, member in list(group.members.items())[:5]
-            )
-            more = f" and {len(group.members) - 5} more" if len(group.members) > 5 else ""
-            raise GroupNotEmpty(group=name, members=f"{some}{more}")
+            raise GroupNotEmpty(group=name, members=_name_members(group.members))
         return group
 
     _handlers: ClassVar[Mapping[type, Callable[[GroupMachine, Any, int], Decision]]] = {
@@ -327,13 +339,37 @@ def _joined_event(request: r.Join, epoch: int) -> e.Joined:
 
 def _is_plain_reconnect(group: Group, known: Member, joined: e.Joined) -> bool:
     """Whether a member merely reconnected with the same settings, so that nothing needs to be stored."""
-    topics = group.topics_of(known)
-    return topics == joined.topics and known.pattern == joined.pattern and known[3:] == joined[6:]
+    has_same_subscription = group.topics_of(known) == joined.topics and known.pattern == joined.pattern
+    settings = (known.assignor, known.session_ms, known.client_id, known.address)
+    new_settings = (joined.assignor, joined.session_ms, joined.client_id, joined.address)
+    return has_same_subscription and settings == new_settings
+
+
+def _has_expired(group: Group, retention_ms: int, now_ms: int) -> bool:
+    """Whether a consumer group has been without members for its retention time (rule G9)."""
+    if group.kind != CONSUMERS or group.empty_since_ms is None:
+        return False
+    return group.empty_since_ms + retention_ms <= now_ms
+
+
+def _name_members(members: Mapping[str, Member]) -> str:
+    """Name the first members and their addresses, for an error."""
+    text = ", ".join(
+        f"{member.client_id or member_id} at {member.address or 'an unknown address'}"
+        for member_id, member in list(members.items())[:NAMED_MEMBERS_MAX]
+    )
+    if len(members) > NAMED_MEMBERS_MAX:
+        text += f" and {len(members) - NAMED_MEMBERS_MAX} more"
+    return text
 
 
 def _summary(name: str, group: Group) -> r.GroupSummary:
-    is_stable = group.is_balanced and not group.revoked
-    state = "empty" if not group.members else "stable" if is_stable else "rebalancing"
+    if not group.members:
+        state = "empty"
+    elif group.is_balanced and not group.revoked:
+        state = "stable"
+    else:
+        state = "rebalancing"
     return r.GroupSummary(name, group.kind, state, len(group.members))
 
 

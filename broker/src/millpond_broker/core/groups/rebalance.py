@@ -16,7 +16,7 @@ from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.groups import events as e
 from millpond_broker.core.groups.assignors import ASSIGNORS, DEFAULT, Partition
 from millpond_broker.core.groups.requests import Rebalance, Topics
-from millpond_broker.core.groups.state import Group, Matches, Position, committed_events
+from millpond_broker.core.groups.state import Group, Holding, Matches, Position, committed_events
 
 
 def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
@@ -31,18 +31,20 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     subscriptions = _subscriptions(group, topics)
     partitions = _partition_counts(subscriptions, topics)
     deleted = [topic_id for topic_id in {**group.positions, **group.counted} if topic_id not in topics.by_id]
-    grown = (
-        [*_start_new_partitions(name, group, topics, {**partitions, **group.positions})]
-        if counts_partitions
-        else []
-    )
-    grown += [
-        e.PatternBegun(name, pattern)
-        for pattern, matches in group.patterns.items()
-        if remembers_patterns and pattern not in group.begun and _are_known(matches, topics)
-    ]
-    if group.is_balanced and not deleted and not grown and _holds_exactly_these_partitions(group, partitions):
+    beginnings: list[Event] = []  # where the group begins in partitions and patterns that are new to it
+    if counts_partitions:
+        read_topic_ids = {**partitions, **group.positions}
+        beginnings += _start_new_partitions(name, group, topics, read_topic_ids)
+    if remembers_patterns:
+        beginnings += [
+            e.PatternBegun(name, pattern)
+            for pattern, matches in group.patterns.items()
+            if pattern not in group.begun and _are_known(matches, topics)
+        ]
+    may_be_unchanged = group.is_balanced and not (deleted or beginnings)
+    if may_be_unchanged and _holds_exactly_these_partitions(group, partitions):
         return Decision(reply=True)
+
     current = {partition: holding.target for partition, holding in group.held.items()}
     plan = ASSIGNORS[assignor_of(group)](subscriptions, partitions, current)
     moves = _Moves(name, epoch)
@@ -52,7 +54,7 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
         if partition not in plan:
             moves.unassign(partition, group, topics)
     events, effects = moves.events()
-    events = [*grown, *events, *(e.OffsetsDeleted(name, topic_id) for topic_id in deleted)]
+    events = [*beginnings, *events, *(e.OffsetsDeleted(name, topic_id) for topic_id in deleted)]
     if events or not group.is_balanced:
         events.append(e.Rebalanced(name, topics.version))
     return Decision(events, reply=True, effects=effects)
@@ -60,7 +62,9 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
 
 def _are_known(matches: Matches, topics: Topics) -> bool:
     """Whether the coordinator's metadata cover a pattern's matches. A member's metadata may be newer."""
-    return matches.metadata_version <= topics.version or all(it in topics.by_name for it in matches.topics)
+    if matches.metadata_version <= topics.version:
+        return True
+    return all(name in topics.by_name for name in matches.topics)
 
 
 def _start_new_partitions(
@@ -72,40 +76,53 @@ def _start_new_partitions(
     deleted and created again; or its topic matches a pattern of the group, and did not exist when the group
     began with that pattern. Also yields `Counted` for each topic with partitions that are not counted yet.
     """
-    matched = {it for pattern, of in group.patterns.items() if pattern in group.begun for it in of.topics}
+    matched_names: set[str] = set()
+    for pattern, matches in group.patterns.items():
+        if pattern in group.begun:
+            matched_names.update(matches.topics)
     for topic_id in topic_ids:
         topic, partitions = topics.by_id.get(topic_id, ("", 0))
         if partitions <= group.counted.get(topic_id, 0):
             continue
         positions = group.positions.get(topic_id, {})
-        is_anew = group.named[topic] != topic_id if topic in group.named else topic in matched
-        if positions or is_anew:
-            added = range(0 if is_anew else group.counted.get(topic_id, partitions), partitions)
-            yield from committed_events(
-                name, topic_id, {each: Position(0) for each in added if each not in positions}
-            )
+        is_recreated = topic in group.named and group.named[topic] != topic_id
+        is_new_match = topic not in group.named and topic in matched_names
+        is_new_topic = is_recreated or is_new_match
+        if positions or is_new_topic:
+            # In an old topic that was never counted, no partition is known to be new.
+            first_new = 0 if is_new_topic else group.counted.get(topic_id, partitions)
+            starts = {
+                number: Position(0) for number in range(first_new, partitions) if number not in positions
+            }
+            yield from committed_events(name, topic_id, starts)
         yield e.Counted(name, topic_id, partitions, topic)
 
 
 def _subscriptions(group: Group, topics: Topics) -> dict[str, frozenset[str]]:
     """Return the topic ids by member. Members with equal subscriptions, often all of them, share one set."""
-    ids: dict[tuple[str, ...], frozenset[str]] = {}
+    ids_by_names: dict[tuple[str, ...], frozenset[str]] = {}
     subscriptions: dict[str, frozenset[str]] = {}
     for member_id, member in group.members.items():
         names = group.topics_of(member)
-        if names not in ids:
-            found = (topics.by_name.get(name) for name in names)
-            ids[names] = frozenset(topic.topic_id for topic in found if topic is not None)
-        subscriptions[member_id] = ids[names]
+        if names not in ids_by_names:
+            subscribed = (topics.by_name.get(name) for name in names)
+            ids_by_names[names] = frozenset(topic.topic_id for topic in subscribed if topic is not None)
+        subscriptions[member_id] = ids_by_names[names]
     return subscriptions
 
 
 def _partition_counts(subscriptions: Mapping[str, frozenset[str]], topics: Topics) -> dict[str, int]:
     """Return the partition count of each subscribed topic by topic id, in the order of the topics' names."""
-    wanted: set[str] = set()
-    for ids in {id(ids): ids for ids in subscriptions.values()}.values():
-        wanted |= ids
-    return {topic_id: topics.by_id[topic_id][1] for topic_id in sorted(wanted, key=topics.by_id.__getitem__)}
+    # Members with equal subscriptions share one set, which is read only once.
+    distinct_sets = {id(topic_ids): topic_ids for topic_ids in subscriptions.values()}
+    subscribed: set[str] = set()
+    for topic_ids in distinct_sets.values():
+        subscribed |= topic_ids
+    counts: dict[str, int] = {}
+    for topic_id in sorted(subscribed, key=topics.by_id.__getitem__):
+        _, count = topics.by_id[topic_id]
+        counts[topic_id] = count
+    return counts
 
 
 def _holds_exactly_these_partitions(group: Group, partitions: Mapping[str, int]) -> bool:
@@ -114,9 +131,9 @@ def _holds_exactly_these_partitions(group: Group, partitions: Mapping[str, int])
     The partitions held of a topic are numbered from 0 without gaps, so it is enough to check the total and
     each topic's last partition.
     """
-    return len(group.held) == sum(partitions.values()) and all(
-        (topic_id, count - 1) in group.held for topic_id, count in partitions.items()
-    )
+    if len(group.held) != sum(partitions.values()):
+        return False
+    return all((topic_id, count - 1) in group.held for topic_id, count in partitions.items())
 
 
 def assignor_of(group: Group) -> str:
@@ -150,9 +167,7 @@ class _Moves:
         if holding is None:
             self._assigned.setdefault((member, topic_id), []).append(number)
         elif holding.target != member:
-            # What was revoked stays revoked: the holder may have stopped reading already.
-            steps = self._redirected if holding.revoked_epoch else self._revoked
-            steps.setdefault((holding.member, topic_id, member), []).append(number)
+            self._revoke(partition, holding, receiver=member)
 
     def unassign(self, partition: Partition, group: Group, topics: Topics) -> None:
         """Record the step for a held partition that has no subscriber, or no longer exists."""
@@ -161,20 +176,30 @@ class _Moves:
         if topic_id not in topics.by_id:
             self._released.setdefault((holding.member, topic_id), []).append(number)
         elif holding.target:
-            steps = self._redirected if holding.revoked_epoch else self._revoked
-            steps.setdefault((holding.member, topic_id, ""), []).append(number)
+            self._revoke(partition, holding, receiver="")
+
+    def _revoke(self, partition: Partition, holding: Holding, *, receiver: str) -> None:
+        """Record that the holder must give a partition up, or who gets one that is revoked already.
+
+        A revocation is never taken back, even if the holder itself becomes the receiver: the holder may have
+        stopped reading already.
+        """
+        topic_id, number = partition
+        steps = self._redirected if holding.revoked_epoch else self._revoked
+        steps.setdefault((holding.member, topic_id, receiver), []).append(number)
 
     def events(self) -> tuple[list[Event], list[Event]]:
         """Return all events, and the subset that must be sent to members."""
-        told: list[Event] = [
-            *(e.Released(self._group, *of, tuple(sorted(numbers))) for of, numbers in self._released.items()),
-            *self._revocations(self._revoked),
-            *(
-                e.Assigned(self._group, member, self._epoch, topic_id, tuple(sorted(numbers)))
-                for (member, topic_id), numbers in self._assigned.items()
-            ),
+        released = [
+            e.Released(self._group, member, topic_id, tuple(sorted(numbers)))
+            for (member, topic_id), numbers in self._released.items()
         ]
-        return [*told, *self._revocations(self._redirected)], told
+        assigned = [
+            e.Assigned(self._group, member, self._epoch, topic_id, tuple(sorted(numbers)))
+            for (member, topic_id), numbers in self._assigned.items()
+        ]
+        for_members: list[Event] = [*released, *self._revocations(self._revoked), *assigned]
+        return [*for_members, *self._revocations(self._redirected)], for_members
 
     def _revocations(self, steps: Mapping[tuple[str, str, str], list[int]]) -> list[Event]:
         return [

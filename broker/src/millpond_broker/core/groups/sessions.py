@@ -70,12 +70,12 @@ class Sessions:
         The member counts the renewed session from when it sent the heartbeat, so it stops reading before the
         session ends here (rule G3).
         """
-        of = self._state.groups.get(group)
-        known = None if of is None else of.members.get(member)
-        if of is None or known is None:
+        group_state = self._state.groups.get(group)
+        if group_state is None or member not in group_state.members:
             raise UnknownMember(group=group, member=member)
+        known = group_state.members[member]
         session = self._get_or_start_session(group, member, known, now_ms)
-        if session.is_over or self._is_confirmation_overdue(group, of, member, now_ms):
+        if session.is_over or self._is_confirmation_overdue(group, group_state, member, now_ms):
             return False
         session.expires_at_ms = max(session.expires_at_ms, now_ms + known.session_ms)
         session.renewed_at_ms = now_ms
@@ -103,12 +103,12 @@ class Sessions:
                 session.expires_at_ms += gap_ms - self._options.tick_gap_ms_max
         self._track_revocations(now_ms)
         ended: dict[str, list[str]] = {}
-        before = self._sessions
+        earlier_sessions = self._sessions
         self._sessions = {}  # built anew, which drops the sessions of members that have left
         for name, group in self._state.groups.items():
             for member_id, member in group.members.items():
-                if (name, member_id) in before:
-                    self._sessions[name, member_id] = before[name, member_id]
+                if (name, member_id) in earlier_sessions:
+                    self._sessions[name, member_id] = earlier_sessions[name, member_id]
                 session = self._get_or_start_session(name, member_id, member, now_ms)
                 if session.is_over or session.expires_at_ms <= now_ms:
                     if not session.is_over and self._is_confirmation_overdue(name, group, member_id, now_ms):
@@ -129,17 +129,17 @@ class Sessions:
 
     def _track_revocations(self, now_ms: int) -> None:
         """Start the timer of each new revocation, and drop the timers of those that have ended."""
-        before = self._revoked_at_ms
-        self._revoked_at_ms = {
-            key: before.get(key, now_ms)
-            for name, group in self._state.groups.items()
-            for member, revoked in group.revoked.items()
-            for key in {(name, member, epoch) for epoch in revoked.values()}
-        }
+        earlier = self._revoked_at_ms
+        self._revoked_at_ms = {}
+        for name, group in self._state.groups.items():
+            for member, revoked in group.revoked.items():
+                for epoch in set(revoked.values()):
+                    self._revoked_at_ms[name, member, epoch] = earlier.get((name, member, epoch), now_ms)
 
     def _is_confirmation_overdue(self, name: str, group: Group, member: str, now_ms: int) -> bool:
         """Whether the member has failed to confirm a revocation in time (rule G4)."""
-        return any(
-            self._revoked_at_ms.get((name, member, epoch), now_ms) + self._options.confirm_ms <= now_ms
-            for epoch in set(group.revoked.get(member, {}).values())
-        )
+        for epoch in set(group.revoked.get(member, {}).values()):
+            revoked_at_ms = self._revoked_at_ms.get((name, member, epoch), now_ms)
+            if revoked_at_ms + self._options.confirm_ms <= now_ms:
+                return True
+        return False

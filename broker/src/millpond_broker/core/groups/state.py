@@ -143,7 +143,9 @@ class Group:
 
     def is_staged(self, partitions: Iterable[Partition]) -> bool:
         """Whether an open transaction has staged a position in one of these partitions."""
-        return bool(self.staged) and any(
+        if not self.staged:
+            return False
+        return any(
             number in staged.positions.get(topic_id, ())
             for topic_id, number in partitions
             for staged in self.staged.values()
@@ -151,7 +153,9 @@ class Group:
 
     def topics_of(self, member: Member) -> tuple[str, ...]:
         """Return the names of the topics that a member subscribes to."""
-        return self.patterns[member.pattern].topics if member.pattern else member.topics
+        if member.pattern:
+            return self.patterns[member.pattern].topics
+        return member.topics
 
     def set_holder(self, partition: Partition, holding: Holding | None) -> None:
         """Assign a partition (None unassigns it), and keep `revoked` up to date."""
@@ -190,9 +194,11 @@ class GroupsState:
     def _apply_joined(self, event: e.Joined) -> None:
         group = self.groups[event.group]
         known = group.members.get(event.member)
+        joined_epoch = event.epoch if known is None else known.joined_epoch
+        topics = () if event.pattern else event.topics  # the matches of a pattern go to `group.patterns`
         group.members[event.member] = Member(
-            joined_epoch=event.epoch if known is None else known.joined_epoch,
-            topics=() if event.pattern else event.topics,
+            joined_epoch=joined_epoch,
+            topics=topics,
             pattern=event.pattern,
             assignor=event.assignor,
             session_ms=event.session_ms,
@@ -212,7 +218,8 @@ class GroupsState:
         gone = frozenset(event.members)
         for member in event.members:
             del group.members[member]
-        for partition in [partition for partition, held in group.held.items() if held.member in gone]:
+        orphaned = [partition for partition, holding in group.held.items() if holding.member in gone]
+        for partition in orphaned:
             group.set_holder(partition, None)
         self._drop_unused_patterns(group)
         if not group.members:
@@ -223,8 +230,11 @@ class GroupsState:
         """Forget the matches of patterns that no member uses. `begun` keeps the latest such patterns."""
         if group.patterns:
             used = {member.pattern for member in group.members.values()}
-            group.patterns = {pattern: of for pattern, of in group.patterns.items() if pattern in used}
-            dropped = [pattern for pattern in group.begun if pattern not in used][:-BEGUN_PATTERNS_MAX]
+            group.patterns = {
+                pattern: matches for pattern, matches in group.patterns.items() if pattern in used
+            }
+            unused = [pattern for pattern in group.begun if pattern not in used]
+            dropped = unused[:-BEGUN_PATTERNS_MAX]
             group.begun = tuple(pattern for pattern in group.begun if pattern not in dropped)
 
     def _mark_unbalanced(self, group: Group, epoch: int) -> None:
@@ -250,8 +260,9 @@ class GroupsState:
             partition = (event.topic_id, number)
             held = group.held[partition]
             assert held.member == event.member, "only its holder is asked for a partition"
-            since = held.revoked_epoch or event.epoch  # a new receiver does not restart the time to confirm
-            group.set_holder(partition, Holding(held.member, held.since_epoch, since, event.receiver))
+            # A new receiver does not restart the time in which the holder must confirm.
+            revoked_epoch = held.revoked_epoch or event.epoch
+            group.set_holder(partition, Holding(held.member, held.since_epoch, revoked_epoch, event.receiver))
         self._advance_epoch(group, event.epoch)
 
     def _apply_released(self, event: e.Released) -> None:
@@ -293,7 +304,8 @@ class GroupsState:
         if event.topic:
             group.named[event.topic] = event.topic_id
         if len(group.named) > len(group.counted) + DELETED_NAMES_MAX:
-            del group.named[min(name for name, its in group.named.items() if its not in group.counted)]
+            deleted_names = (name for name, topic_id in group.named.items() if topic_id not in group.counted)
+            del group.named[min(deleted_names)]
 
     def _apply_pattern_begun(self, event: e.PatternBegun) -> None:
         self.groups[event.group].begun += (event.pattern,)
@@ -329,34 +341,34 @@ class GroupsState:
 
     def snapshot(self) -> Iterator[Event]:
         """Return events that rebuild this state (rule H7). Mutable parts are copied before returning."""
-        copies = [
-            (
-                name,
-                Group(
-                    kind=group.kind,
-                    empty_since_ms=group.empty_since_ms,
-                    epoch=group.epoch,
-                    metadata_version=group.metadata_version,
-                    is_balanced=group.is_balanced,
-                    members=group.members.copy(),
-                    patterns=group.patterns.copy(),
-                    held=group.held.copy(),
-                    positions={topic: positions.copy() for topic, positions in group.positions.items()},
-                    counted=group.counted.copy(),
-                    named=group.named.copy(),
-                    begun=group.begun,
-                    staged={
-                        transaction: StagedPositions(
-                            staged.member,
-                            {topic: positions.copy() for topic, positions in staged.positions.items()},
-                        )
-                        for transaction, staged in group.staged.items()
-                    },
-                ),
-            )
-            for name, group in self.groups.items()
-        ]
+        copies = [(name, _copy_for_snapshot(group)) for name, group in self.groups.items()]
         return _snapshot_events(copies, self.epoch)
+
+
+def _copy_for_snapshot(group: Group) -> Group:
+    """Copy all that later events could change. `revoked` is left out, because it follows from `held`."""
+    return Group(
+        kind=group.kind,
+        empty_since_ms=group.empty_since_ms,
+        epoch=group.epoch,
+        metadata_version=group.metadata_version,
+        is_balanced=group.is_balanced,
+        members=group.members.copy(),
+        patterns=group.patterns.copy(),
+        held=group.held.copy(),
+        positions=_copy_positions(group.positions),
+        counted=group.counted.copy(),
+        named=group.named.copy(),
+        begun=group.begun,
+        staged={
+            transaction: StagedPositions(staged.member, _copy_positions(staged.positions))
+            for transaction, staged in group.staged.items()
+        },
+    )
+
+
+def _copy_positions(by_topic: Mapping[str, dict[int, Position]]) -> dict[str, dict[int, Position]]:
+    return {topic_id: positions.copy() for topic_id, positions in by_topic.items()}
 
 
 def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
@@ -375,7 +387,10 @@ def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Ev
                 matches.topics,
                 member.pattern,
                 matches.metadata_version,
-                *member[3:],
+                member.assignor,
+                member.session_ms,
+                member.client_id,
+                member.address,
             )
         yield from _assignment_events(name, group.held)
         if group.is_balanced:
@@ -396,24 +411,24 @@ def committed_events(
     group: str, topic_id: str, positions: Mapping[int, Position], metadata_version: int = 0
 ) -> Iterator[e.Committed]:
     """Yield the events that commit positions in one topic."""
-    for some in _split_for_events(positions):
-        next_offsets, leader_epochs, notes = zip(*some.values(), strict=True)
-        yield e.Committed(group, topic_id, tuple(some), next_offsets, leader_epochs, notes, metadata_version)
+    for part in _split_for_events(positions):
+        next_offsets, leader_epochs, notes = zip(*part.values(), strict=True)
+        yield e.Committed(group, topic_id, tuple(part), next_offsets, leader_epochs, notes, metadata_version)
 
 
 def _split_for_events(positions: Mapping[int, Position]) -> Iterator[dict[int, Position]]:
     """Split a topic's positions into parts that each fit into one event."""
-    some: dict[int, Position] = {}
+    part: dict[int, Position] = {}
     characters = 0
     for number, position in positions.items():
         characters += len(position.note)
-        if len(some) == POSITIONS_PER_EVENT_MAX or characters > NOTES_CHARACTERS_PER_EVENT_MAX:
-            yield some
-            some = {}
+        if len(part) == POSITIONS_PER_EVENT_MAX or characters > NOTES_CHARACTERS_PER_EVENT_MAX:
+            yield part
+            part = {}
             characters = len(position.note)
-        some[number] = position
-    if some:
-        yield some
+        part[number] = position
+    if part:
+        yield part
 
 
 def staged_events(
@@ -435,10 +450,10 @@ def staged_events(
 
 def _assignment_events(name: str, held: Mapping[Partition, Holding]) -> Iterator[Event]:
     """Yield the events that rebuild an assignment. Partitions of a topic with equal holdings share them."""
-    alike: dict[tuple[str, Holding], list[int]] = {}
+    numbers_by_holding: dict[tuple[str, Holding], list[int]] = {}
     for (topic_id, number), holding in held.items():
-        alike.setdefault((topic_id, holding), []).append(number)
-    for (topic_id, holding), numbers in alike.items():
+        numbers_by_holding.setdefault((topic_id, holding), []).append(number)
+    for (topic_id, holding), numbers in numbers_by_holding.items():
         partitions = tuple(numbers)
         yield e.Assigned(name, holding.member, holding.since_epoch, topic_id, partitions)
         if holding.revoked_epoch:

@@ -38,6 +38,16 @@ class _Stall:
     """The least lag since the stall began. The lag has grown if it is above this."""
     is_stuck: bool = False
 
+    def note_lag(self, lag_records: int, heard_at_ms: int, now_ms: int) -> bool:
+        """Record the member's latest lag, and return whether the member has become stuck just now."""
+        self.lag_records_min = min(self.lag_records_min, lag_records)
+        if self.is_stuck or now_ms - self.since_ms < STUCK_MS:
+            return False
+        has_grown = lag_records > self.lag_records_min
+        is_alive = heard_at_ms > self.since_ms
+        self.is_stuck = has_grown and is_alive
+        return self.is_stuck
+
 
 class StuckMembers:
     """Finds stuck members by comparing their offsets and lag from one check to the next."""
@@ -48,25 +58,20 @@ class StuckMembers:
 
     def update(self, members: Mapping[MemberName, Progress], now_ms: int) -> list[MemberName]:
         """Record the progress of all members, and return those that have newly become stuck."""
-        found = []
-        before = self._stalls
+        newly_stuck = []
+        earlier_stalls = self._stalls
         self._stalls = {}
         for name, (positions, lag_records, heard_at_ms) in members.items():
-            stall = before.get(name)
+            stall = earlier_stalls.get(name)
             if stall is not None and stall.positions != positions:
-                stall = None
-            if lag_records is not None:
+                stall = None  # the member has committed, or has other partitions
+            if lag_records is not None:  # an unknown lag neither begins nor ends a stall
                 if not lag_records:
                     continue
                 if stall is None:
                     stall = _Stall(positions, now_ms, lag_records)
-                stall.lag_records_min = min(stall.lag_records_min, lag_records)
-                is_silent = heard_at_ms <= stall.since_ms
-                has_grown = lag_records > stall.lag_records_min
-                is_due = now_ms - stall.since_ms >= STUCK_MS
-                if is_due and has_grown and not is_silent and not stall.is_stuck:
-                    stall.is_stuck = True
-                    found.append(name)
+                if stall.note_lag(lag_records, heard_at_ms, now_ms):
+                    newly_stuck.append(name)
             if stall is not None:
                 self._stalls[name] = stall
         stuck: dict[str, set[str]] = {}
@@ -74,7 +79,7 @@ class StuckMembers:
             if stall.is_stuck:
                 stuck.setdefault(group, set()).add(member)
         self._by_group = {group: frozenset(members) for group, members in stuck.items()}
-        return found
+        return newly_stuck
 
     def of(self, group: str) -> frozenset[str]:
         """Return the ids of the group's members that were stuck at the latest check."""
