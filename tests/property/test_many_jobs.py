@@ -191,7 +191,7 @@ def test_a_job_that_was_seen_as_failed_is_in_the_list():
             rejecting = asyncio.ensure_future(
                 client.receipts.settle([Outcome(receipt=taken.receipt, outcome="reject")])
             )
-            while (await tasks._jobs.look("job", "default")).state != "failed":
+            while (await tasks._jobs.inspect("job", "default")).state != "failed":
                 pass
             assert [job.id for job in await tasks.jobs(state="failed")] == ["job"]
             await rejecting

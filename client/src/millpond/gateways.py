@@ -247,7 +247,7 @@ async def jobs_of_batch(tasks: TaskAdmin, batch: str, start: int, end: int) -> t
 
     async def look(job: str) -> View | None:
         with suppress(UnknownJob):
-            return await jobs.look(job, record.lane)
+            return await jobs.inspect(job, record.lane)
         return None
 
     found = await jobs.port.together([look(job) for job in await jobs_in(jobs.port, record, indexes)])

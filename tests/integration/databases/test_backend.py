@@ -163,7 +163,7 @@ class TestInMemory:
 
         def lane_and_slot(backend):
             job = tasks.divide_patiently.using(backend=backend).enqueue(1).id
-            call = app.session.call(lambda jobs: jobs.look(job)).status.call
+            call = app.session.call(lambda jobs: jobs.inspect(job)).status.call
             return call.lane, app.tasks[call.task].slot_of(call)
 
         assert lane_and_slot("patient") == lane_and_slot("default")

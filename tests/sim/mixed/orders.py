@@ -130,7 +130,7 @@ class Approver(_User):
         try:
             with suppress(InvalidRequest):  # it has ended
                 await jobs.signal(job, "default", name="approved", value=b"true")
-            status = (await jobs.look(job, "default")).status
+            status = (await jobs.inspect(job, "default")).status
         except UnknownJob:
             raise Anomaly("job-lost", f"job {job} of {book.app} is unknown") from None
         if not status.is_final:

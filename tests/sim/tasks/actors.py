@@ -205,6 +205,8 @@ class Caller(Program):
                 if (status := self.judge.statuses.get(job)) is not None:
                     await self.redrive(status.call.lane, status.call.message_key)
                 return
+            if what == "look" and not self.is_earlier:  # released rules have that name for `inspect`
+                what = "inspect"
             with suppress(UnknownJob, InvalidRequest):
                 await getattr(self.jobs, what)(job)
 

@@ -254,7 +254,7 @@ class Judge:
         views = {}
         for job in dict.fromkeys([*self.told, *self.statuses]):
             try:
-                view = await Jobs(Process(self._world, "judge")).look(job)
+                view = await Jobs(Process(self._world, "judge")).inspect(job)
                 status = view.status
                 message = self._world.port.messages.get((status.call.lane, status.call.message_key))
                 has_letter = message is not None and message.place == "dead"

@@ -33,7 +33,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, is_idle
 from millpond_broker.ticks import event_or_tick
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often ended leaderships are looked for, while there are any owners."""
 ASKED_MAX: Final = 128
 """How many requests are under way to one broker. Queues and transactions share the same link."""
@@ -100,7 +100,7 @@ class JobOwners:
                 for keys in [keys for keys in self._led if keys.has_ended]:
                     await self._stop(keys)
                 if self._led or self._new:
-                    await event_or_tick(self._has_new, LOOK_SECONDS)
+                    await event_or_tick(self._has_new, POLL_SECONDS)
                 else:
                     await self._has_new.wait()
         finally:

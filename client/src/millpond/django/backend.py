@@ -94,11 +94,11 @@ class Backend(Registering):
     def get_result(self, result_id: str) -> TaskResult[Any]:
         async def look(jobs: Jobs) -> tuple[Status, Start | None]:
             try:
-                view = await jobs.look(result_id)
+                view = await jobs.inspect(result_id)
             except UnknownJob:
                 if (original := await original_of(result_id, jobs)) is None:
                     raise
-                view = await jobs.look(original)
+                view = await jobs.inspect(original)
             start = await stored_start(jobs, view.status.call.id) if view.state == "running" else None
             return view.status, running_attempt(view, start)
 

@@ -208,7 +208,7 @@ class JobScans:
         return jobs
 
     async def locate(self, job: str) -> ScannedJob:
-        view = await self._jobs.look(job)
+        view = await self._jobs.inspect(job)
         (info,), call = await described(self._jobs.port, [view]), view.status.call
         topic = self._topic(call.lane)
         with suppress(UnknownTopic):

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from millpond._core.durations import Duration
 from millpond._core.tasks.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.releases import LOOK_MS, Declarer
+from millpond._core.tasks.releases import DECLARE_INTERVAL_MS, Declarer
 from millpond._core.timestamps import seconds
 from millpond._runner import running as runner
 from millpond._runner.termination import has_signal, on_sigterm
@@ -384,7 +384,7 @@ class Worker:
     async def _beat(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
         has_failed = False
         while True:
-            await asyncio.sleep(LOOK_MS / 1000)
+            await asyncio.sleep(DECLARE_INTERVAL_MS / 1000)
             try:
                 await release.declare()
                 await open_lanes()

@@ -543,7 +543,7 @@ def test_a_signal_costs_one_pass_and_no_search_and_leaves_no_timer(app, millpond
     passes, port = [], app.session.port
     job = app.task(lambda: (passes.append(1), current().wait("first"), current().wait("second"))).enqueue()
     millpond_tasks.drain()
-    monkeypatch.setattr(type(app.session.jobs), "look", None)
+    monkeypatch.setattr(type(app.session.jobs), "inspect", None)
     for _ in range(3):
         app.job(job.id).signal("first")
         millpond_tasks.drain()

@@ -352,7 +352,7 @@ class Attempts:
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
                 async with self._failing(status, ended):
-                    view = await self._jobs.look(
+                    view = await self._jobs.inspect(
                         call.id, call.lane
                     )  # which tells the owner of the dead letter
                 await count_released_members(self._port, [view.status] if view.status.is_final else [])

@@ -389,9 +389,9 @@ async def _cancel_waiting(jobs: Jobs, lane: str, ids: Sequence[str]) -> list[str
 async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[str, int]:
     """Count the jobs of a batch by their final state, the `unfinished` ones, and those that are `unknown`."""
 
-    async def look(job: str) -> str:
+    async def state_of(job: str) -> str:
         try:
-            status = (await jobs.look(job, record.lane)).status
+            status = (await jobs.inspect(job, record.lane)).status
         except UnknownJob:
             is_coming = not (record.is_sent or record.is_cancelled) and jobs.port.now_ms() < record.kept_ms
             return "unfinished" if is_coming else "unknown"
@@ -409,7 +409,7 @@ async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[s
     # Only the queue knows of a purge. Asking it costs much more, so that ends at the first unfinished job.
     while others and not counts["unfinished"]:
         step = min(AT_ONCE, 1 + counts["expired"] + counts["unknown"])
-        counts.update(await jobs.port.together([look(job) for job in others[:step]]))
+        counts.update(await jobs.port.together([state_of(job) for job in others[:step]]))
         del others[:step]
     counts["unfinished"] += len(others)
     return dict(counts)

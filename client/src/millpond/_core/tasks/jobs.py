@@ -171,7 +171,7 @@ class Jobs:
         if not (command.request.is_named and _GENERATED.fullmatch(call.id)) or await self.read(call.id):
             return False
         try:
-            view = await self.look(call.id)
+            view = await self.inspect(call.id)
         except (UnknownJob, Forbidden):
             return False
         if call.is_debounced and view.status.is_plain:
@@ -182,14 +182,14 @@ class Jobs:
 
     # --- looking ----------------------------------------------------------------------------------------
 
-    async def look(self, job: str, lane: str | None = None) -> View:
+    async def inspect(self, job: str, lane: str | None = None) -> View:
         """Return a job as it is now. `lane`: where its message is, if that is known. Raises UnknownJob."""
         if not is_id(job):
             raise UnknownJob(id=job)
         for _ in range(ROUNDS_MAX):
             status = await self.read(job)
             if status is None:
-                view = await self._look_in_queues(job, lane)
+                view = await self._find_in_queues(job, lane)
             elif status.is_forgotten(self.port.now_ms()):
                 raise UnknownJob(id=job)
             elif status.has_message and (status.phase == "failed" or not status.is_final):
@@ -201,7 +201,7 @@ class Jobs:
                 return view
         raise too_many_conflicts()
 
-    async def _look_in_queues(self, job: str, lane: str | None) -> View | None:
+    async def _find_in_queues(self, job: str, lane: str | None) -> View | None:
         """Look for a job without a status. None: it has one now."""
         now_ms = self.port.now_ms()
         lanes = await self.port.lanes() if lane is None else [lane]
@@ -245,11 +245,11 @@ class Jobs:
 
     async def info(self, job: str, lane: str | None = None, *, all_results: bool = False) -> JobInfo:
         """Describe one job, and say why it waits if it does."""
-        return await describing.with_reason(self.port, await self.look(job, lane), all_results=all_results)
+        return await describing.with_reason(self.port, await self.inspect(job, lane), all_results=all_results)
 
     async def _plain_call(self, job: str, lane: str | None) -> TaskCall | None:
         """Return the message of a job that its owner does not know, if it is plain. Raises UnknownJob."""
-        status = (await self.look(job, lane)).status
+        status = (await self.inspect(job, lane)).status
         return None if status.call.token else status.call
 
     def _unfinished_unless_stored(self, sent: TaskCall | None) -> TaskCall | None:
@@ -281,12 +281,12 @@ class Jobs:
         command = Cancel(job, None if is_timed else self._unfinished_unless_stored(sent), force=force)
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Described), "the job is known"
-        if answer.status.phase == "failed" and not (await self.look(job, lane)).status.is_final:
+        if answer.status.phase == "failed" and not (await self.inspect(job, lane)).status.is_final:
             answer = await self._ask_about(command, lane)  # its dead letter was redriven
             assert isinstance(answer, Described), "the job is known"
         status = answer.status
         if not status.is_final:
-            return (await self.look(job, status.call.lane)).state
+            return (await self.inspect(job, status.call.lane)).state
         if status.phase == "cancelled" and status.call.due_ms is not None and status.is_plain:
             with suppress(MillpondError):  # a worker drops the message otherwise
                 await self.port.unschedule(status.call.lane, job)
@@ -330,13 +330,13 @@ class Jobs:
         """Run a failed, cancelled or expired job again; with a `step`, without the outcomes of that and of
         all later ones. Raises InvalidRequest.
         """
-        view = await self.look(job, lane)
+        view = await self.inspect(job, lane)
         drop = None if step is None else await self._drop_of(view, step)
         if not view.status.is_final:
             return view
         if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
             raise UnknownJob(id=job)
-        return await self.look(job, view.status.call.lane)
+        return await self.inspect(job, view.status.call.lane)
 
     async def _drop_of(self, view: View, step: str) -> Drop:
         call = view.status.call

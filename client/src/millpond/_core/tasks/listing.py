@@ -66,7 +66,7 @@ async def list_jobs(
         raise InvalidConfig(key="limit", reason=f"must be from 1 to {LIST_MAX}, not {limit!r}")
     state = state_with(waiting, state)
     port = jobs.port
-    position = None if before is None else Position.of((await jobs.look(before)).status.call)
+    position = None if before is None else Position.of((await jobs.inspect(before)).status.call)
     wanted = Selection(STATES if state is None else (state,), tasks, queue, waiting)
     lanes = await _lanes_of(port, queue)
 

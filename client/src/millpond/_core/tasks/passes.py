@@ -35,7 +35,7 @@ from millpond.wire.errors import InvalidArguments, InvalidRequest
 
 FRESH_MS: Final = 1000
 """A pass begins a step only if it has heard from the job's owner within this time (rule J4)."""
-LOOKS: Final = 3
+SLOW_ANSWERS_PER_DOUBLING: Final = 3
 """After this many questions that took longer, a pass takes the backend to be that slow."""
 RIDING_BYTES_MAX: Final = 64 << 10
 """Up to this size, the last entries of a pass travel with its end, and need no command of their own."""
@@ -219,10 +219,10 @@ class Pass:
 
     async def fence(self, jobs: Jobs) -> None:
         """Call this before a step's function runs. Nobody tells a paused worker that it has a successor."""
-        looks = 0
-        while jobs.port.now_ms() - self._heard_ms > FRESH_MS << looks // LOOKS:
+        answers = 0
+        while jobs.port.now_ms() - self._heard_ms > FRESH_MS << answers // SLOW_ANSWERS_PER_DOUBLING:
             await self._store(jobs)
-            looks += 1
+            answers += 1
 
     # --- steps ------------------------------------------------------------------------------------------
 

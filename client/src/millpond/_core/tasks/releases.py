@@ -16,7 +16,7 @@ from millpond._core.tasks.schemas import Declaration, too_large_schemas, with_ea
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat
 from millpond.wire.errors import Forbidden, UnknownTask
 
-LOOK_MS: Final = 5000
+DECLARE_INTERVAL_MS: Final = 5000
 """How often a worker calls `declare`."""
 AGAIN_MS: Final = 300_000
 """How often a release declares although nothing has changed, in case a schedule was cancelled by hand."""

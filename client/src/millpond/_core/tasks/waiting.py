@@ -11,7 +11,7 @@ from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JOB, Status, View, status_in
 from millpond.wire.errors import MillpondError, UnknownJob
 
-LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
+POLL_SECONDS: Final = (1.0, 2.0, 4.0)
 """The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
 OUTAGE_MS: Final = 60_000
 """How long a caller that waits without a timeout bears with a cluster that is away."""
@@ -23,14 +23,14 @@ async def wait(
     """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist,
     unless it `is_coming` from an outbox.
     """
-    view = await jobs.look(job) if lane is None else None
+    view = await jobs.inspect(job) if lane is None else None
     version = 0
     turn = 0
     answered_ms = jobs.port.now_ms()
     is_outdated = False
     while view is None or not view.status.is_final:
         lane = lane if view is None else view.status.call.lane
-        seconds = LOOK_SECONDS[min(turn, len(LOOK_SECONDS) - 1)]
+        seconds = POLL_SECONDS[min(turn, len(POLL_SECONDS) - 1)]
         left = seconds if until_ms is None else max(0.0, (until_ms - jobs.port.now_ms()) / 1000)
         if left == 0 and view is not None and not is_outdated:
             break
@@ -45,7 +45,7 @@ async def wait(
             if status is not None and status.owned is not None and not status.is_final:
                 is_outdated, answered_ms = True, jobs.port.now_ms()  # its owner will write its end
                 continue
-            view = await jobs.look(job, lane)
+            view = await jobs.inspect(job, lane)
             is_outdated = False
             answered_ms = jobs.port.now_ms()
         except MillpondError as error:  # a fail-over must not end a long wait
@@ -127,8 +127,8 @@ async def job_of_edit(jobs: Jobs, job: str, until_ms: int | None) -> str | None:
                 return job if owned is None else owned.successor or job
             if until_ms is not None and answered_ms >= until_ms:
                 return None
-            left = LOOK_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
-            await port.wait(JOB + job, stored.version, min(left, LOOK_SECONDS[-1]))
+            left = POLL_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
+            await port.wait(JOB + job, stored.version, min(left, POLL_SECONDS[-1]))
         except MillpondError as error:
             if not error.retriable or port.now_ms() >= (until_ms or answered_ms + OUTAGE_MS):
                 raise

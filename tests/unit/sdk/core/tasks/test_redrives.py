@@ -56,7 +56,7 @@ def test_who_looks_after_a_redrive_never_sees_the_old_failure(steps):
         await attempts.finish([Ended(call, message, known, AttemptOutcome(kind), None, port.now_ms())])
 
     async def look():
-        seen.append((await jobs.look(call.id)).state)
+        seen.append((await jobs.inspect(call.id)).state)
 
     run(jobs.send([call]))
     run(attempt("fail"))

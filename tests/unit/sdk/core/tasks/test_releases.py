@@ -12,7 +12,7 @@ from millpond._core.tasks.call import decode_call, encode
 from millpond._core.tasks.deploys import GONE_MS, SPEAKERS
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Put
-from millpond._core.tasks.releases import LOOK_MS, Declarer, declared_task, declared_tasks
+from millpond._core.tasks.releases import DECLARE_INTERVAL_MS, Declarer, declared_task, declared_tasks
 from millpond._core.tasks.schemas import LIST_BYTES_MAX, Declaration, Schema, check_types
 from millpond._core.tasks.ticks import enqueue_run
 from millpond.errors import InvalidArguments
@@ -47,8 +47,8 @@ class Shop:
         await worker.leave()
 
     async def wait(self, seconds):
-        for _ in range(seconds * 1000 // LOOK_MS):
-            self.clock.now_ms += LOOK_MS
+        for _ in range(seconds * 1000 // DECLARE_INTERVAL_MS):
+            self.clock.now_ms += DECLARE_INTERVAL_MS
             for message, due_ms in self.port.ticks():
                 tick = decode_call(message.sent.value)
                 await enqueue_run(Jobs(self.port), tick, tick.task, due_ms)

@@ -120,4 +120,4 @@ async def test_a_retried_job_does_not_run_again_if_its_worker_dies_after_storing
         await shop.attempts.finish([retried])
     retried.lease.nack(0.0, "the worker was lost")
     assert await shop.begin() is None
-    assert ((await shop.jobs.look("job")).state, shop.runs) == ("failed", [1, 2])
+    assert ((await shop.jobs.inspect("job")).state, shop.runs) == ("failed", [1, 2])

@@ -52,7 +52,7 @@ READ_BYTES: Final = 2 << 20
 """A page also ends when this much was read for it, although its large values are left out."""
 REMOVED_TOGETHER: Final = 500
 """How many chunks of a forgotten job are deleted in one change."""
-LOOK_AGAIN_MS: Final = 3_600_000
+RECHECK_MS: Final = 3_600_000
 """How long a history stays if its job is still stored when it was to go."""
 
 _CHUNK_PREFIX: Final = "slot:"
@@ -434,7 +434,7 @@ class Steps:
         if status is None or run_of(status.call) != self._run:
             self.remove_some()
         else:
-            head.remove_ms = change.now_ms + LOOK_AGAIN_MS if status.is_final else NEVER_MS
+            head.remove_ms = change.now_ms + RECHECK_MS if status.is_final else NEVER_MS
             self.save()
 
 

@@ -180,7 +180,7 @@ class Guards:
 
     async def _status_of(self, job: str, lane: str | None) -> Status | None:
         try:
-            return (await self._jobs.look(job, lane)).status
+            return (await self._jobs.inspect(job, lane)).status
         except UnknownJob:  # a status is stored for longer than its `keep`
             return await self._jobs.read(job)
 

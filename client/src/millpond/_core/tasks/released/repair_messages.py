@@ -66,7 +66,7 @@ async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
     if latest.outdates(order):
         return True
     with suppress(UnknownJob):
-        status = (await jobs.look(latest.after)).status
+        status = (await jobs.inspect(latest.after)).status
         if not status.is_final and (status.has_begun or status.has_steps):
             return False
 
