@@ -59,13 +59,13 @@ TRANSACTIONAL_ID_MAX: Final = 200
 TRANSACTION_SECONDS_MAX: Final = 900
 """The largest `transaction_timeout`: a transaction may block the readers of its partitions this long."""
 
-_open: weakref.WeakSet[Pipeline] = weakref.WeakSet()
+_open_pipelines: weakref.WeakSet[Pipeline] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
     # Sends to a hot batch skip the check for a fork. Recounting closes the fast path, so that the next send
     # in the child makes that check.
-    for pipeline in list(_open):
+    for pipeline in list(_open_pipelines):
         pipeline.accumulator.recount()
 
 
@@ -201,7 +201,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
     async def _open(self) -> None:
         self._connection.adopt(self, self._pipeline)
         self._pipeline.start()
-        _open.add(self._pipeline)
+        _open_pipelines.add(self._pipeline)
         if self._transactional is not None:
             self._connection.transactional_opens += 1
             await self._transactional.take(self._connection.deadline(None))
@@ -260,7 +260,8 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         finally:
             self._connection.release(self)
             await self._requests.close()
-            await pipeline.stop(None if deadline is None else self._connection.left_s(deadline))
+            left_s = None if deadline is None else self._connection.left_s(deadline)
+            await pipeline.stop(left_s)
 
     def _keep_epochs(self) -> Mapping[tuple[bytes, int], int]:
         """Return the `Sender.acked_in` of this producer, which is kept up to date from now on."""
@@ -532,7 +533,9 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         another producer takes the transactional id.
         """
         if isinstance(source, Consumer):
-            poll = partial(source.poll, RECORDS_TOGETHER if max_records is None else max_records)
+            if max_records is None:
+                max_records = RECORDS_TOGETHER
+            poll = partial(source.poll, max_records)
             await process_records(self, source, handler, poll, on_loop)
         elif find_part(source, WorkerPart) is None or max_records is not None:
             raise TypeError("process() takes a consumer, or a worker without max_records=")

@@ -68,7 +68,11 @@ class Preferred:
 
 def patience_of(asked: int | Partitioner | None, number: int | None) -> float:
     """The `patience_s` of a record that was sent with `partition=asked`, and got this partition or any."""
-    return ORDER_SECONDS if number is None else 0.0 if type(asked) is Preferred else math.inf
+    if number is None:
+        return ORDER_SECONDS
+    if type(asked) is Preferred:
+        return 0.0
+    return math.inf
 
 
 def led_partitions(topic: TopicView, avoided: Container[int] = ()) -> list[int]:
@@ -138,7 +142,7 @@ class Accumulator:
         self._in_tick = False
         self._hot: list[TopicIntake] = []
         self._number = 0
-        self._keyed = 0
+        self._keyed_queues = 0
         self._waiters: deque[RoomWaiter] = deque()
         """Waiters for buffer space, in order of arrival. Bounded by the number of tasks that send."""
         self._granted: WeakSet[RoomWaiter] = WeakSet()
@@ -147,7 +151,7 @@ class Accumulator:
         """
         self._refused_bytes = 1
         """Size of the last record that did not fit into the buffer."""
-        self._turns = 0
+        self._notified = 0
         """How many `only_notify` waiters were told of room, and may take it ahead of those behind them."""
 
     # --- ticks ------------------------------------------------------------------------------------------
@@ -222,11 +226,11 @@ class Accumulator:
         """
         if size_bytes > self.free_bytes:
             self.cool()
-        if size_bytes > self.free_bytes or (self._waiters and not self._turns):
+        if size_bytes > self.free_bytes or (self._waiters and not self._notified):
             self._refused_bytes = size_bytes
             return False
-        if self._turns:
-            self._turns -= 1
+        if self._notified:
+            self._notified -= 1
         self.free_bytes -= size_bytes
         return True
 
@@ -242,8 +246,9 @@ class Accumulator:
         takes no room.
         """
         only_notify = size_bytes is None
-        size = min(self._refused_bytes, self.options.buffer_bytes) if size_bytes is None else size_bytes
-        waiter = RoomWaiter(size, wake, only_notify=only_notify)
+        if size_bytes is None:
+            size_bytes = min(self._refused_bytes, self.options.buffer_bytes)
+        waiter = RoomWaiter(size_bytes, wake, only_notify=only_notify)
         self.join(waiter)
         return waiter
 
@@ -261,7 +266,7 @@ class Accumulator:
     def join(self, waiter: RoomWaiter) -> None:
         """Queue a waiter for buffer space, and grant it room if there is any."""
         if not self._waiters:
-            self._turns = 0  # unused ones must not add up
+            self._notified = 0  # unused ones must not add up
         self._waiters.append(waiter)
         self.cool()
         self.grant()
@@ -305,7 +310,7 @@ class Accumulator:
                 self.free_bytes -= waiter.size_bytes
             waiter.wake()
             if waiter.only_notify:
-                self._turns += 1
+                self._notified += 1
                 break
 
     # --- batches ----------------------------------------------------------------------------------------
@@ -320,8 +325,10 @@ class Accumulator:
 
     def keyed_queue(self, topic: TopicView, partition: int, key: IdempotencyKey) -> KeyedQueue:
         """A new queue for one batch with an idempotency key. It is forgotten once that is settled."""
-        self._keyed += 1
-        queue = KeyedQueue(topic.name, topic.topic_id, partition, self._settle, key=key, number=self._keyed)
+        self._keyed_queues += 1
+        queue = KeyedQueue(
+            topic.name, topic.topic_id, partition, self._settle, key=key, number=self._keyed_queues
+        )
         self.queues[topic.topic_id, partition, queue.number] = queue
         queue.check_waiter = self.check_waiter
         return queue
@@ -330,7 +337,8 @@ class Accumulator:
         """Create an empty batch. Its delivery timeout begins now."""
         self._number += 1
         batch = PendingBatch(queue, self._number, self.now, self.now + self.options.delivery_timeout)
-        batch.patience_s, queue.filled_at = patience_s, batch.number
+        batch.patience_s = patience_s
+        queue.filled_at = batch.number
         if patience_s < math.inf:
             self.has_choice = True
         self.unsettled[batch.number] = batch
@@ -354,9 +362,9 @@ class Accumulator:
         self.cool()
         queue = self.queue(topic, partition)
         queue.close_open()
-        latest = max((each.deadline for each in self.unsettled.values()), default=-math.inf)
+        latest_deadline = max((earlier.deadline for earlier in self.unsettled.values()), default=-math.inf)
         batch = self.new_batch(queue)
-        batch.deadline = max(batch.deadline - spent_s, latest)  # batches stay ordered by deadline
+        batch.deadline = max(batch.deadline - spent_s, latest_deadline)  # batches stay ordered by deadline
         batch.columns = columns
         batch.position = position
         batch.unknown = True
@@ -385,8 +393,8 @@ class Accumulator:
                 self.tally.add(batch)
             assert root.parts is not None, "a root has parts"
             if all(part.settled for part in root.parts):
-                first = next((part.error for part in root.parts if part.error is not None), None)
-                self._settle_and_free(root, -1, first)
+                first_error = next((part.error for part in root.parts if part.error is not None), None)
+                self._settle_and_free(root, -1, first_error)
             return
         if error is not None:
             self.tally.add(batch)
@@ -549,7 +557,9 @@ class TopicIntake:
         return batch
 
     def _new_batch(self, queue: PartitionQueue, patience_s: float) -> PendingBatch:
-        return self.accumulator.new_batch(queue, patience_s if len(self.view.partitions) > 1 else math.inf)
+        if len(self.view.partitions) <= 1:
+            patience_s = math.inf  # there is no other partition to move to
+        return self.accumulator.new_batch(queue, patience_s)
 
     def _fits(self, batch: PendingBatch | None, size: int) -> bool:
         if batch is None or not (used := batch.leased - batch.left):

@@ -217,7 +217,8 @@ class PendingBatch:
         leader = f"broker {queue.broker}, the leader of {queue.topic}-{queue.partition}"
         if self.state is BatchState.SENT:
             return f"{leader}, has not answered"
-        return f"still waiting to send{' again' if self.unknown else ''} to {leader}"
+        again = " again" if self.unknown else ""
+        return f"still waiting to send{again} to {leader}"
 
     def late(self, timeout: float, outcome: Outcome = Outcome.UNKNOWN) -> DeliveryTimeout:
         """Return the DeliveryTimeout for a caller that has waited for this batch for `timeout` seconds."""
@@ -308,11 +309,14 @@ class PendingBatch:
             times = self.stamps[0][1] if len(self.stamps) == 1 else self._timestamps_of_values()
             return Columns(self.values, None, None, times)
         values, keys, headers, timestamps = zip(*self.rows, strict=True)
+        has_keys = any(map(is_not, keys, repeat(None)))
+        has_headers = any(map(is_not, headers, repeat(NO_HEADERS))) and any(headers)
+        has_one_timestamp = timestamps.count(timestamps[0]) == len(timestamps)
         return Columns(
             values,
-            keys if any(map(is_not, keys, repeat(None))) else None,
-            headers if any(map(is_not, headers, repeat(NO_HEADERS))) and any(headers) else None,
-            timestamps[0] if timestamps.count(timestamps[0]) == len(timestamps) else timestamps,
+            keys if has_keys else None,
+            headers if has_headers else None,
+            timestamps[0] if has_one_timestamp else timestamps,
         )
 
     def _timestamps_of_values(self) -> list[int]:
@@ -346,9 +350,10 @@ class PendingBatch:
     def timestamp(self, index: int) -> int:
         """The timestamp of one record. Only after encoding."""
         start, last_ms = self.stamps[-1]
-        return (
-            last_ms if index >= start else self.stamps[bisect_right(self.stamps, index, key=_index_of) - 1][1]
-        )
+        if index >= start:
+            return last_ms
+        _, at_ms = self.stamps[bisect_right(self.stamps, index, key=_index_of) - 1]
+        return at_ms
 
     # --- the end ----------------------------------------------------------------------------------------
 
@@ -385,9 +390,11 @@ class PendingBatch:
 
     def claim(self, index: int) -> None:
         """Register that a caller awaits this record, so that its failure does not count as unawaited."""
-        if self.parts is not None and (place := self.places[index])[0].settled:
-            place[0].claim(place[1])
-            return
+        if self.parts is not None:
+            part, at = self.places[index]
+            if part.settled:
+                part.claim(at)
+                return
         claims = self.claims.get(index, 0)
         self.claims[index] = claims + 1
         if not claims and self.tally is not None:
@@ -395,9 +402,11 @@ class PendingBatch:
 
     def unclaim(self, index: int) -> None:
         """Undo `claim` for a caller that stopped waiting."""
-        if self.parts is not None and (place := self.places[index])[0].settled:
-            place[0].unclaim(place[1])
-            return
+        if self.parts is not None:
+            part, at = self.places[index]
+            if part.settled:
+                part.unclaim(at)
+                return
         self.claims[index] -= 1
         if not self.claims[index]:
             del self.claims[index]
@@ -452,6 +461,6 @@ def _index_of(stamp: tuple[int, int]) -> int:
 
 def copy_of(error: MillpondError) -> MillpondError:
     """Return a new error with the same facts and cause, to be raised once."""
-    made = copy.copy(error)
-    made.__cause__ = error.__cause__
-    return made
+    duplicate = copy.copy(error)
+    duplicate.__cause__ = error.__cause__
+    return duplicate

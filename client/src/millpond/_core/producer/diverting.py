@@ -19,28 +19,36 @@ def divert(accumulator: Accumulator, view: ClusterView, now: float) -> list[Part
     """Move what may move, oldest first. Returns the queues that have lost batches."""
     accumulator.cool()
     targets: dict[PartitionQueue, PartitionQueue | None] = {}
-    relieved: dict[PartitionQueue, None] = {}
+    sources: dict[PartitionQueue, None] = {}
     for batch in list(accumulator.unsettled.values()):
         source = batch.queue
-        since = None if source.broker is None else accumulator.avoided.get(source.broker)
-        if since is None and not batch.patience_s and view.leader(source.topic, source.partition) is None:
-            since = now
-        if since is None or not _may_move(batch):
+        avoided_since = None if source.broker is None else accumulator.avoided.get(source.broker)
+        if avoided_since is None and not batch.patience_s:
+            is_leaderless = view.leader(source.topic, source.partition) is None
+            if is_leaderless:
+                avoided_since = now
+        if avoided_since is None or not _may_move(batch):
             continue
         if source not in targets:
             targets[source] = _target(accumulator, view.topics.get(source.topic), source)
         target = targets[source]
-        waited_s = now - since
-        if target is not None and (target.filled_at < batch.number or waited_s >= batch.patience_s):
-            accumulator.active[target] = relieved[source] = None
+        if target is None:
+            continue
+        keeps_order = target.filled_at < batch.number
+        if keeps_order or now - avoided_since >= batch.patience_s:
+            accumulator.active[target] = sources[source] = None
             _move(batch, target)
-    return list(relieved)
+    return list(sources)
 
 
 def _may_move(batch: PendingBatch) -> bool:
-    if batch.attempt or batch.parts is not None or batch.patience_s == math.inf or not batch:
+    was_sent = bool(batch.attempt) or batch.parts is not None
+    is_pinned = batch.patience_s == math.inf
+    if was_sent or is_pinned or not batch:
         return False
-    return batch is batch.queue.open or (batch.state is BatchState.READY and batch in batch.queue.ready)
+    if batch is batch.queue.open:
+        return True
+    return batch.state is BatchState.READY and batch in batch.queue.ready
 
 
 def _target(
@@ -52,7 +60,8 @@ def _target(
 
     def rank(number: int) -> tuple[int, bool]:
         queue = accumulator.queues.get((topic.topic_id, number, 0))
-        return 0 if queue is None else queue.filled_at, number < source.partition
+        filled_at = 0 if queue is None else queue.filled_at
+        return filled_at, number < source.partition
 
     best = min(led_partitions(topic, accumulator.avoided), key=rank, default=None)
     return None if best is None else accumulator.queue(topic, best)

@@ -26,8 +26,10 @@ class TableDraft:
         self._copies: dict[Any, tuple[Any, Any]] = {}
 
     def get(self, key: Any, values: Mapping[Any, Any]) -> Any:
-        """The value of a key, as a copy: a program that changes it in place, and then aborts, must not have
-        changed the table.
+        """Return the value of a key as the transaction sees it, or None. `values` are the table's own.
+
+        The result is a copy: a program that changes it in place, and then aborts, must not have changed the
+        table.
         """
         if key in self.changed:
             return copied(self.changed[key])
@@ -36,25 +38,26 @@ class TableDraft:
         except KeyError:
             value = None
         self._read.setdefault(key, value)
-        known = self._copies.get(key)
-        if known is None or known[0] is not value:
-            known = self._copies[key] = value, copied(value)
-        return known[1]
+        if (cached := self._copies.get(key)) is not None:
+            original, copy = cached
+            if original is value:
+                return copy
+        copy = copied(value)
+        self._copies[key] = value, copy
+        return copy
 
     def keys(self, values: dict[Any, Any], version: int) -> list[Any]:
         """All keys that have a value."""
         if self._read_all_at is None:
             self._read_all_at = version
-        return [
-            key
-            for key, value in {**values.copy(), **self._below, **self.changed}.items()
-            if value is not None
-        ]
+        visible = {**values.copy(), **self._below, **self.changed}
+        return [key for key, value in visible.items() if value is not None]
 
     def is_stale(self, values: Mapping[Any, Any], version: int, changed: Mapping[Any, Any]) -> bool:
         """Whether anything that was read has changed since, or differs from the pending `changed` values."""
-        is_unseen = bool(changed) and changed is not self._below
-        if self._read_all_at is not None and (is_unseen or self._read_all_at != version):
+        has_unseen_changes = bool(changed) and changed is not self._below
+        has_listed_keys = self._read_all_at is not None
+        if has_listed_keys and (has_unseen_changes or self._read_all_at != version):
             return True
         return any(differs(value, changed.get(key, values.get(key))) for key, value in self._read.items())
 
@@ -78,7 +81,9 @@ class Draft(Scope):
 def current_draft(producer: object = None) -> Draft | None:
     """The draft of the caller's innermost open transaction; with `producer`, only of that producer."""
     for scope in reversed(entered()):
-        if scope.is_open and isinstance(scope, Draft) and producer in (None, scope.producer):
+        if not (scope.is_open and isinstance(scope, Draft)):
+            continue
+        if producer in (None, scope.producer):
             return scope
     return None
 

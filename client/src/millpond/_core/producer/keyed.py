@@ -44,10 +44,13 @@ class IdempotencyKey:
 
     def of(self, records: Columns) -> IdempotencyKey:
         """Return this key with a sequence derived from the records, to tell different records apart."""
-        headers = records.headers and [_without_headers(TRACE_HEADERS, each) for each in records.headers]
+        headers = records.headers
+        if headers:
+            headers = [_without_headers(TRACE_HEADERS, record_headers) for record_headers in headers]
         if headers != records.headers and not any(headers or ()):
             headers = None  # the same records without a trace may have no column of headers
-        headers = headers and [_without_headers((EXPIRES,), each) for each in headers]
+        if headers:
+            headers = [_without_headers((EXPIRES,), record_headers) for record_headers in headers]
         _, data = body.encode_columns(body.Columns(records.values, records.keys, headers))
         return IdempotencyKey(self.text, crc32c(data) % SEQUENCE_MODULUS)
 

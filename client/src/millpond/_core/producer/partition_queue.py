@@ -160,16 +160,21 @@ class PartitionQueue:
         """The next batch to be sent again with the same sequence number."""
         for batch in self.in_flight:
             if batch.state is BatchState.WAITING:
-                return None if not self.confirmed and self.busy else batch
+                must_wait = not self.confirmed and self.busy  # invariant 3
+                return None if must_wait else batch
         return None
 
     def can_send_new_batch(self, in_flight_max: int) -> bool:
         """Whether another batch may get a sequence number and be sent."""
-        if self.holed or not self.in_flight:
-            return not self.holed
+        if self.holed:
+            return False
+        if not self.in_flight:
+            return True
         if any(batch.state is BatchState.WAITING for batch in self.in_flight):
             return False
-        return len(self.in_flight) < (in_flight_max if self.confirmed or self.identity is None else 1)
+        if self.confirmed or self.identity is None:
+            return len(self.in_flight) < in_flight_max
+        return False  # invariant 3
 
     def begin(self, identity: Identity) -> None:
         """Use this identity from now on (invariant 6)."""
@@ -332,18 +337,19 @@ class PartitionQueue:
         while in_flight and in_flight[0].state is BatchState.ACKED:
             in_flight.popleft()
         lost = (BatchState.GIVEN_UP, BatchState.RESEQUENCE)
-        self.holed = hole = False
+        self.holed = has_hole = False
         for batch in in_flight:
-            if batch.state is BatchState.WAITING and not batch.unknown and hole:
+            is_unwritten = batch.state is BatchState.WAITING and not batch.unknown
+            if is_unwritten and has_hole:
                 batch.state = BatchState.RESEQUENCE  # the broker would refuse any batch that follows a hole
-            hole = hole or batch.state in lost
-        self.holed = hole
-        if hole and not any(b.state in (BatchState.SENT, BatchState.WAITING) for b in in_flight):
+            has_hole = has_hole or batch.state in lost
+        self.holed = has_hole
+        if has_hole and not any(other.state in (BatchState.SENT, BatchState.WAITING) for other in in_flight):
             self._restart_sequence()
 
     def _restart_sequence(self) -> None:
-        again = [batch for batch in self.in_flight if batch.state is BatchState.RESEQUENCE]
-        for batch in again:
+        to_renumber = [batch for batch in self.in_flight if batch.state is BatchState.RESEQUENCE]
+        for batch in to_renumber:
             assert not batch.unknown, "a batch that may be in the log keeps its sequence number"
             batch.state = BatchState.READY
             batch.base_sequence = -1
@@ -352,7 +358,7 @@ class PartitionQueue:
         self.identity = None
         self.holed = False
         failed: list[tuple[PendingBatch, MillpondError]] = []
-        for batch in reversed(again):
+        for batch in reversed(to_renumber):
             refusal = batch.refusal
             batch.refusal = None
             if refusal is None:

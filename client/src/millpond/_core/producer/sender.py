@@ -165,8 +165,10 @@ class Peer:
     def takes_nothing(self, now: float) -> bool:
         """Whether it owes a connection or an answer for too long, or again after a session has failed."""
         session = self.session
-        if now >= self.connect_by or session is None or not session.outstanding:
-            return now >= self.connect_by
+        if now >= self.connect_by:
+            return True
+        if session is None or not session.outstanding:
+            return False
         return self.last_error is not None or now >= session.heard_at + SILENT_SECONDS
 
 
@@ -211,23 +213,23 @@ class Sender:
             elif queue.partition >= len(topic.partitions):
                 self._drop_deleted_queue(queue, len(topic.partitions))
             else:
-                told = topic.partitions[queue.partition]
-                if told.partition_epoch != queue.partition_epoch:
+                metadata = topic.partitions[queue.partition]
+                if metadata.partition_epoch != queue.partition_epoch:
                     # The leader or the ISR changed, so the reason of the last refusal may no longer hold.
-                    queue.partition_epoch = told.partition_epoch
+                    queue.partition_epoch = metadata.partition_epoch
                     queue.not_before = 0.0
                     queue.failures = 0
-                self._assign_to_broker(queue, told.leader)
+                self._assign_to_broker(queue, metadata.leader)
 
     def place_new(self, view: ClusterView) -> bool:
         """Assign new queues to leaders. Returns whether any queue lacks a leader or a session."""
-        waiting = False
+        is_waiting = False
         for queue in self.accumulator.active:
             if queue.broker is None:
                 leader = view.leader(queue.topic, queue.partition)
                 self._assign_to_broker(queue, None if leader is None else leader.id)
-            waiting = waiting or queue.broker is None or self.peers[queue.broker].session is None
-        return waiting
+            is_waiting = is_waiting or queue.broker is None or self.peers[queue.broker].session is None
+        return is_waiting
 
     def _assign_to_broker(self, queue: PartitionQueue, broker: int | None) -> None:
         if broker is None or broker == queue.broker:
@@ -246,7 +248,7 @@ class Sender:
         if broker not in self.peers:
             self.peers[broker] = Peer(broker)
         self.peers[broker].put_last(queue)
-        queue.last_error = _named(self.peers[broker].last_error, queue) or queue.last_error
+        queue.last_error = _with_partition_name(self.peers[broker].last_error, queue) or queue.last_error
 
     def _drop_deleted_queue(self, queue: PartitionQueue, partitions: int | None) -> None:
         def error_of(batch: PendingBatch) -> MillpondError:
@@ -312,9 +314,9 @@ class Sender:
         return sessions
 
     def _needs_session(self, peer: Peer) -> bool:
-        return peer.broker in self.accumulator.avoided or not self.accumulator.active.keys().isdisjoint(
-            peer.queues
-        )
+        if peer.broker in self.accumulator.avoided:
+            return True  # a connection shows that the broker is back
+        return not self.accumulator.active.keys().isdisjoint(peer.queues)
 
     def release(self, session: SenderSession) -> bool:
         """End a session without a failure if no batch is unsettled, and return whether it has ended."""
@@ -340,12 +342,12 @@ class Sender:
         session.outstanding = {}
         refused = is_turned_away(error)
         for batch in outstanding.values():
-            batch.last_error = _named(error, batch.queue) or batch.last_error
+            batch.last_error = _with_partition_name(error, batch.queue) or batch.last_error
             self._on_attempt_unanswered(batch.queue, batch, arrived=not refused)
             self._retire_if_idle(batch.queue)  # if the batch was given up, it needs no new stream
         for queue in peer.queues:
             queue.confirmed = False
-            queue.last_error = _named(error, queue) or queue.last_error
+            queue.last_error = _with_partition_name(error, queue) or queue.last_error
 
     def take_unreachable_warning(self, now: float) -> MillpondError | None:
         """The error of an unreachable leader that is needed or avoided, for a warning. Returned once."""
@@ -353,14 +355,12 @@ class Sender:
             queue = next((queue for queue in peer.queues if queue in self.accumulator.active), None)
             if queue is None and peer.broker in self.accumulator.avoided:
                 queue = next(iter(peer.queues), None)
-            if (
-                queue is not None
-                and isinstance(peer.last_error, ClusterUnavailable)
-                and not peer.is_error_reported
-                and now - peer.failing_since >= WARN_AFTER_SECONDS
-            ):
+            if queue is None or peer.is_error_reported:
+                continue
+            is_unreachable = isinstance(peer.last_error, ClusterUnavailable)
+            if is_unreachable and now - peer.failing_since >= WARN_AFTER_SECONDS:
                 peer.is_error_reported = True
-                return _named(peer.last_error, queue)
+                return _with_partition_name(peer.last_error, queue)
         return None
 
     def _on_attempt_unanswered(
@@ -478,8 +478,8 @@ class Sender:
         """Whether a transaction has lost a batch in this partition. A transaction has only one identity, so
         it cannot continue or commit: the queue's other batches are failed here.
         """
-        has_name = self.identity is not None and self.identity is not queue.retired
-        if self.transaction is not None and has_name:
+        has_identity = self.identity is not None and self.identity is not queue.retired
+        if self.transaction is not None and has_identity:
             return False
         reason = "another record of its transaction was not written"
         self._fail_queued_batches(queue, lambda _: InvalidRequest(reason=reason))
@@ -553,19 +553,23 @@ class Sender:
     def _on_attempt_refused(
         self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError, now: float
     ) -> None:
-        old = queue.identity
-        new = self.identity
-        fenced = queue.refused(batch, self._named(queue, batch, error))
-        if fenced and old is not None and new is not None and old.producer_id == new.producer_id:
-            self.identity = None  # another producer uses this id, so none of its epochs can be used here
-        if fenced and queue.adopted is not None:
-            queue.adopted = Identity(self.new_producer_id(), 0)
+        refused_identity = queue.identity
+        current = self.identity
+        fenced = queue.refused(batch, self._error_for_caller(queue, batch, error))
+        if fenced:
+            # Another producer uses the refused producer id, so none of that id's epochs can be used here.
+            if _have_same_producer_id(refused_identity, current):
+                self.identity = None
+            if queue.adopted is not None:
+                queue.adopted = Identity(self.new_producer_id(), 0)
         if batch.state is BatchState.WAITING and now >= queue.not_before:
             # One pause for all refused attempts.
             queue.failures += 1
             queue.not_before = now + RETRY.delay_s(queue.failures, self._jitter())
 
-    def _named(self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError) -> MillpondError:
+    def _error_for_caller(
+        self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError
+    ) -> MillpondError:
         """The broker's error with the topic's name, and with the outcome of all attempts (rule 8)."""
         facts = error.facts()
         if isinstance(error, UnknownTopic):
@@ -625,14 +629,14 @@ class Sender:
             queue.repair()
             session = None if queue.broker is None else self.peers[queue.broker].session
             for batch in list(queue.in_flight):
-                if batch.state is BatchState.SENT and (
-                    session is None or session.outstanding.get(batch.attempt) is not batch
-                ):
+                is_awaited = session is not None and session.outstanding.get(batch.attempt) is batch
+                if batch.state is BatchState.SENT and not is_awaited:
                     self._on_attempt_unanswered(queue, batch)
 
     def _expire(self, expired: PendingBatch) -> None:
         queue = expired.queue
-        for batch in [expired] if expired.parts is None else list(expired.parts):
+        batches = [expired] if expired.parts is None else list(expired.parts)
+        for batch in batches:
             if not batch.settled:
                 unknown = batch.unknown or batch.state is BatchState.SENT
                 outcome = Outcome.UNKNOWN if unknown else Outcome.NOT_WRITTEN
@@ -652,7 +656,10 @@ class Sender:
     def wake_at(self) -> float:
         """The next time at which `tick` or `plan` has something to do without any other event."""
         unsettled = self.accumulator.unsettled
-        wake_at = math.inf if not unsettled else next(iter(unsettled.values())).deadline
+        wake_at = math.inf
+        if unsettled:
+            oldest = next(iter(unsettled.values()))
+            wake_at = oldest.deadline
         for peer in self.peers.values():
             if peer.broker not in self.accumulator.avoided:
                 wake_at = min(wake_at, peer.connect_by)
@@ -688,7 +695,9 @@ class Sender:
     def begin_transaction(self, identity: Identity) -> None:
         """Write under this identity from now on. Everything before is settled."""
         assert not self.accumulator.unsettled, "transactions do not share batches"
-        self.identity, self.transaction = identity, TransactionWrites()
+        writes = TransactionWrites()
+        self.identity = identity
+        self.transaction = writes
 
     def drop(self, error_of: Callable[[PendingBatch], MillpondError]) -> None:
         """Fail all unsettled batches. Later ones are sent."""
@@ -706,12 +715,20 @@ class Sender:
         self.drop(error_of)
 
 
+def _have_same_producer_id(first: Identity | None, second: Identity | None) -> bool:
+    if first is None or second is None:
+        return False
+    return first.producer_id == second.producer_id
+
+
 def _next_epoch(identity: Identity) -> Identity | None:
     """Return None after the last epoch, so that a new producer id is needed."""
-    return None if identity.epoch >= EPOCH_MAX else Identity(identity.producer_id, identity.epoch + 1)
+    if identity.epoch >= EPOCH_MAX:
+        return None
+    return Identity(identity.producer_id, identity.epoch + 1)
 
 
-def _named(error: MillpondError | None, queue: PartitionQueue) -> MillpondError | None:
+def _with_partition_name(error: MillpondError | None, queue: PartitionQueue) -> MillpondError | None:
     """Return a stream's error; a ClusterUnavailable also names the partition whose leader was not reached."""
     if isinstance(error, ClusterUnavailable):
         return ClusterUnavailable(tried=error.tried, leader_of=f"{queue.topic}-{queue.partition}")

@@ -21,16 +21,14 @@ fails. Splits by positions do not count, because each settles some records."""
 
 def is_separable(batch: PendingBatch, error: MillpondError) -> bool:
     """Whether the error may concern only some of the records, and the others can be sent again."""
+    is_about_records = isinstance(error, InvalidRecord | RecordTooLarge)
+    has_room_for_some = isinstance(error, QueueFull) and error.room > 0
+    if not (is_about_records or has_room_for_some):
+        return False
+    if batch.count <= 1 or batch.unknown:
+        return False
     root = batch.root or batch
-    return (
-        (
-            isinstance(error, InvalidRecord | RecordTooLarge)
-            or (isinstance(error, QueueFull) and error.room > 0)
-        )
-        and batch.count > 1
-        and not batch.unknown
-        and root.separations < SEPARATIONS_MAX
-    )
+    return root.separations < SEPARATIONS_MAX
 
 
 def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBatch], PendingBatch | None]:
@@ -41,19 +39,24 @@ def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBat
     columns = batch.records()
     refused = [index for index in range(batch.count) if _error_concerns_record(error, columns, index)]
     if refused:
-        known = set(refused)
+        refused_set = set(refused)
         # An error can list only a limited number of positions. Split the batch into pieces small enough for
         # an error to list all of theirs.
-        size = refused[-1] + 1 if _has_truncated_positions(error) else batch.count
+        size = batch.count
+        if _has_truncated_positions(error):
+            size = refused[-1] + 1
         pieces = [range(start, min(start + size, batch.count)) for start in range(0, batch.count, size)]
-        groups = [[index for index in piece if index not in known] for piece in pieces]
+        groups = [[index for index in piece if index not in refused_set] for piece in pieces]
     else:
         (batch.root or batch).separations += 1
         half = batch.count // 2
         groups = [list(range(half)), list(range(half, batch.count))]
     parts = [_make_part(batch, columns, group) for group in groups if group]
-    failed = _make_part(batch, columns, refused) if refused else None
-    batch.replace_by(parts if failed is None else [*parts, failed])
+    if not refused:
+        batch.replace_by(parts)
+        return parts, None
+    failed = _make_part(batch, columns, refused)
+    batch.replace_by([*parts, failed])
     return parts, failed
 
 
@@ -65,7 +68,8 @@ def _error_concerns_record(error: MillpondError, columns: Columns, index: int) -
         return index >= error.room
     if isinstance(error, InvalidRecord) and error.timestamp_max is not None:
         times = columns.timestamps
-        return (times if isinstance(times, int) else times[index]) > error.timestamp_max
+        timestamp = times if isinstance(times, int) else times[index]
+        return timestamp > error.timestamp_max
     if isinstance(error, InvalidRecord) and error.keyless_in is not None:
         return columns.keys is None or columns.keys[index] is None
     if isinstance(error, InvalidRecord) and error.positions is not None:
@@ -84,15 +88,17 @@ def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> Pen
         return None if column is None else [column[index] for index in indexes]
 
     times = columns.timestamps
+    if not isinstance(times, int):
+        times = [times[index] for index in indexes]
     part.columns = Columns(
-        select_items(columns.values) or [],
-        select_items(columns.keys),
-        select_items(columns.headers),
-        times if isinstance(times, int) else [times[index] for index in indexes],
+        select_items(columns.values) or [], select_items(columns.keys), select_items(columns.headers), times
     )
     part.count = len(indexes)
     part.state = BatchState.READY
     part.last_error = batch.last_error
     part.root = batch.root or batch
-    part.indexes = indexes if batch.root is None else [batch.indexes[index] for index in indexes]
+    if batch.root is None:
+        part.indexes = indexes
+    else:
+        part.indexes = [batch.indexes[index] for index in indexes]
     return part

@@ -70,12 +70,12 @@ class TransactionWrites:
 
     def expected_record_counts(self, unsettled: Iterable[PendingBatch]) -> dict[tuple[bytes, int], int]:
         """How many records there will be in the partitions of these batches, once they are acknowledged."""
-        found: dict[tuple[bytes, int], int] = {}
+        counts: dict[tuple[bytes, int], int] = {}
         for batch in unsettled:
             key = batch.queue.topic_id, batch.queue.partition
-            found.setdefault(key, self.records.get(key, 0))
-            self._add(found, batch)
-        return found
+            counts.setdefault(key, self.records.get(key, 0))
+            self._add(counts, batch)
+        return counts
 
     @staticmethod
     def _add(records: dict[tuple[bytes, int], int], batch: PendingBatch) -> None:
@@ -88,13 +88,13 @@ class TransactionWrites:
 
     def queues(self) -> dict[tuple[str, bytes, int], list[Receipt]]:
         """Return the receipts of the acknowledged messages, by group, topic id and partition."""
-        found: dict[tuple[str, bytes, int], list[Receipt]] = {}
+        by_queue: dict[tuple[str, bytes, int], list[Receipt]] = {}
         for receipt in self.messages:
-            found.setdefault((receipt.group, receipt.topic_id, receipt.partition), []).append(receipt)
-        return found
+            by_queue.setdefault((receipt.group, receipt.topic_id, receipt.partition), []).append(receipt)
+        return by_queue
 
     def by_topic(self) -> Mapping[bytes, list[int]]:
         """The numbers of the partitions, by topic id. A topic with only scheduled messages has none."""
         ordered = groupby(sorted(self.partitions), key=lambda partition: partition[0])
-        written = {topic_id: [number for _, number in of_it] for topic_id, of_it in ordered}
+        written = {topic_id: [number for _, number in partitions] for topic_id, partitions in ordered}
         return {topic_id: [] for topic_id in self.scheduled} | written

@@ -44,7 +44,12 @@ class Delivery:
 
     def __repr__(self) -> str:
         queue = self._batch.queue
-        state = "pending" if not self.done() else "failed" if self._batch.error else "acknowledged"
+        if not self.done():
+            state = "pending"
+        elif self._batch.error:
+            state = "failed"
+        else:
+            state = "acknowledged"
         return f"<Delivery to {queue.topic}-{queue.partition}: {state}>"
 
 

@@ -29,4 +29,4 @@ def expiring_column(headers: Iterable[Any] | None, ttl: Duration, count: int) ->
     """Apply `expiring` to a column of headers. None stands for `count` messages without headers."""
     if headers is None:
         return [expiring(None, ttl)] * count
-    return [expiring(each, ttl) for each in headers]
+    return [expiring(record_headers, ttl) for record_headers in headers]

@@ -96,7 +96,7 @@ class Pipeline:
         self.acks_code: Final = ACKS[acks]
         self._is_stopped = False
         self._acks = acks
-        self._producing: ProduceStreams | None = None
+        self._streams: ProduceStreams | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
         self._now = clock_of(connection.loop)
@@ -107,20 +107,20 @@ class Pipeline:
         """Begin to send. The producer belongs to the running event loop from now on."""
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
-        self._producing = ProduceStreams(
+        self._streams = ProduceStreams(
             self.connection, self.sender, self._acks, self.lock, self.follow, socket_pool=self.socket_pool
         )
-        self._producing.start()
+        self._streams.start()
 
     @property
     def started(self) -> bool:
         """Whether `start` was called."""
-        return self._producing is not None
+        return self._streams is not None
 
     def check(self) -> None:
         """Raise ClientClosed or ForkedClient if the producer cannot send."""
         self.connection.check_open()
-        if self.closed or self._producing is None:
+        if self.closed or self._streams is None:
             raise ClientClosed(what="producer")
 
     def check_writable(self, begun_in: TransactionWrites | None = None) -> TransactionWrites | None:
@@ -170,8 +170,8 @@ class Pipeline:
         return self._now(), time.time_ns() // 1_000_000
 
     def _end_tick(self) -> None:
-        if self._producing is not None and not self.connection.closed:
-            self._producing.wake()
+        if self._streams is not None and not self.connection.closed:
+            self._streams.wake()
         else:
             with self.lock:
                 self.accumulator.end_tick()
@@ -229,8 +229,8 @@ class Pipeline:
             self.accumulator.end_tick()
             self.sender.flush()
             unsettled = list(self.accumulator.unsettled.values())
-        assert self._producing is not None, "only an open producer has batches"
-        self._producing.wake()
+        assert self._streams is not None, "only an open producer has batches"
+        self._streams.wake()
         return unsettled
 
     async def flush(self, timeout: float | None) -> None:
@@ -261,13 +261,13 @@ class Pipeline:
             if self.accumulator.settled_up_to(number):
                 return
             self._flushing[wake] = number
-        assert self._producing is not None, "only an open producer has batches"
-        self._producing.wake()
-        telling = loop.call_later(WARN_AFTER_SECONDS, self._warn_of_slow_flush)
+        assert self._streams is not None, "only an open producer has batches"
+        self._streams.wake()
+        warning_timer = loop.call_later(WARN_AFTER_SECONDS, self._warn_of_slow_flush)
         try:
             await done
         finally:
-            telling.cancel()
+            warning_timer.cancel()
             with self.lock:
                 self._flushing.pop(wake, None)
 
@@ -276,7 +276,8 @@ class Pipeline:
         hang.
         """
         with self.lock:
-            count, cause = self.unsettled, self.sender.delay_cause()
+            count = self.unsettled
+            cause = self.sender.delay_cause()
         if cause is not None:
             seconds = self.delivery_timeout
             _log.warning("waiting up to %g s for %d unacknowledged record(s): %s", seconds, count, cause)
@@ -290,9 +291,10 @@ class Pipeline:
         self.connection.telemetry.counters.settled(batch, self._now())
         if self.sender.transaction is not None:
             self.sender.transaction.settled(batch)
-        for wake, number in list(self._flushing.items()) if self._flushing else ():
-            if self.accumulator.settled_up_to(number):
-                wake()
+        if self._flushing:
+            for wake, number in list(self._flushing.items()):
+                if self.accumulator.settled_up_to(number):
+                    wake()
 
     # --- the end ----------------------------------------------------------------------------------------
 
@@ -308,9 +310,9 @@ class Pipeline:
             self.closed = True
             await self.stop(0.0)
         else:
-            if self._acks == "none" and self._producing is not None:
+            if self._acks == "none" and self._streams is not None:
                 # The exit cancels the streams, which drops what the brokers have not read yet.
-                await self._producing.end_streams(max(0.0, ends_at - self._now()))
+                await self._streams.end_streams(max(0.0, ends_at - self._now()))
         self.raise_unawaited()
 
     @property
@@ -322,8 +324,8 @@ class Pipeline:
         """Close the streams, within `seconds` if given. Unsettled records fail with ClientClosed."""
         self._is_stopped = True
         try:
-            if self._producing is not None:
-                await self._producing.close(seconds)
+            if self._streams is not None:
+                await self._streams.close(seconds)
         finally:
             with self.lock:
                 self.sender.close("producer")

@@ -63,16 +63,21 @@ def message_of(
     when: When,
 ) -> pb.MessageToSchedule:
     """Build the protobuf message that schedules a record."""
-    times = pb.CronTimes(expression=when.cron, timezone=when.timezone) if when.cron else None
+    cron = None
+    expiring_cron = None
+    if when.cron:
+        times = pb.CronTimes(expression=when.cron, timezone=when.timezone)
+        if when.ttl_ms:
+            expiring_cron = pb.ExpiringCronTimes(times=times, ttl_ms=when.ttl_ms)
+        else:
+            cron = times
     return pb.MessageToSchedule(
         topic_id=topic_id,
         id=message_id,
         at_ms=when.at_ms,
         delay_ms=when.delay_ms,
-        cron=None if when.ttl_ms else times,
-        expiring_cron=pb.ExpiringCronTimes(times=times, ttl_ms=when.ttl_ms)
-        if times and when.ttl_ms
-        else None,
+        cron=cron,
+        expiring_cron=expiring_cron,
         priority=None if priority is None else PRIORITIES.index(priority),
         key=key,
         value=value,
@@ -110,7 +115,7 @@ class Scheduler:
     def __init__(self, connection: Connection, transaction: Identity | None = None) -> None:
         self._connection = connection
         self._transaction = transaction
-        self._tiers: dict[int, _PartitionScheduler] = {}
+        self._partition_schedulers: dict[int, _PartitionScheduler] = {}
         self._turn = random.randrange(PARTITIONS)  # noqa: S311 - spreads messages, guards nothing
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
@@ -127,7 +132,8 @@ class Scheduler:
         if message.id:
             return partition_of(name, message.id)
         count = len(view.topics[topic].partitions) if topic in view.topics else 0
-        if count == 1 or (count and message.HasField("key")):
+        has_fixed_partition = count == 1 or (count > 1 and message.HasField("key"))
+        if has_fixed_partition:
             return partition_of(name, f"partition {view.topics[topic].partition_for(message.key)}")
         if self._transaction is None:
             self._turn = (self._turn + 1) % PARTITIONS
@@ -138,13 +144,13 @@ class Scheduler:
     ) -> pb.ScheduledId:
         """Like `schedule`, in the partition that `partition_for` has chosen."""
         self._connection.check()
-        tier = self._tiers.get(partition)
-        if tier is None:
-            tier = self._tiers[partition] = _PartitionScheduler(
+        scheduler = self._partition_schedulers.get(partition)
+        if scheduler is None:
+            scheduler = self._partition_schedulers[partition] = _PartitionScheduler(
                 self._connection, partition, self._transaction
             )
         call = _ScheduleCall(topic, message, asyncio.get_running_loop().create_future())
-        tier.add(call)
+        scheduler.add(call)
         try:
             async with asyncio.timeout_at(deadline.at):
                 return await call.done
@@ -187,8 +193,10 @@ class _PartitionScheduler:
         calls: list[_ScheduleCall] = []
         size = 0
         while self._waiting and len(calls) < MESSAGES_MAX and size < BYTES_MAX:
-            if calls and (calls[0].message.cancel or self._waiting[0].message.cancel):
-                break  # a cancellation is a request of its own
+            if calls:
+                involves_cancellation = calls[0].message.cancel or self._waiting[0].message.cancel
+                if involves_cancellation:
+                    break  # a cancellation is a request of its own
             call = self._waiting.popleft()
             if not call.done.done():  # the caller may have given up
                 calls.append(call)
@@ -226,9 +234,9 @@ class _PartitionScheduler:
             else:
                 if not answer.HasField("refused"):
                     self._sequence = (self._sequence + len(calls)) % (1 << 31)
-                    for call, found in zip(calls, answer.scheduled, strict=True):
+                    for call, scheduled in zip(calls, answer.scheduled, strict=True):
                         if not call.done.done():
-                            call.done.set_result(found)
+                            call.done.set_result(scheduled)
                     return []
                 refused = calls[answer.refused]
                 refused.error = error_of(answer.error)
@@ -296,8 +304,8 @@ async def list_scheduled(
     """List the messages that are due first, from all coordinators, waiting for failovers."""
     request = partial(pb.ListScheduledRequest, topic_id=topic_id, limit=limit, values=values)
     answers = await _ask_coordinators(connection, "List", request, deadline)
-    found = [message for answer in answers for message in answer.messages]
-    return sorted(found, key=lambda message: (message.due_ms, message.id))[:limit]
+    messages = [message for answer in answers for message in answer.messages]
+    return sorted(messages, key=lambda message: (message.due_ms, message.id))[:limit]
 
 
 async def scan(
@@ -312,10 +320,14 @@ async def scan(
     """Return the next messages after a position, from all coordinators, and whether there are more."""
     request = partial(pb.ScanScheduledRequest, topic_id=topic_id, after=after, limit=limit, values=values)
     answers = await _ask_coordinators(connection, "Scan", request, deadline)
-    found = sorted((it for answer in answers for it in answer.messages), key=lambda it: tuple(it.position))
-    if ends := [tuple(answer.messages[-1].position) for answer in answers if answer.has_more]:
-        found = [each for each in found if tuple(each.position) <= min(ends)]  # later ones may be missing
-    return found, bool(ends)
+    messages = [message for answer in answers for message in answer.messages]
+    messages.sort(key=lambda message: tuple(message.position))
+    ends = [tuple(answer.messages[-1].position) for answer in answers if answer.has_more]
+    if not ends:
+        return messages, False
+    # A coordinator that has more has left out its messages after its last one, so the result must end there.
+    complete_to = min(ends)
+    return [message for message in messages if tuple(message.position) <= complete_to], True
 
 
 async def _ask_coordinators(

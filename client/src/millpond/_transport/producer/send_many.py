@@ -53,23 +53,25 @@ def columns_of(
     milliseconds: Callable[[int | datetime], int],
 ) -> Columns:
     """Serialize and check a user's columns. Raises TypeError, and ValueError for unequal lengths."""
-    given = list(values)
-    had = None if headers is None else [headers_of(item) for item in headers]
+    value_column = list(values)
+    header_column = None if headers is None else [headers_of(item) for item in headers]
     times: Sequence[int] | int = -1
     if isinstance(timestamps, int | datetime):
         times = milliseconds(timestamps)
     elif timestamps is not None:
         times = [milliseconds(item) for item in timestamps]
     columns = Columns(
-        column_of(given, "value", had),
-        None if keys is None else column_of(list(keys), "key", had),
-        had,
+        column_of(value_column, "value", header_column),
+        None if keys is None else column_of(list(keys), "key", header_column),
+        header_column,
         times,
     )
     for name in ("keys", "headers", "timestamps"):
         column = getattr(columns, name)
-        if not (column is None or isinstance(column, int)) and len(column) != len(given):
-            raise ValueError(f"{len(column)} {name} for {len(given)} values")
+        if column is None or isinstance(column, int):
+            continue
+        if len(column) != len(value_column):
+            raise ValueError(f"{len(column)} {name} for {len(value_column)} values")
     return columns
 
 
@@ -115,8 +117,10 @@ class SendMany:
         overheads = None
         if headers is not None:
             pairs = [item.multi_items() for item in headers]
-            extra = [sum(len(name.encode()) + len(content) for name, content in item) for item in pairs]
-            sizes = [size + more for size, more in zip(sizes, extra, strict=True)]
+            header_sizes = [
+                sum(len(name.encode()) + len(content) for name, content in item) for item in pairs
+            ]
+            sizes = [size + header_size for size, header_size in zip(sizes, header_sizes, strict=True)]
             overheads = [HEADER_OVERHEAD_BYTES * len(item) for item in pairs]
         largest = max(sizes, default=0)
         if largest > self._topic.record_bytes_max:
@@ -182,7 +186,9 @@ class SendMany:
                     queue = accumulator.queue(self._topic.view, number)
                 else:
                     queue = accumulator.keyed_queue(self._topic.view, number, self._key.of(columns))
-                patience_s = patience_of(self._partition, number) if self._key is None else math.inf
+                patience_s = math.inf  # a repeated call with an idempotency key needs the same partition
+                if self._key is None:
+                    patience_s = patience_of(self._partition, number)
                 batch = self._topic.add_columns(queue, columns, size, patience_s)
                 batch.reported = True
             self._chunks.append(_Chunk(batch, indexes))
@@ -221,23 +227,23 @@ class SendMany:
         values, keys, _, _ = self._columns
         if not values:
             return {}
-        every = range(len(values))
+        all_indexes = range(len(values))
         partition_of = self._topic.partition_of
         partition = self._partition
         partitions = len(self._topic.view.partitions)
         # Any partition will do for a record without a key, but a repeated call must choose the same one.
-        other = None if self._key is None else self._key.partition(partitions)
+        keyless_partition = None if self._key is None else self._key.partition(partitions)
         numbers: Iterable[int | None]
         if callable(partition) or self._topic.accumulator.options.partitioner is not None:
             numbers = map(partition_of, values, keys or repeat(None), repeat(partition))
         elif partition is not None or keys is None:
             number = partition_of(None, None, partition)
-            return {other if number is None else number: every}
+            return {keyless_partition if number is None else number: all_indexes}
         elif partitions == 1:
-            return {0: every}
+            return {0: all_indexes}
         else:  # one call for each record, as this is the usual case
             place_key = self._topic.place_key
-            numbers = [other if key is None else place_key(key, partitions) for key in keys]
+            numbers = [keyless_partition if key is None else place_key(key, partitions) for key in keys]
         groups: dict[int | None, list[int]] = {}
         for index, number in enumerate(numbers):
             group = groups.get(number)
@@ -294,8 +300,8 @@ class SendMany:
             if chunk.batch.parts is None:
                 self._collect_results(chunk, result, deadline)
             for part in chunk.batch.parts or ():
-                at = [chunk.indexes[index] for index in part.indexes]
-                self._collect_results(_Chunk(part, at), result, deadline)
+                indexes = [chunk.indexes[index] for index in part.indexes]
+                self._collect_results(_Chunk(part, indexes), result, deadline)
         if self._failed:
             raise PartialDelivery(result=result, failed=dict(sorted(self._failed.items())))
         return result
@@ -311,7 +317,11 @@ class SendMany:
             self._failed.update(dict.fromkeys(indexes, error))
             return
         base = batch.acked_base_offset
-        offsets: Sequence[int] = range(base, base + batch.count) if base >= 0 else [-1] * batch.count
+        offsets: Sequence[int]
+        if base >= 0:
+            offsets = range(base, base + batch.count)
+        else:
+            offsets = [-1] * batch.count  # acks="none"
         times = batch.timestamps()
         _set_items_at(result.partitions, indexes, [batch.queue.partition] * batch.count)
         _set_items_at(result.offsets, indexes, offsets)

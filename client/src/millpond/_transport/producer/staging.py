@@ -27,7 +27,7 @@ class Staging:
         self._transactional_id = transactional_id
         self._scheduler = Scheduler(connection, identity)
         # By topic id and id: whether such a message will be there, by what this transaction has done.
-        self._is_there: dict[tuple[bytes, str], bool] = {}
+        self._will_exist: dict[tuple[bytes, str], bool] = {}
         self._calls: set[asyncio.Future[None]] = set()
         self._has_ended = False
 
@@ -62,21 +62,23 @@ class Staging:
         writes.scheduled[message.topic_id] = None
         partition = self._scheduler.partition_for(topic, message)
         try:
-            found = await self._scheduler.schedule_in(partition, topic, message, deadline)
+            answer = await self._scheduler.schedule_in(partition, topic, message, deadline)
             # The commit names the version of the metadata, which has to have this topic.
-            kept_in = await self._connection.topic(SCHEDULED_TOPIC, deadline)
+            scheduled_topic = await self._connection.topic(SCHEDULED_TOPIC, deadline)
         except BaseException as error:  # of any kind, also a cancellation; re-raised
             cancelled = self._aborted_error("a call that schedules was cancelled")
             writes.failed(error if isinstance(error, MillpondError) else cancelled)
             raise
         self._check_not_aborted()
-        writes.partitions[kept_in.topic_id, partition] = None
+        writes.partitions[scheduled_topic.topic_id, partition] = None
         # The answer has no leader epoch, so the one in the metadata stands in for it.
-        writes.acknowledged_in(kept_in.topic_id, partition, kept_in.partitions[partition].leader_epoch)
-        name = message.topic_id, found.id
-        found.replaced = self._is_there.get(name, found.replaced)
-        self._is_there[name] = not message.cancel
-        return found
+        writes.acknowledged_in(
+            scheduled_topic.topic_id, partition, scheduled_topic.partitions[partition].leader_epoch
+        )
+        message_key = message.topic_id, answer.id
+        answer.replaced = self._will_exist.get(message_key, answer.replaced)
+        self._will_exist[message_key] = not message.cancel
+        return answer
 
     def _check_not_aborted(self) -> None:
         if self._has_ended:

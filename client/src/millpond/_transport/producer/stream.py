@@ -166,7 +166,9 @@ class ProduceStreams:
             stream.writer.wake()
             if stream.connecting is not None and not self._sender.accumulator.unsettled:
                 stream.connecting.cancel()  # it only checks whether an avoided broker is back
-        await until_ended(self._ending, self._ended, wait_s if seconds is None else min(wait_s, seconds))
+        if seconds is not None:
+            wait_s = min(wait_s, seconds)
+        await until_ended(self._ending, self._ended, wait_s)
 
     # --- the supervisor ---------------------------------------------------------------------------------
 
@@ -191,7 +193,8 @@ class ProduceStreams:
         while not self._closing:
             self._wake.clear()
             with self._lock:
-                view, now = self._connection.view, self._now()
+                view = self._connection.view
+                now = self._now()
                 if view is not seen:
                     self._follow(view)
                     self._sender.follow(view)
@@ -228,8 +231,8 @@ class ProduceStreams:
     def _deduct_search(self, broker: int, view: ClusterView) -> None:
         """Do not wait again for a broker that the new client has just waited for in vain."""
         if outrun := self._connection.watch.search.outrun:
-            members = {each.address: its for its, each in view.brokers.items()}
-            silent = {members.get(address) for address in outrun}
+            id_by_address = {member.address: broker_id for broker_id, member in view.brokers.items()}
+            silent = {id_by_address.get(address) for address in outrun}
             if broker in silent:
                 self._sender.peers[broker].connect_by -= UNCONNECTED_SECONDS
             elif None in silent:  # it may be this one, by another name
@@ -246,7 +249,8 @@ class ProduceStreams:
 
     def _on_stream_ended(self, session: SenderSession, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
-        error = None if task.cancelled() or task.exception() is not None else task.result()
+        has_returned = not task.cancelled() and task.exception() is None
+        error = task.result() if has_returned else None
         if (stream := self._streams.pop(session.number, None)) is None:
             return  # its connection was moved to the socket pool
         stream.connecting = stream.pump = None  # a cycle would keep the call alive
@@ -255,9 +259,9 @@ class ProduceStreams:
             self._sender.lost(session, session.failed or error, self._now())
             if isinstance(error, Unauthenticated):
                 self._sender.refused(error)
-            unreached = self._sender.take_unreachable_warning(self._now())
-        if unreached is not None:
-            _log.warning("%s; trying again", unreached)
+            unreachable = self._sender.take_unreachable_warning(self._now())
+        if unreachable is not None:
+            _log.warning("%s; trying again", unreachable)
         self._ended.set()
         self._wake.set()
 
@@ -359,7 +363,9 @@ class ProduceStreams:
                 head = before_bytes(_BATCHES, item.SerializeToString(), _BATCH, len(data))
                 parts += (request.SerializeToString() + head, data)
                 request = produce_pb2.ProduceRequest()
-        return [*parts, request.SerializeToString()] if parts else request.SerializeToString()
+        if not parts:
+            return request.SerializeToString()
+        return [*parts, request.SerializeToString()]
 
 
 async def _wait_for_event(event: asyncio.Event, at: float, loop: asyncio.AbstractEventLoop) -> None:

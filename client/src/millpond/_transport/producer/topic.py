@@ -59,12 +59,11 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self.name: Final = name
         self.pipeline: Final = pipeline
         self.is_transactional: Final = pipeline.sender.options.is_transactional
-        sending = pipeline.sender.options
-        has_plain_sends = sending.answered and sending.linger is None and not self.is_transactional
-        has_time = pipeline.delivery_timeout >= WAIT_SECONDS
-        self._has_fast_path = (
-            has_plain_sends and has_time and pipeline.accumulator.options.partitioner is None
-        )
+        options = pipeline.sender.options
+        has_plain_sends = options.answered and options.linger is None and not self.is_transactional
+        has_time_to_wait = pipeline.delivery_timeout >= WAIT_SECONDS
+        has_partitioner = pipeline.accumulator.options.partitioner is not None
+        self._has_fast_path = has_plain_sends and has_time_to_wait and not has_partitioner
         """Whether the producer's options allow the fast path (rule N6)."""
         self._key_encode = key_encode
         self._value_encode = value_encode
@@ -137,7 +136,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
                     self.belong_to(self.companion_of)
             except (ClusterUnavailable, TimeoutError) as error:
                 late = DeliveryTimeout(timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)
-                raise caused(late, error if isinstance(error, MillpondError) else None) from error
+                cause = error if isinstance(error, MillpondError) else None
+                raise caused(late, cause) from error
             with self.pipeline.lock:
                 self.require()
 
@@ -191,8 +191,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         """Add a record of any kind without waiting, and return its batch and its index there."""
         self.pipeline.check_writable()
         self.require()
-        value_bytes, key_bytes, had, at = self.record(value, key, headers, timestamp)
-        return self.add(value_bytes, key_bytes, had, partition, at)
+        value_bytes, key_bytes, checked_headers, timestamp_ms = self.record(value, key, headers, timestamp)
+        return self.add(value_bytes, key_bytes, checked_headers, partition, timestamp_ms)
 
     async def enqueue(
         self,
@@ -224,10 +224,12 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             deadline = pipeline.deadline(timeout)
             await self.learn(deadline)
             pipeline.check_writable(writes)
-        value_bytes, key_bytes, had, at = self.record(value, key, headers, timestamp)
+        value_bytes, key_bytes, checked_headers, timestamp_ms = self.record(value, key, headers, timestamp)
         if not self.accumulator.crowded:
             try:
-                delivery = Delivery(*self.add(value_bytes, key_bytes, had, partition, at))
+                delivery = Delivery(
+                    *self.add(value_bytes, key_bytes, checked_headers, partition, timestamp_ms)
+                )
             except BufferFull:
                 pass
             else:
@@ -236,13 +238,16 @@ class BoundTopic(TopicIntake, Generic[K, V]):
                 return delivery
         if deadline is None:
             deadline = pipeline.deadline(timeout)
-        size = self.measure(value_bytes, key_bytes, had)
+        size = self.measure(value_bytes, key_bytes, checked_headers)
         if not await pipeline.wait_for_room(size, deadline):
             raise self.accumulator.no_room(deadline.timeout)
         try:
             pipeline.check_writable(writes)
             self.require()
-            return Delivery(*self.add(value_bytes, key_bytes, had, partition, at, granted_bytes=size))
+            batch, index = self.add(
+                value_bytes, key_bytes, checked_headers, partition, timestamp_ms, granted_bytes=size
+            )
+            return Delivery(batch, index)
         except BaseException:  # after any error, the room must be returned
             self.accumulator.give_room(size)
             raise
@@ -343,13 +348,13 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         timestamp: int | datetime | None,
     ) -> tuple[bytes | None, bytes | None, Headers, int | None]:
         """Serialize and check a record. Raises TypeError, ValueError, InvalidRecord."""
-        had = NO_HEADERS if headers is None else headers_of(headers)
+        checked_headers = NO_HEADERS if headers is None else headers_of(headers)
         is_value_ready = self._value_encode is None and type(value) is bytes
         is_key_ready = key is None or (self._key_encode is None and type(key) is bytes)
         return (  # type: ignore[return-value]  # what is ready is bytes or None
-            value if is_value_ready else self._bytes_of(value, "value", had),
-            key if is_key_ready else self._bytes_of(key, "key", had),
-            had,
+            value if is_value_ready else self._bytes_of(value, "value", checked_headers),
+            key if is_key_ready else self._bytes_of(key, "key", checked_headers),
+            checked_headers,
             None if timestamp is None else _checked_timestamp_ms(timestamp),
         )
 
@@ -362,7 +367,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             return items
         if headers is None:
             return [self._bytes_of(item, field, None) for item in items]
-        return [self._bytes_of(item, field, had) for item, had in zip(items, headers, strict=False)]
+        return [
+            self._bytes_of(item, field, record_headers)
+            for item, record_headers in zip(items, headers, strict=False)
+        ]
 
     def _bytes_of(
         self, item: object, field: Literal["key", "value"], headers: Headers | None
@@ -373,11 +381,11 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             return item
         if encode is not None:
             context = self._key_context if field == "key" else self._value_context
-            made = encode(item, context._replace(headers=headers) if headers else context)
-            if made is not None and type(made) is not bytes:
-                kind = type(made).__name__
+            encoded = encode(item, context._replace(headers=headers) if headers else context)
+            if encoded is not None and type(encoded) is not bytes:
+                kind = type(encoded).__name__
                 raise TypeError(f"{field}_serializer= must return bytes or None, not {kind}")
-            return made
+            return encoded
         if isinstance(item, bytes | bytearray | memoryview):
             return bytes(item)
         kind = type(item).__name__

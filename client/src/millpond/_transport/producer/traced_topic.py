@@ -49,8 +49,8 @@ class TracedTopic(BoundTopic[K, V]):
         headers: HeadersLike | None,
         timestamp: int | datetime | None,
     ) -> tuple[bytes | None, bytes | None, Headers, int | None]:
-        value_bytes, key_bytes, had, at = super().record(value, key, headers, timestamp)
-        return value_bytes, key_bytes, self._tracer.sent(had), at
+        value_bytes, key_bytes, checked_headers, timestamp_ms = super().record(value, key, headers, timestamp)
+        return value_bytes, key_bytes, self._tracer.sent(checked_headers), timestamp_ms
 
     def add(
         self,
@@ -87,20 +87,29 @@ class TracedTopic(BoundTopic[K, V]):
         timeout: Duration | None = None,
     ) -> SendResult:
         values = list(values)
-        given = [NO_HEADERS] * len(values) if headers is None else [headers_of(each) for each in headers]
-        # A call with a key is told from others by its records, and empty headers are part of these.
-        is_as_it_was = idempotency_key is not None and headers is not None and not any(given)
-        had = given if is_as_it_was else [self._tracer.sent(each) for each in given]
-        spans = {
-            index: span for index, each in enumerate(had) if (span := self._tracer.begun(each)) is not None
-        }
+        if headers is None:
+            given = [NO_HEADERS] * len(values)
+        else:
+            given = [headers_of(record_headers) for record_headers in headers]
+        has_only_empty_headers = headers is not None and not any(given)
+        if idempotency_key is not None and has_only_empty_headers:
+            # A repeated call is recognised by a checksum of its records, which includes a column of empty
+            # headers. With trace headers added, `IdempotencyKey.of` would leave that column out.
+            traced = given
+        else:
+            traced = [self._tracer.sent(record_headers) for record_headers in given]
+        spans: dict[int, OpenSpan] = {}
+        for index, record_headers in enumerate(traced):
+            if (span := self._tracer.begun(record_headers)) is not None:
+                spans[index] = span
+        has_headers = headers is not None or any(traced)
         errors: dict[int, str] = {}
         result: SendResult | None = None
         try:
             result = await super().send_many(
                 values,
                 keys=keys,
-                headers=had if headers is not None or any(had) else None,
+                headers=traced if has_headers else None,
                 timestamps=timestamps,
                 partition=partition,
                 idempotency_key=idempotency_key,

@@ -7,6 +7,7 @@ import logging
 import uuid
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
@@ -78,16 +79,16 @@ class Transactional:
         pipeline.sender.acked_in = {}  # a table shows what a transaction has written to it
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex
-        self._next: Identity | None = None
+        self._next_identity: Identity | None = None
         """The identity of the next transaction. None if the id has to be taken, maybe again."""
         self._has_taken = False
-        self._named_at = 0.0
+        self._identity_given_at = 0.0
         self._turns = Turns()
         """Serializes transactions: held from before one gets its identity until the coordinator knows its
         end.
         """
         self._fenced: MillpondError | None = None
-        self._ends = EndStream(connection)
+        self._end_stream = EndStream(connection)
         self._staging: Staging | None = None
         self.consumers: dict[Binding, None] = {}
         """The consumers that are bound to this producer."""
@@ -106,8 +107,8 @@ class Transactional:
         if (writes := self.current()) is None:
             return None
         if self._staging is None:
-            assert self._next is not None, "it has a name"
-            self._staging = Staging(self._connection, writes, self._next, self.id)
+            assert self._next_identity is not None, "an open transaction has an identity"
+            self._staging = Staging(self._connection, writes, self._next_identity, self.id)
         return self._staging
 
     def current(self) -> TransactionWrites | None:
@@ -140,7 +141,10 @@ class Transactional:
         """
         self._pipeline.check()
         deadline = self.deadline(timeout)
-        seconds = max(deadline.timeout, self._timeout_ms / 1000) if timeout is None else timeout
+        if timeout is None:
+            seconds = max(deadline.timeout, self._timeout_ms / 1000)
+        else:
+            seconds = timeout
         if not await self._turns.take(seconds, for_each=timeout is None):
             what = f"waiting until another transaction of {self.id!r} has ended"
             raise OperationTimeout(what=what, timeout=seconds, outcome=Outcome.NOT_WRITTEN)
@@ -148,20 +152,25 @@ class Transactional:
             self._pipeline.check()
             if self._fenced is not None:
                 raise self._fenced
-            if self._next is None or self._connection.loop.time() - self._named_at >= IDLE_SECONDS:
-                self._next = None  # void even if the answer is lost
-                await self.take(self.deadline(None) if timeout is None else deadline)
+            if self._next_identity is None or self._has_been_idle():
+                self._next_identity = None  # void even if the answer is lost
+                if timeout is None:
+                    deadline = self.deadline(None)  # the wait for the turn does not count
+                await self.take(deadline)
                 self._pipeline.check()
-            assert self._next is not None, "it was taken"
+            assert self._next_identity is not None, "it was taken"
             sender = self._pipeline.sender
             with self._pipeline.lock:
-                sender.begin_transaction(Identity(*self._next))
+                sender.begin_transaction(Identity(*self._next_identity))
                 assert sender.transaction is not None, "it has begun"
                 sender.transaction.scope = draft
                 return sender.transaction
         except BaseException:  # re-raised: the next task may try
             self._turns.pass_on()
             raise
+
+    def _has_been_idle(self) -> bool:
+        return self._connection.loop.time() - self._identity_given_at >= IDLE_SECONDS
 
     async def commit_offsets(
         self,
@@ -175,13 +184,13 @@ class Transactional:
         all of these partitions any more, after which the transaction cannot be committed.
         """
         self._check_accepts_writes(writes)
-        assert self._next is not None, "it has a name"
+        assert self._next_identity is not None, "an open transaction has an identity"
         request = groups_pb2.CommitInTransactionRequest(
             group=group,
             member_id=member.id,
             commit=groups_pb2.CommitOffsets(epoch=member.epoch, offsets=group_offsets(offsets)),
-            producer_id=self._next.producer_id,
-            producer_epoch=self._next.epoch,
+            producer_id=self._next_identity.producer_id,
+            producer_epoch=self._next_identity.epoch,
         )
         # The group is named at the end also if there is no answer.
         writes.groups.setdefault(group, coordinator_epoch(self._connection.view, GROUPS_TOPIC, group))
@@ -205,11 +214,11 @@ class Transactional:
         """
         self._check_accepts_writes(writes)
         writes.is_ending = True
-        is_told = False
+        is_sent = False
         try:
             if self._staging is not None:
                 await self._staging.settled(deadline)
-            is_told = await self._request_commit_early(writes, deadline)
+            is_sent = await self._request_commit_early(writes, deadline)
             await self._pipeline.flush(self._connection.left_s(deadline))
         except OperationTimeout as late:
             await self.abort(writes)
@@ -233,11 +242,11 @@ class Transactional:
         identity = self._close(writes)
         try:
             if not writes:
-                self._next = identity
+                self._next_identity = identity
                 return
             writes.is_in_doubt = True
             await self._send_end_request(
-                self._build_end_request(identity, writes, commit=True), deadline, is_told=is_told
+                self._build_end_request(identity, writes, commit=True), deadline, is_sent=is_sent
             )
             writes.is_in_doubt = False
         except MillpondError as error:
@@ -271,7 +280,9 @@ class Transactional:
         partitions with unacknowledged batches. Return whether the request may have arrived.
         """
         unsettled = self._pipeline.send_without_linger()
-        if not unsettled or writes.messages or writes.error is not None:
+        if not unsettled or writes.error is not None:
+            return False
+        if writes.messages:  # their leases have to move to the transaction before it commits
             return False
         view = self._connection.view
         try:
@@ -280,15 +291,15 @@ class Transactional:
             return False
         awaited = writes.expected_record_counts(unsettled)
         leaders = {view.leader(batch.queue.topic, batch.queue.partition) for batch in unsettled}
-        if {None if leader is None else leader.id for leader in leaders} != {broker}:
+        if not all(leader is not None and leader.id == broker for leader in leaders):
             return False
-        assert self._next is not None, "it has a name"
+        assert self._next_identity is not None, "an open transaction has an identity"
         writes.partitions |= dict.fromkeys(awaited)
-        request = self._build_end_request(self._next, writes, commit=True)
+        request = self._build_end_request(self._next_identity, writes, commit=True)
         for topic in request.written:
             topic.records.extend(awaited.get((topic.topic_id, number), 0) for number in topic.partitions)
         writes.is_in_doubt = True
-        return await self._ends.tell(broker, request, self._attempt_s(deadline))
+        return await self._end_stream.tell(broker, request, self._attempt_s(deadline))
 
     async def _acknowledge_messages(self, writes: TransactionWrites, deadline: Deadline) -> None:
         """Move the leases of acknowledged messages from their workers to the transaction, until it ends."""
@@ -296,20 +307,20 @@ class Transactional:
         if not queues:
             return
         writes.has_joined = True
-        assert self._next is not None, "it has a name"
-        lost = await asyncio.gather(
+        assert self._next_identity is not None, "an open transaction has an identity"
+        lost_by_queue = await asyncio.gather(
             *(
                 acknowledge_in_transaction(
                     self._connection,
                     _partition_storing(self._connection, receipts[0], writes.messages[receipts[0]]),
                     receipts,
-                    self._next,
+                    self._next_identity,
                     deadline,
                 )
                 for receipts in queues.values()
             )
         )
-        for receipt in (each for some in lost for each in some):
+        for receipt in chain.from_iterable(lost_by_queue):
             name = f"{writes.messages[receipt]}-{receipt.partition}-{receipt.offset}"
             reason = f"message {name} is no longer leased to the caller, and may be delivered again"
             raise TransactionAborted(transactional_id=self.id, reason=reason)
@@ -325,17 +336,17 @@ class Transactional:
         identity = self._close(writes)
         try:
             if not writes:
-                self._next = identity
+                self._next_identity = identity
                 return
             if writes.is_in_doubt:
-                self._ends.close()  # it may wait for what never comes
+                self._end_stream.close()  # it may wait for what never comes
             await self._send_end_request(
                 self._build_end_request(identity, writes, commit=False),
                 self._connection.deadline(ABORT_SECONDS),
             )
             writes.is_in_doubt = False
-        except TransactionAborted as before:
-            writes.reason = before.reason
+        except TransactionAborted as aborted_earlier:
+            writes.reason = aborted_earlier.reason
             writes.is_in_doubt = False
         except MillpondError as failed:
             _log.debug("%r could not report that its transaction is aborted: %s", self.id, failed)
@@ -349,7 +360,7 @@ class Transactional:
                 writes.reason = "its producer was closed"
                 await self.abort(writes)
         finally:
-            self._ends.close()
+            self._end_stream.close()
 
     def _check_accepts_writes(self, writes: TransactionWrites) -> None:
         self._connection.check_place()
@@ -368,27 +379,28 @@ class Transactional:
         """
         sender = self._pipeline.sender
         assert sender.transaction is writes, "it was open"
-        identity = self._next
-        assert identity is not None, "it had a name"
-        self._next = None
+        identity = self._next_identity
+        assert identity is not None, "an open transaction has an identity"
+        self._next_identity = None
         sender.transaction = None
         if self._staging is not None:
             self._staging.end()
             self._staging = None
         return identity
 
-    async def _send_end_request(self, request: Any, deadline: Deadline, *, is_told: bool = False) -> None:
-        """Send the commit or abort to the coordinator, unless `is_told`, and apply its answer."""
-        if not is_told:
+    async def _send_end_request(self, request: Any, deadline: Deadline, *, is_sent: bool = False) -> None:
+        """Send the commit or abort to the coordinator, unless `is_sent`, and apply its answer."""
+        if not is_sent:
             with suppress(BrokerNotReady):
                 broker = coordinator_of(self._connection.view, self.id)
-                is_told = await self._ends.tell(broker, request, self._attempt_s(deadline))
-        answer = await self._ends.answer(self._attempt_s(deadline)) if is_told else None
+                is_sent = await self._end_stream.tell(broker, request, self._attempt_s(deadline))
+        answer = await self._end_stream.answer(self._attempt_s(deadline)) if is_sent else None
         if answer is None:
-            answer = await self._call_coordinator("End", request, deadline, may_have_arrived=is_told)
+            answer = await self._call_coordinator("End", request, deadline, may_have_arrived=is_sent)
         self._adopt_next_identity(answer)
 
     def _build_end_request(self, identity: Identity, writes: TransactionWrites, *, commit: bool) -> Any:
+        joined_queues = writes.queues() if writes.has_joined else {}
         return pb.EndTransactionRequest(
             transactional_id=self.id,
             instance=self._instance,
@@ -407,7 +419,7 @@ class Transactional:
             group_epochs=writes.groups.values(),
             acknowledged=[
                 pb.AcknowledgedMessages(group=group, topic_id=topic_id, partitions=[partition])
-                for group, topic_id, partition in (writes.queues() if writes.has_joined else ())
+                for group, topic_id, partition in joined_queues
             ],
         )
 
@@ -416,8 +428,8 @@ class Transactional:
 
     def _adopt_next_identity(self, answer: Any) -> None:
         if answer.HasField("next"):
-            self._next = Identity(answer.next.producer_id, answer.next.producer_epoch)
-            self._named_at = self._connection.loop.time()
+            self._next_identity = Identity(answer.next.producer_id, answer.next.producer_epoch)
+            self._identity_given_at = self._connection.loop.time()
         else:
             producer_id, epoch = self._pipeline.sender.identity or (0, 0)
             self._fence(ProducerFenced(producer_id=producer_id, epoch=epoch))
@@ -429,7 +441,8 @@ class Transactional:
         return error
 
     def _describe_operation(self, *, commit: bool) -> str:
-        return f"{'committing' if commit else 'asking for'} a transaction of {self.id!r}"
+        action = "committing" if commit else "asking for"
+        return f"{action} a transaction of {self.id!r}"
 
     async def _call_coordinator(
         self, method: str, request: Any, deadline: Deadline, *, may_have_arrived: bool = False
@@ -455,4 +468,6 @@ def _partition_storing(connection: Connection, receipt: Receipt, topic: str) -> 
     """Return the partition that stores a receipt's message: a dead-letter topic's, if it was redriven."""
     letters = connection.view.topics.get(topic + DEAD_LETTERS)
     is_letter = letters is not None and letters.topic_id == receipt.topic_id
-    return TopicPartition(topic + DEAD_LETTERS if is_letter else topic, receipt.partition)
+    if is_letter:
+        return TopicPartition(topic + DEAD_LETTERS, receipt.partition)
+    return TopicPartition(topic, receipt.partition)

@@ -11,7 +11,7 @@ class Turns:
 
     def __init__(self) -> None:
         self._is_taken = False
-        self._passed = 0
+        self._hand_overs = 0
         # Bounded by the callers, who wait.
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -23,10 +23,12 @@ class Turns:
         turn = asyncio.get_running_loop().create_future()
         self._waiting.append(turn)
         try:
-            passed = None
-            while not turn.done() and (passed is None or (for_each and passed != self._passed)):
-                passed = self._passed
+            while not turn.done():
+                hand_overs_before = self._hand_overs
                 await asyncio.wait([turn], timeout=seconds)
+                has_line_moved = self._hand_overs != hand_overs_before
+                if not (for_each and has_line_moved):
+                    break
         except BaseException:  # cancelled: the turn must not stay with nobody
             if turn.done():
                 self.pass_on()
@@ -38,7 +40,7 @@ class Turns:
 
     def pass_on(self) -> None:
         """Release the lock to the next waiter."""
-        self._passed += 1
+        self._hand_overs += 1
         if self._waiting:
             self._waiting.popleft().set_result(None)
         else:
