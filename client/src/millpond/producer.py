@@ -1,7 +1,9 @@
 """The asyncio producer, made by `client.producer(…)`. It writes each record once, and in order.
 
-A send adds the record to a batch of its partition (`_core.producer.accumulator`); batches are sent in the
-background (`_transport.producer.pipeline`).
+`Producer` checks the options, and passes each send to the `BoundTopic` of its topic
+(`_transport.producer.topic`). That adds the record to a batch of its partition
+(`_core.producer.accumulator`). Batches are sent in the background (`_transport.producer.pipeline`).
+`sync.producer` is the same without `await`.
 """
 
 from __future__ import annotations
@@ -63,8 +65,8 @@ _open_pipelines: weakref.WeakSet[Pipeline] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    # Sends to a hot batch skip the check for a fork. Recounting closes the fast path, so that the next send
-    # in the child makes that check.
+    # Sends to a hot batch skip the check for a fork. After `recount` no batch is hot, so the next send in the
+    # child makes that check.
     for pipeline in list(_open_pipelines):
         pipeline.accumulator.recount()
 
@@ -101,7 +103,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
     max_in_flight: unacknowledged batches per partition, 1 to 5. Records stay in order and are written
         exactly once with any value.
     partitioner: a function `(key, value, partitions)` that returns the partition of a record sent without
-            one.
+        one.
     transactional_id: a name for this producer, such as `billing-7`, that stays the same when the program is
         started again. It then writes in transactions: see `transaction`. Opening the producer takes the id
         from its previous holder, and aborts any transaction that the holder left open.
@@ -183,6 +185,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         """Set when `close` has finished; None until `close` is called."""
 
     def _part_with(self, encoders: Encoders) -> ProducerPart:
+        """Return what transactions and schedules use of this producer, with these serializers."""
         return ProducerPart(
             self._connection,
             self._pipeline,
@@ -244,10 +247,12 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         pipeline.raise_unawaited()
 
     async def _close(self, timeout: float | None) -> None:
+        """Flush within `timeout`, then release the connection and stop the pipeline."""
         pipeline = self._pipeline
         deadline = None if timeout is None else self._connection.deadline(timeout)
         try:
             self._connection.check()
+        # In a forked child, the buffered records and the streams are the parent's.
         except ForkedClient:
             return
         except ClientClosed:
@@ -264,7 +269,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
             await pipeline.stop(left_s)
 
     def _keep_epochs(self) -> Mapping[tuple[bytes, int], int]:
-        """Return the `Sender.acked_in` of this producer, which is kept up to date from now on."""
+        """Start to record the leader epochs of acknowledgements, for a table. Returns `Sender.acked_in`."""
         self._pipeline.sender.acked_in = {}
         return self._pipeline.sender.acked_in
 
@@ -290,6 +295,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
 
     def _bound(self, name: str, serializers: Encoders) -> BoundTopic[K, V]:
         """Return this producer bound to one topic, with these serializers."""
+        # The internal topics for spans and replies are never traced.
         if (tracer := self._connection.telemetry.tracer) is None or name in (TRACES, REPLIES):
             return BoundTopic(self._pipeline, name, *serializers)
         return TracedTopic(self._pipeline, name, *serializers, tracer)
@@ -347,7 +353,9 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         if bound is None:
             bound = self.topic(topic, priority=priority)
         elif key is None and headers is None and partition is None and timestamp is None:
-            self._connection.check_open()  # every other reason to stop sending also removes the hot batch
+            # A record with only a value tries the hot batch here, which saves the call of `bound.enqueue`.
+            # This check is enough: every other reason to stop sending also removes the hot batch.
+            self._connection.check_open()
             if (delivery := bound.put_plain(value)) is not None:
                 if self._pipeline.is_yield_due():
                     await asyncio.sleep(0)

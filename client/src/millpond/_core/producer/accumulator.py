@@ -1,11 +1,15 @@
 """Collects records: it chooses the partition and the batch of each, and bounds the memory of the buffer.
 
-A topic can keep one batch *hot*. A hot batch leases a part of the buffer in advance, so that adding a record
-without a key takes only a subtraction and an append. Unused leases are returned at the end of the *tick*. A
-tick is all sends between two iterations of the event loop; its records share one timestamp.
+A *tick* is all sends between two iterations of the event loop; its records share one timestamp. A batch
+*leases* the bytes of the buffer that it holds. Each topic can keep one batch *hot*: a hot batch leases bytes
+in advance, so that adding a record without a key takes only a subtraction and an append. *Cooling* returns
+the unused bytes, at the latest at the end of the tick. The invariants:
 
-    free_bytes + the leases of all unsettled batches == buffer_bytes
+    free_bytes + the leases of all unsettled batches + room granted and not yet used == buffer_bytes
     unsettled batches are ordered by creation, and therefore by deadline
+
+`_transport.producer.pipeline` owns the `Accumulator`, `BoundTopic` is the `TopicIntake` of one topic, and
+`sender` takes the batches.
 """
 
 from __future__ import annotations
@@ -45,29 +49,39 @@ OPEN_SECONDS_MAX: Final = 1.0
 """How long an open batch accepts records. All records of a batch have the deadline of the first."""
 STICKY_SECONDS: Final = 0.1
 """How long records without a key stay with a partition that has batches in flight, so that records sent
-meanwhile share a batch. In other partitions each would cost a message and a replicated write. This must span
-many round trips, since each change of partition begins with a message of one record.
+meanwhile share a batch. Spread over other partitions, each record would cost a message and a replicated
+write. The time must span many round trips, since each change of partition begins with a message of one
+record.
 """
 ORDER_SECONDS: Final = 10.0
-"""The `patience_s` of records without a key. A fail-over takes less, and so changes no order."""
+"""The `PendingBatch.patience_s` of records without a key. A fail-over takes less time, so it does not make a
+batch move behind later records.
+"""
 
 Partitioner = Callable[[bytes | None, bytes | None, int], int]
 """Maps (key, value, number of partitions) to a partition. Key and value are the serialized bytes."""
 
 
 class Preferred:
-    """A partitioner for records that may go to any partition, in any order, although they have keys."""
+    """Wraps a partitioner whose choice is only a preference, as for the jobs of tasks.
+
+    The records may go to any partition, in any order, although they have keys.
+    """
 
     def __init__(self, partitioner: Partitioner) -> None:
         self._partitioner = partitioner
 
     def __call__(self, key: bytes | None, value: bytes | None, partitions: int) -> int:
-        """The partition of a record, unless it has no leader or that is avoided."""
+        """Return the preferred partition. `TopicIntake` replaces it if its leader is missing or avoided."""
         return self._partitioner(key, value, partitions)
 
 
 def patience_of(asked: int | Partitioner | None, number: int | None) -> float:
-    """The `patience_s` of a record that was sent with `partition=asked`, and got this partition or any."""
+    """Return the `PendingBatch.patience_s` of a record.
+
+    `asked` is the record's `partition=` argument. `number` is the partition that it got, or None if any will
+    do.
+    """
     if number is None:
         return ORDER_SECONDS
     if type(asked) is Preferred:
@@ -76,7 +90,7 @@ def patience_of(asked: int | Partitioner | None, number: int | None) -> float:
 
 
 def led_partitions(topic: TopicView, avoided: Container[int] = ()) -> list[int]:
-    """The partitions that have a leader, other than these brokers."""
+    """Return the partitions that have a leader, except those led by an `avoided` broker."""
     leaders = enumerate(part.leader for part in topic.partitions)
     return [number for number, leader in leaders if leader is not None and leader not in avoided]
 
@@ -94,8 +108,10 @@ class AccumulatorOptions:
 
 
 class RoomWaiter:
-    """A task or thread that waits for buffer space. Once `granted`, it owns the bytes; with `only_notify` it
-    is only told that they are free.
+    """A task or thread that waits for room in the buffer.
+
+    Once `granted`, the waiter owns its bytes. With `only_notify` (for `Producer.room`) it is woken when that
+    many bytes are free, and owns none.
     """
 
     def __init__(self, size_bytes: int, wake: Callable[[], None], *, only_notify: bool) -> None:
@@ -123,36 +139,46 @@ class Accumulator:
         self.choose = choose
         self.free_bytes = options.buffer_bytes
         self.unsettled: dict[int, PendingBatch] = {}
+        """The batches without a result, by number, the oldest first. The parts of a split batch are
+        not here.
+        """
         self.active: dict[PartitionQueue, None] = {}
         """Queues with unsettled batches."""
         self.queues: dict[tuple[bytes, int, int], PartitionQueue] = {}
         """By topic id, partition, and 0 or the number of a queue with an idempotency key."""
         self.has_choice = False
-        """Whether a record was ever free to go to any partition. Until then no broker is avoided."""
+        """Whether any record was ever free to go to another partition. Until then no broker is avoided."""
         self.avoided: Mapping[int, float] = {}
-        """The brokers that take no records, and since when. The sender replaces it at each change."""
+        """The brokers that give no connection or no answer, each with the time since which it is avoided. The
+        sender replaces the mapping at each change, so `is` detects a change.
+        """
         self.tally = UnawaitedFailures()
         self.on_settled: Callable[[PendingBatch], None] = _ignore_batch
         """Called after a batch is settled and its bytes are free."""
         self.check_waiter: Callable[[], None] = _check_nothing
         """Raises if the caller cannot wait for a batch, for example in another event loop."""
         self.now = 0.0
+        """The monotonic time at which the latest tick began; `now_ms` is the same moment in ms UTC."""
         self.now_ms = 0
         self._begin_tick = begin_tick
         self._in_tick = False
         self._hot: list[TopicIntake] = []
+        """The topics that have a hot batch."""
         self._number = 0
         self._keyed_queues = 0
+        """How many queues with an idempotency key were created. It numbers them."""
         self._waiters: deque[RoomWaiter] = deque()
         """Waiters for buffer space, in order of arrival. Bounded by the number of tasks that send."""
         self._granted: WeakSet[RoomWaiter] = WeakSet()
-        """Waiters that were granted room and have not used it yet. Weak, because a second interrupt can keep
-        a thread from abandoning its waiter, whose room `recount` must find again.
+        """Waiters that were granted room and have not used it yet. The set is weak because a second interrupt
+        can keep a thread from calling `abandon`: its waiter then disappears, and `recount` frees the room.
         """
         self._refused_bytes = 1
         """Size of the last record that did not fit into the buffer."""
         self._notified = 0
-        """How many `only_notify` waiters were told of room, and may take it ahead of those behind them."""
+        """How many `only_notify` waiters were woken. That many sends may take room ahead of the waiters still
+        in line.
+        """
 
     # --- ticks ------------------------------------------------------------------------------------------
 
@@ -188,10 +214,12 @@ class Accumulator:
         self.free_bytes -= room
         batch.leased += room
         batch.left += room
-        self._hot.append(topic)  # before the next line: a hot batch missing here would never be cooled
+        # This comes first: after an interrupt, a hot batch that is missing from `_hot` would never be cooled.
+        self._hot.append(topic)
         topic.hot = batch
 
     def _return_lease(self, batch: PendingBatch) -> None:
+        # Sends to a hot batch do not update `filled_at`, so assume that the batch got a record just now.
         batch.filled_at = batch.queue.filled_at = self._number
         left = batch.left
         batch.left = 0
@@ -221,8 +249,10 @@ class Accumulator:
     # --- room -------------------------------------------------------------------------------------------
 
     def take_room(self, size_bytes: int) -> bool:
-        """Take bytes of the buffer and return True. Return False if not enough are free, or if others wait
-        for them: small records would otherwise take each byte that a large one is waiting for.
+        """Take bytes of the buffer, and return whether that succeeded.
+
+        It fails if too few bytes are free, and also while others wait for room: small records would otherwise
+        take each byte that a large record is waiting for.
         """
         if size_bytes > self.free_bytes:
             self.cool()
@@ -266,13 +296,13 @@ class Accumulator:
     def join(self, waiter: RoomWaiter) -> None:
         """Queue a waiter for buffer space, and grant it room if there is any."""
         if not self._waiters:
-            self._notified = 0  # unused ones must not add up
+            self._notified = 0  # notified waiters that never sent must not add up
         self._waiters.append(waiter)
         self.cool()
         self.grant()
 
     def use(self, waiter: RoomWaiter) -> None:
-        """Hand the granted room over to the waiter, which uses it for a record or returns it."""
+        """Note that a waiter has taken its granted room. The caller adds a record or calls `give_room`."""
         self._granted.discard(waiter)
 
     def leave(self, waiter: RoomWaiter) -> None:
@@ -301,7 +331,10 @@ class Accumulator:
         return bool(self._waiters)
 
     def grant(self) -> None:
-        """Grant room to waiters while there is any. An `only_notify` waiter ends the round: it sends next."""
+        """Grant room to the waiters in order, as long as it suffices.
+
+        Granting stops after an `only_notify` waiter, so that the room is still free when that waiter sends.
+        """
         while self._waiters and self._waiters[0].size_bytes <= self.free_bytes:
             waiter = self._waiters.popleft()
             waiter.granted = True
@@ -324,7 +357,7 @@ class Accumulator:
         return queue
 
     def keyed_queue(self, topic: TopicView, partition: int, key: IdempotencyKey) -> KeyedQueue:
-        """A new queue for one batch with an idempotency key. It is forgotten once that is settled."""
+        """Create a queue for one batch with an idempotency key. The sender removes it once it is idle."""
         self._keyed_queues += 1
         queue = KeyedQueue(
             topic.name, topic.topic_id, partition, self._settle, key=key, number=self._keyed_queues
@@ -346,7 +379,11 @@ class Accumulator:
         return batch
 
     def is_quiet(self, topic: TopicView, partition: int) -> bool:
-        """Whether a record for this partition may take the fast path. Any thread may ask."""
+        """Whether a record for this partition may take the fast path. Any thread may call this, without the
+        lock.
+
+        That needs a producer with nothing under way, and no attempt that could still reach the partition.
+        """
         if self.unsettled or self.avoided or self._waiters:
             return False
         queue = self.queues.get((topic.topic_id, partition, 0))
@@ -355,8 +392,10 @@ class Accumulator:
     def adopt(
         self, topic: TopicView, partition: int, columns: Columns, position: Position, spent_s: float = 0.0
     ) -> PendingBatch:
-        """Queue a record that the fast path has sent without a clear answer (rule N6). It needs no room,
-        since each pooled socket leaves at most one. `spent_s` of its delivery timeout have passed.
+        """Queue a record that the fast path has sent without getting a clear answer (rule N6).
+
+        `spent_s` seconds of its delivery timeout have passed. The record takes no room in the buffer, which
+        is safe since each pooled socket leaves at most one such record.
         """
         self.tick()
         self.cool()
@@ -387,6 +426,7 @@ class Accumulator:
         return not self.unsettled or next(iter(self.unsettled)) > number
 
     def _settle(self, batch: PendingBatch, base_offset: int, error: MillpondError | None) -> None:
+        """Settle a batch, and count its failure. A split batch is settled together with its last part."""
         if (root := batch.root) is not None:
             batch.settle(base_offset, error)
             if error is not None:
@@ -439,11 +479,15 @@ class TopicIntake:
         """Size of the largest batch with an idempotency key, which cannot be split; overhead included."""
         self._batch_bytes = accumulator.options.batch_bytes
         self._sticky: PartitionQueue | None = None
+        """The queue that gets the records without a key for now; see `sticky`."""
         self._sticky_since = 0.0
         self._turn: int | None = None
+        """Counts the turns of partitions, as an index into `_leaders`. None before the first turn."""
         self._hot_allowed = False
         self._leaders: Sequence[int] = ()
-        """The partitions for records that may go anywhere, while the brokers `_avoided` are avoided."""
+        """The partitions for records that may go anywhere. They are found again when `_avoided` is no longer
+        the accumulator's `avoided`.
+        """
         self._avoided = accumulator.avoided
 
     def follow(self, topic: TopicView, view: ClusterView) -> None:
@@ -463,6 +507,9 @@ class TopicIntake:
         self.accumulator.cool()
 
     def _find_leaders(self) -> None:
+        """Set `_leaders` to the partitions with a usable leader; else to those with any leader;
+        else to all.
+        """
         topic = self.view
         avoided = self.accumulator.avoided
         self._leaders = (
@@ -501,12 +548,14 @@ class TopicIntake:
         Raises BufferFull, RecordTooLarge, UnknownPartition. Nothing has changed then, and the caller still
         owns granted room.
         """
+        # This runs for each record that misses the hot batch, so it avoids calls and objects.
         accumulator = self.accumulator
         accumulator.tick()
         size = self.measure(value, key, headers)
         number = self.partition_of(value, key, partition)
         is_by_key = partition is None and number is not None  # the usual case is spared a call
         batch = self._open_batch(number, size, math.inf if is_by_key else patience_of(partition, number))
+        # Find the record's room: granted to a waiter, leased by a hot batch, or free in the buffer.
         if granted_bytes:
             assert granted_bytes == size, "the record uses exactly the room that it waited for"
             batch.leased += size
@@ -517,6 +566,7 @@ class TopicIntake:
         else:
             accumulator.discard_empty(batch)
             raise BufferFull(buffer_bytes=accumulator.options.buffer_bytes)
+        # A record with only a value goes into `values`, unless the batch has rows already.
         if (
             key is None
             and timestamp is None
@@ -528,10 +578,12 @@ class TopicIntake:
             batch.stamp(accumulator.now_ms)
             index = len(values)
             values.append(value)
-            # Only from the second record on: a record that is awaited stays alone.
+            # Heat the sticky batch, but only from its second record on: a sender that awaits each record
+            # never adds a second one, and would lease room in vain.
             if index and self._hot_allowed and batch.queue is self._sticky and self.hot is None:
                 accumulator.heat(self, batch)
         else:
+            # A hot batch takes appends to `values`, so it must be cooled before it changes to rows.
             if self.hot is batch:
                 accumulator.cool()
             rows = batch.to_rows()
@@ -540,10 +592,13 @@ class TopicIntake:
         return batch, index
 
     def _open_batch(self, number: int | None, size: int, patience_s: float) -> PendingBatch:
-        """An open batch with room for a record of this size, in a given partition or the sticky one."""
+        """Return an open batch that a record of `size` fits: of partition `number`, or else the
+        sticky one.
+        """
         queue = self.sticky() if number is None else self.accumulator.queue(self.view, number)
         if queue.open is not None and not self._fits(queue.open, size):
             self.close(queue)
+            # Closing the batch has ended the partition's turn.
             if number is None:
                 queue = self.sticky()
                 if not self._fits(queue.open, size):
@@ -551,6 +606,7 @@ class TopicIntake:
         if (batch := queue.open) is None:
             batch = queue.open = self._new_batch(queue, patience_s)
         elif self.accumulator.has_choice:
+            # A batch is as patient as its most patient record, so one record with a key pins it.
             batch.filled_at = queue.filled_at = self.accumulator.last_number
             if patience_s > batch.patience_s:  # noqa: PLR1730 - a call of `max` for each record costs more
                 batch.patience_s = patience_s
@@ -562,6 +618,7 @@ class TopicIntake:
         return self.accumulator.new_batch(queue, patience_s)
 
     def _fits(self, batch: PendingBatch | None, size: int) -> bool:
+        """Whether an open batch, if any, accepts a record of `size`. An empty batch accepts any record."""
         if batch is None or not (used := batch.leased - batch.left):
             return True
         if used + size > self._batch_bytes or len(batch) >= RECORDS_MAX:
@@ -591,6 +648,7 @@ class TopicIntake:
             )
         if not 0 <= number < count:
             raise UnknownPartition(topic=self.view.name, partition=number, partitions=count)
+        # A preferred partition whose leader is missing or avoided is mapped onto the usable ones.
         if type(chosen) is Preferred and (
             (leader := self.view.partitions[number].leader) is None or leader in self.accumulator.avoided
         ):
@@ -600,8 +658,11 @@ class TopicIntake:
         return number
 
     def sticky(self) -> PartitionQueue:
-        """The queue for records without a key: one partition until its batch is full, or was sent and nothing
-        is under way, or STICKY_SECONDS have passed; then another. Avoided brokers get no turn.
+        """Return the queue for records without a key.
+
+        A partition keeps its turn while it has an open batch, until that batch is full. Without an open
+        batch, it keeps its turn only while it has batches in flight, up to STICKY_SECONDS after the turn
+        began. Partitions of avoided brokers get no turn.
         """
         if self._avoided is not self.accumulator.avoided:
             self._find_leaders()
@@ -616,8 +677,9 @@ class TopicIntake:
         return queue
 
     def _partition_in_turn(self) -> int:
-        """Partitions take turns, so that each gets its share. The first is random, so that producers do not
-        all choose the same one.
+        """Return the partition whose turn it is. Taking turns gives each its share of the records.
+
+        The first turn is random, so that producers do not all choose the same partition.
         """
         leaders = self._leaders
         if self._turn is None:
@@ -625,7 +687,7 @@ class TopicIntake:
         return leaders[self._turn % len(leaders)]
 
     def _end_turn(self) -> None:
-        """Note that the partition in turn has got records."""
+        """Advance to the next partition, since the one in turn has got records."""
         self._turn = (self._turn or 0) + 1
 
     # --- columns ----------------------------------------------------------------------------------------

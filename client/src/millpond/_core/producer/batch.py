@@ -1,8 +1,14 @@
 """A producer's batch of records for one partition, from the first record to its acknowledgement or failure.
 
-The awaitable that a send returns refers to a batch and an index, since the records of a batch are
-acknowledged or fail together. When the batch is settled its records are released; only what is needed for the
-results stays.
+A batch is *settled* once it is acknowledged or has failed. Its records share that result, so the awaitable
+that a send returns (`Delivery`) is only a batch and an index. The invariants:
+
+- A batch is settled once. It then releases its records, and keeps only what the results need.
+- The records are in one form at a time: `values`, `rows`, `columns` or `encoded`.
+- Every failure reaches the program. A caller that awaits a record *claims* it. Failed records without a claim
+  are counted in `UnawaitedFailures`, which the next `flush` or `close` raises.
+
+`accumulator` creates and fills batches, `partition_queue` changes their state, and `sender` encodes them.
 """
 
 from __future__ import annotations
@@ -55,14 +61,18 @@ class Columns(NamedTuple):
 
 
 class Position(NamedTuple):
-    """The numbers under which the fast path has sent a batch. Its producer epoch is 0."""
+    """The producer id and sequence number under which the fast path has sent a batch, in producer epoch 0."""
 
     producer_id: int
     sequence: int
 
 
 class BatchState(enum.Enum):
-    """The state of a batch's delivery. A settled batch can still be SENT, until its sequence is resolved."""
+    """The state of a batch's delivery.
+
+    A batch that was settled at its deadline stays SENT until its attempt is answered or lost: the queue has
+    to know whether the batch's sequence numbers were used.
+    """
 
     OPEN = "open"
     """Accepts records."""
@@ -80,9 +90,7 @@ class BatchState(enum.Enum):
 
 
 class PendingBatch:
-    """One batch of a partition queue. The accumulator fills it, the queue changes its state, `settle` ends
-    it.
-    """
+    """One batch of a partition queue, and the result that its records' senders wait for."""
 
     __slots__ = (
         "acked_base_offset",
@@ -132,57 +140,70 @@ class PendingBatch:
         """When the delivery timeout of its first record ends."""
         self.state = BatchState.OPEN
         self.patience_s = math.inf
-        """How long it waits for an avoided broker rather than go behind later records in another partition.
-        Infinite if it may not change its partition at all.
+        """How long the batch waits for an avoided broker before it may move to another partition even behind
+        records that were sent later (see `diverting`). Infinite if the batch must stay in its partition.
         """
         self.filled_at = number
-        """The number of the producer's newest batch when this one got its last record."""
+        """The number of the producer's newest batch when this batch got its last record. Batches with a
+        higher `number` have only records that were sent later.
+        """
         self.leased = 0
         """Bytes of the buffer that the batch holds."""
         self.left = 0
-        """Leased bytes that no record uses yet. Only a hot batch has any."""
+        """Leased bytes that no record uses yet. Only a hot batch (see `accumulator`) has any."""
         self.values: list[bytes | None] = []
         """Records that have only a value. Empty if `rows` or `columns` holds the records."""
         self.stamps: list[tuple[int, int]] = []
-        """(index, ms): the timestamp of the records from that index on. Only for `values`."""
+        """(index, ms) for each run of records with one timestamp: the records from that index on have that
+        time. Before encoding this describes only `values`; afterwards, the records of any batch.
+        """
         self.rows: list[Row] | None = None
+        """The records, once any of them has a key, headers or a timestamp of its own."""
         self.columns: Columns | None = None
+        """The records of a batch that got them all at once: from `send_many`, the fast path, or a split."""
         self.count = 0
         """The number of records, once the batch is closed."""
         self.encoded: Batch | None = None
         self.base_sequence = -1
+        """The sequence number of the first record; -1 while the batch has none."""
         self.position: Position | None = None
-        """Set if the batch was adopted. It may be in the log under these numbers, and so must keep them."""
+        """Set if the batch was adopted from the fast path. The batch may be in the log under this producer id
+        and sequence number, and so must keep them.
+        """
         self.attempt = 0
         """The id of the latest attempt. 0: it was never sent."""
         self.sent_at = 0.0
         """When the latest attempt began."""
         self.message: list[int] | None = None
-        """The number of unanswered batches in the message it was sent in; all batches of the message share
-        it.
+        """A counter (a list of one item) that all batches of the latest attempt's message share: how many of
+        them are unanswered.
         """
         self.unknown = False
-        """Some attempt may be in the log, or may still get there. Never reset (rule 8)."""
+        """Whether some attempt may be in the log, or may still get there. Never reset (rule 8)."""
         self.last_error: MillpondError | None = None
         """The error of the last attempt."""
         self.settled = False
         self.acked_base_offset = -1
-        self.acked_epoch = 0  # the epoch of the acknowledging leader, if `Sender.acked_in` is kept
+        """The offset of the first record; -1 unless a broker has acknowledged this batch."""
+        self.acked_epoch = 0
+        """The leader epoch in which the batch was acknowledged. Only set while `Sender.acked_in` is kept."""
         self.error: MillpondError | None = None
         self.waiters: dict[Callable[[], None], None] = {}
         """Callbacks that are called once, when the batch is settled."""
         self.claims: dict[int, int] = {}
-        """The number of awaiting callers, past or present, by record index."""
+        """By record index: how many callers await the record, or have received its result."""
         self.reported = False
-        """A caller awaits the whole batch and reports the result of each record."""
+        """Whether `send_many` awaits the whole batch. That counts as a claim of every record."""
         self.tally: UnawaitedFailures | None = None
-        """The counter in which this batch's failed records stay until they are awaited."""
+        """Once the batch has failed: the counter that includes its unclaimed records."""
         self.refusal: MillpondError | None = None
-        """Set if the broker refused some of its records, and the batch has to be split."""
+        """The error with which the broker refused some of the records, until the batch is split."""
         self.separations = 0
         """How often the batch, or a part of it, was halved because a refusal named no record."""
         self.parts: list[PendingBatch] | None = None
-        """After a split, the batches that carry this one's records. It is settled once they all are."""
+        """After a split (see `separating`), the batches that carry the records. This batch is settled once
+        all its parts are.
+        """
         self.places: dict[int, tuple[PendingBatch, int]] = {}
         """After a split, each record's part and its index in that part, by original index."""
         self.root: PendingBatch | None = None
@@ -221,7 +242,7 @@ class PendingBatch:
         return f"still waiting to send{again} to {leader}"
 
     def late(self, timeout: float, outcome: Outcome = Outcome.UNKNOWN) -> DeliveryTimeout:
-        """Return the DeliveryTimeout for a caller that has waited for this batch for `timeout` seconds."""
+        """Return the DeliveryTimeout for a wait of `timeout` seconds, with the cause of the delay."""
         error = caused(DeliveryTimeout(timeout=timeout, outcome=outcome), self.delay_cause)
         error.reason = error.reason or self.awaited_broker
         return error
@@ -238,7 +259,8 @@ class PendingBatch:
         if self.rows is None:
             times = self._timestamps_of_values() if self.values else []
             rows: list[Row] = list(zip(self.values, repeat(None), repeat(NO_HEADERS), times))
-            # In this order an interrupt between the two loses nothing, since `rows` takes precedence.
+            # An interrupt between these two assignments loses nothing, since `rows` takes precedence over
+            # `values`.
             self.rows = rows
             self.values = []
         return self.rows
@@ -259,7 +281,10 @@ class PendingBatch:
         return Columns(decoded.values, decoded.keys, decoded.headers, decoded.timestamps)
 
     def replace_by(self, parts: list[PendingBatch]) -> None:
-        """Send these batches, which together have all of its records, in its place."""
+        """Replace this batch by `parts`, which together have all of its records.
+
+        If this batch is a part itself, the new parts take its place in the original batch.
+        """
         root = self.root or self
         root.parts = [part for part in root.parts or () if part is not self] + parts
         for part in parts:
@@ -293,6 +318,7 @@ class PendingBatch:
             )
             self._keep_only_timestamps(columns.timestamps)
         elif _producer_of(self.encoded) != producer:
+            # The batch was renumbered since its last attempt. Only its header and checksum change.
             header, data = self.encoded
             changed = header._replace(
                 producer_id=producer.producer_id,
@@ -303,12 +329,14 @@ class PendingBatch:
         return self.encoded
 
     def _columns(self) -> Columns:
+        """Return the records of a batch that is not encoded yet. A column without content is None."""
         if self.columns is not None:
             return self.columns
         if self.rows is None:
             times = self.stamps[0][1] if len(self.stamps) == 1 else self._timestamps_of_values()
             return Columns(self.values, None, None, times)
         values, keys, headers, timestamps = zip(*self.rows, strict=True)
+        # These tests compare by identity with `map`, so that no Python code runs for each record.
         has_keys = any(map(is_not, keys, repeat(None)))
         has_headers = any(map(is_not, headers, repeat(NO_HEADERS))) and any(headers)
         has_one_timestamp = timestamps.count(timestamps[0]) == len(timestamps)
@@ -320,6 +348,7 @@ class PendingBatch:
         )
 
     def _timestamps_of_values(self) -> list[int]:
+        """Expand `stamps` to one timestamp for each item of `values`."""
         times: list[int] = []
         ends = [index for index, _ in self.stamps[1:]] + [len(self.values)]
         for (start, now_ms), end in zip(self.stamps, ends, strict=True):
@@ -389,7 +418,11 @@ class PendingBatch:
         return Ack(self.queue.topic, self.queue.partition, offset, self.timestamp(index))
 
     def claim(self, index: int) -> None:
-        """Register that a caller awaits this record, so that its failure does not count as unawaited."""
+        """Register that a caller awaits this record, so that its failure does not count as unawaited.
+
+        After a split, the claims stay with the original batch until the record's part is settled and copies
+        them.
+        """
         if self.parts is not None:
             part, at = self.places[index]
             if part.settled:
@@ -414,7 +447,7 @@ class PendingBatch:
                 self.tally.count += 1
 
     def release_report(self) -> None:
-        """Count its failed records as unawaited, since the caller that awaited the batch has stopped."""
+        """Undo `reported`, because `send_many` has stopped waiting. Failures then count as unawaited."""
         if self.reported:
             self.reported = False
             if self.tally is not None:
@@ -429,7 +462,9 @@ class PendingBatch:
 
 
 class UnawaitedFailures:
-    """Counts failed records that were not awaited, since they were last raised."""
+    """Counts the failed records that no caller awaits. The pipeline starts a new count after it has raised
+    them as DeliveryFailed.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -443,7 +478,7 @@ class UnawaitedFailures:
             self._first.append(batch)
 
     def first(self) -> MillpondError:
-        """The first unawaited error, among the batches that are kept."""
+        """Return the error of the first kept batch with an unclaimed record, or else of the first batch."""
         unclaimed = (batch for batch in self._first if batch.unclaimed)
         error = next(unclaimed, self._first[0]).error
         assert error is not None, "only failed batches are added"

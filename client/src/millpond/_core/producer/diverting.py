@@ -1,8 +1,11 @@
-"""Moves batches from brokers that take no records to other partitions (rule 19).
+"""Moves batches from avoided brokers, which give no connection or no answer, to other partitions (rule 19).
 
-A batch moves only if it was never sent, and any partition will do for each of its records. It goes behind
-records that the program sent later only when its patience has run out. One without patience, as of
-jobs, also leaves a partition that has no leader.
+A batch moves only if it was never sent, and any partition will do for each of its records. It moves at once
+if the other partition has no records that the program sent later. Otherwise it moves only after its
+`patience_s`, since the move changes the order. A batch without patience, such as one of jobs, also leaves a
+partition that has no leader.
+
+`Sender.avoid_stuck_brokers` calls `divert`.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from millpond._core.producer.partition_queue import PartitionQueue
 
 
 def divert(accumulator: Accumulator, view: ClusterView, now: float) -> list[PartitionQueue]:
-    """Move what may move, oldest first. Returns the queues that have lost batches."""
+    """Move all batches that may move now, the oldest first. Returns the queues that they have left."""
     accumulator.cool()
     targets: dict[PartitionQueue, PartitionQueue | None] = {}
     sources: dict[PartitionQueue, None] = {}
@@ -54,7 +57,10 @@ def _may_move(batch: PendingBatch) -> bool:
 def _target(
     accumulator: Accumulator, topic: TopicView | None, source: PartitionQueue
 ) -> PartitionQueue | None:
-    """Of the queues whose leaders take records, the one that has got none for the longest time."""
+    """Choose the queue to which the batches of `source` move, or None if no partition has a usable leader.
+
+    It is the queue that has gone longest without a record. Among equals, it is the next one after `source`.
+    """
     if topic is None or topic.topic_id != source.topic_id:
         return None
 
@@ -72,7 +78,8 @@ def _move(batch: PendingBatch, target: PartitionQueue) -> None:
         batch.queue.close_open()
     target.close_open()
     target.filled_at = max(target.filled_at, batch.filled_at)
-    # In this order an interrupt cannot leave it in two queues. In none, it fails at its deadline.
+    # Remove first, so that an interrupt cannot leave the batch in two queues. A batch that is left in no
+    # queue fails at its deadline.
     batch.queue.ready.remove(batch)
     batch.queue = target
     target.ready.append(batch)

@@ -1,4 +1,8 @@
-"""A transaction's view of tables: the tasks inside it see its changes before the commit."""
+"""A transaction's view of tables: the tasks inside the transaction see its changes before the commit.
+
+A draft also records what was read, so that a commit can detect that a value has changed since.
+`_transactions` writes the drafts, and `table` reads through them.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +16,24 @@ T = TypeVar("T")
 
 
 class TableDraft:
-    """What one transaction has read of a table, and has changed. A value of None is a key that is missing."""
+    """What one transaction has read of one table, and what it has changed. The value None means a missing
+    key.
+    """
 
     def __init__(self, table: Any, below: Mapping[Any, Any]) -> None:
-        """`below`: changes that precede this draft's in the same commit."""
+        """`below`: the changes that precede this draft's in the same commit. They hide the table's values."""
         self.table = table
         self.changed: dict[Any, Any] = {}
+        """The new value of each key that the transaction has set or deleted."""
         self._below = below
         self._read: dict[Any, Any] = {}
         """The value that each key had when it was first looked up."""
         self._read_all_at: int | None = None
         """The version of the table when its keys were first listed."""
         self._copies: dict[Any, tuple[Any, Any]] = {}
+        """By key: the value that was last read, and the copy of it that the program got. The program gets the
+        same copy again until the value is replaced.
+        """
 
     def get(self, key: Any, values: Mapping[Any, Any]) -> Any:
         """Return the value of a key as the transaction sees it, or None. `values` are the table's own.
@@ -47,14 +57,19 @@ class TableDraft:
         return copy
 
     def keys(self, values: dict[Any, Any], version: int) -> list[Any]:
-        """All keys that have a value."""
+        """Return all keys that have a value for the transaction. `values` and `version` are the table's."""
         if self._read_all_at is None:
             self._read_all_at = version
         visible = {**values.copy(), **self._below, **self.changed}
         return [key for key, value in visible.items() if value is not None]
 
     def is_stale(self, values: Mapping[Any, Any], version: int, changed: Mapping[Any, Any]) -> bool:
-        """Whether anything that was read has changed since, or differs from the pending `changed` values."""
+        """Whether the transaction has read something that is out of date.
+
+        Its reads are compared with the table's current `values` and `version`, and with `changed`: the
+        changes that would precede it in the commit. Once the keys were listed, any change that the listing
+        has not seen counts.
+        """
         has_unseen_changes = bool(changed) and changed is not self._below
         has_listed_keys = self._read_all_at is not None
         if has_listed_keys and (has_unseen_changes or self._read_all_at != version):
@@ -63,11 +78,16 @@ class TableDraft:
 
 
 class Draft(Scope):
-    """The table drafts of one transaction. `producer` identifies the transaction's producer."""
+    """The table drafts of one transaction, and the scope of the tasks and threads inside it.
+
+    `producer` identifies the transaction's producer. `below` has the changes that precede these in the same
+    commit.
+    """
 
     def __init__(self, producer: object, below: Draft | None = None) -> None:
         self.producer = producer
         self.tables: dict[int, TableDraft] = {}
+        """By the `id()` of the table."""
         self._below = below
 
     def of(self, table: object) -> TableDraft:
@@ -97,7 +117,7 @@ def copied(value: T) -> T:
 
 
 def differs(old: object, new: object) -> bool:
-    """Whether two values of a table are not the same."""
+    """Whether two values of a table differ. Values that cannot be compared count as different."""
     try:
         return old is not new and bool(old != new)
     except Exception:  # comparing runs the program's code, and fails for arrays, for instance

@@ -3,6 +3,8 @@
 Brokers recognise a batch that is sent again by its producer id and its sequence (rule 17). Ordinary producers
 choose random ids. Here the id is derived from the idempotency key, and the sequence from the records. So
 brokers treat every attempt as the same batch, even one from another process.
+
+`send_many` puts each such batch into a `KeyedQueue` of its own, which `accumulator` creates.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ KEY_CHARACTERS_MAX: Final = 255
 
 
 class IdempotencyKey:
-    """A key, and the sequence of its records in one partition. Raises ValueError for an invalid key."""
+    """An idempotency key, with the producer id and sequence number of its batch in one partition.
+
+    Raises ValueError for an invalid key.
+    """
 
     def __init__(self, text: str, sequence: int = 0) -> None:
         if not isinstance(text, str) or not 0 < len(text) <= KEY_CHARACTERS_MAX:
@@ -36,6 +41,7 @@ class IdempotencyKey:
         self.text: Final = text
         self.sequence: Final = sequence
         digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()
+        # 62 bits of the digest, in the range of producer ids that is reserved for keys (rule 16).
         self.identity: Final = Identity(KEYED_ID_MIN | int.from_bytes(digest[:8], "big") >> 2, 0)
 
     def partition(self, partitions: int) -> int:
@@ -43,7 +49,11 @@ class IdempotencyKey:
         return partition_for(self.identity.producer_id.to_bytes(8, "big"), partitions)
 
     def of(self, records: Columns) -> IdempotencyKey:
-        """Return this key with a sequence derived from the records, to tell different records apart."""
+        """Return this key with a sequence number that is a checksum of the records.
+
+        The broker can then refuse other records under the same key. Timestamps, trace headers and the time of
+        expiry are left out of the checksum, because they differ when a call is repeated.
+        """
         headers = records.headers
         if headers:
             headers = [_without_headers(TRACE_HEADERS, record_headers) for record_headers in headers]
@@ -56,7 +66,7 @@ class IdempotencyKey:
 
 
 def _without_headers(names: Sequence[str], headers: Headers) -> Headers:
-    """Return the headers without those in `names`, which differ at every attempt."""
+    """Return the headers without those in `names`."""
     return Headers.from_items(tuple(item for item in headers.multi_items() if item[0] not in names))
 
 
@@ -88,7 +98,7 @@ class KeyedQueue(PartitionQueue):
         super().sequence(batch)
 
     def refused(self, batch: PendingBatch, error: MillpondError) -> bool:
-        """Record that the broker refused an attempt."""
+        """Record a refusal. Here OutOfOrderSequence means that the key was used for other records."""
         if isinstance(error, OutOfOrderSequence):
             what = f"the idempotency key {self._key.text!r} was already used for different content"
             error = InvalidRequest(reason=what)

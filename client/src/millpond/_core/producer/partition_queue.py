@@ -2,8 +2,11 @@
 
     open -> ready -> in flight -> settled
 
-A queue writes under one *identity* (producer id and epoch) at a time, with sequence numbers from 0. It tracks
-each batch in flight by its sequence number. The invariants:
+`accumulator` adds batches to a queue, and `sender` takes them and reports what became of each attempt.
+
+A queue writes under one *identity* (producer id and epoch) at a time, with sequence numbers from 0. An
+*attempt* is one sending of a batch. A batch is *in flight* from when it gets its sequence number, also
+between its attempts. The invariants:
 
 1. `in_flight` is in sequence order, without gaps, and has at most 5 batches. Every retried batch is thus
    among the five that the broker remembers. A batch acknowledged early stays until the earlier ones are.
@@ -46,6 +49,7 @@ from millpond.wire.errors import (
 IN_FLIGHT_MAX: Final = 5
 """The number of batches that a broker remembers per producer (rule 16)."""
 SEQUENCE_MODULUS: Final = 1 << 31
+"""Sequence numbers wrap to 0 here (rule 17)."""
 
 
 class Identity(NamedTuple):
@@ -56,6 +60,7 @@ class Identity(NamedTuple):
 
 
 Settle = Callable[[PendingBatch, int, MillpondError | None], None]
+"""Settles a batch: with its base offset, or with -1 and its error."""
 
 
 class PartitionQueue:
@@ -68,26 +73,32 @@ class PartitionQueue:
         self.number = 0
         """Distinguishes queues of one partition: 0, or the number of a queue with an idempotency key."""
         self.check_waiter: Callable[[], None]
-        """`Accumulator.check_waiter`; the accumulator sets it."""
+        """Raises if the caller cannot wait for a batch. The accumulator sets it to its own `check_waiter`."""
         self.open: PendingBatch | None = None
+        """The batch that accepts records, if any."""
         self.ready: deque[PendingBatch] = deque()
         """Closed batches without a sequence number, in order. Settled ones are skipped. Bounded by the
         buffer.
         """
         self.filled_at = 0
-        """The highest `filled_at` of its batches. One with a higher number has only later records."""
+        """The highest `filled_at` of the queue's batches. A batch with a higher `number` has only later
+        records, and so can be moved here without changing the order.
+        """
         self.in_flight: deque[PendingBatch] = deque()
+        """Batches with a sequence number, in sequence order (invariant 1)."""
         self.identity: Identity | None = None
         """The identity of the batches in flight. None before the first batch and after a hole."""
         self.retired: Identity | None = None
         """The identity that ended with a hole and must not be used again."""
         self.adopted: Identity | None = None
-        """Once it has adopted a batch of the fast path, it goes on with that producer id (rule N6)."""
+        """Set once the queue has adopted a batch from the fast path. From then on the queue writes under this
+        identity, with that batch's producer id, and not under the sender's (rule N6).
+        """
         self.next_sequence = 0
         self.confirmed = False
-        """The broker has acknowledged a batch of this identity (invariant 3)."""
+        """Whether the broker has acknowledged a batch of this identity on this stream (invariant 3)."""
         self.holed = False
-        """A batch with a sequence number was given up, or needs a new one (invariant 5)."""
+        """Whether a batch with a sequence number was given up, or needs a new one (invariant 5)."""
         self.broker: int | None = None
         """The partition's leader, if known."""
         self.partition_epoch = -1
@@ -95,7 +106,7 @@ class PartitionQueue:
         self.not_before = 0.0
         """The earliest time of the next attempt."""
         self.failures = 0
-        """The number of consecutive refusals."""
+        """The number of consecutive pauses after refusals. It lengthens the next pause."""
         self.last_error: MillpondError | None = None
         """The last refusal or stream error, until a batch is acknowledged."""
         self._settle = settle
@@ -109,17 +120,21 @@ class PartitionQueue:
 
     @property
     def idle(self) -> bool:
-        """Whether the queue has no records."""
+        """Whether the queue has no records. An empty open batch does not count."""
         return not (self.in_flight or (self.ready and self.has_ready) or self.open)
 
     @property
     def is_fenced(self) -> bool:
-        """Whether no earlier attempt can still be written, which a new producer id might overtake."""
+        """Whether every earlier attempt is answered or fenced, so that none can still be written.
+
+        Only then may the fast path write to the partition: under its own producer id, its record could
+        otherwise overtake such an attempt.
+        """
         return self.confirmed and self.identity is not None and not self.in_flight
 
     @property
     def has_ready(self) -> bool:
-        """Whether a closed batch waits for a sequence number."""
+        """Whether a closed batch waits for a sequence number. Drops settled batches from the front."""
         while self.ready and self.ready[0].settled:
             self.ready.popleft()
         return bool(self.ready)
@@ -146,7 +161,9 @@ class PartitionQueue:
         self._settle(batch, -1, None)
 
     def repair(self) -> None:
-        """Complete what an interrupt left unfinished: a half-closed batch, and batches that are done."""
+        """Complete what an interrupt left unfinished in `close_open` or `sequence`, and remove finished
+        batches.
+        """
         batch = self.open
         if batch is not None and batch.state is not BatchState.OPEN:
             if batch not in self.ready and not batch.settled:
@@ -157,7 +174,7 @@ class PartitionQueue:
         self._advance()
 
     def next_retry(self) -> PendingBatch | None:
-        """The next batch to be sent again with the same sequence number."""
+        """Return the first batch that waits to be sent again, or None if none may be sent now."""
         for batch in self.in_flight:
             if batch.state is BatchState.WAITING:
                 must_wait = not self.confirmed and self.busy  # invariant 3
@@ -186,7 +203,11 @@ class PartitionQueue:
             self.confirmed = False
 
     def continue_adopted(self) -> PendingBatch:
-        """Give the next batch the numbers that it had on the fast path. The caller must send it at once."""
+        """Sequence and return the first ready batch, which was adopted from the fast path.
+
+        The batch keeps the producer id and sequence number that it had there, so that the broker recognises a
+        duplicate. The caller must send it at once.
+        """
         batch = self.ready[0]
         assert batch.position is not None, "it was adopted"
         self.adopted = Identity(batch.position.producer_id, 0)
@@ -226,7 +247,10 @@ class PartitionQueue:
     # --- results ----------------------------------------------------------------------------------------
 
     def acked(self, batch: PendingBatch, base_offset: int) -> None:
-        """Record that a batch is in the log. If it was given up before, this closes the hole that it left."""
+        """Record that a batch is in the log.
+
+        A batch that was given up at its deadline keeps its error, but leaves no hole in the sequence.
+        """
         batch.state = BatchState.ACKED
         self.confirmed = True
         self.failures = 0
@@ -237,7 +261,10 @@ class PartitionQueue:
         self._advance()
 
     def refused(self, batch: PendingBatch, error: MillpondError) -> bool:
-        """Record that the broker refused an attempt. Returns whether it refused the identity itself."""
+        """Record that the broker refused an attempt, and decide whether to retry, split or fail the batch.
+
+        Returns True if the broker refused the identity itself (ProducerFenced).
+        """
         batch.last_error = self.last_error = error
         out_of_order = isinstance(error, OutOfOrderSequence)
         if not out_of_order and error.outcome is Outcome.UNKNOWN:
@@ -248,12 +275,13 @@ class PartitionQueue:
         elif out_of_order:
             self._on_out_of_order(batch, error)
         elif _should_retry(error):
-            # The broker's metadata may be behind the client's. If the topic was deleted, the client's
-            # metadata will tell.
+            # An unknown topic or partition is retried too, since the broker's metadata may be behind the
+            # client's. If the topic was deleted, `Sender.follow` fails the batch.
             batch.state = BatchState.WAITING
             if error.refresh_metadata:
                 self.confirmed = False
         elif self.identity is not None and is_separable(batch, error):
+            # `_restart_sequence` splits the batch once no other attempt is under way.
             batch.state = BatchState.RESEQUENCE
             batch.refusal = error
         else:
@@ -262,18 +290,23 @@ class PartitionQueue:
         return isinstance(error, ProducerFenced)
 
     def _on_out_of_order(self, batch: PendingBatch, error: MillpondError) -> None:
+        """Handle OutOfOrderSequence: the broker lacks a batch that precedes this one."""
         unresolved = (BatchState.SENT, BatchState.WAITING)
         if any(other.state in unresolved for other in self._batches_before(batch)):
             batch.state = BatchState.WAITING  # an earlier batch has not arrived yet
         elif batch.unknown:
+            # An earlier attempt may be in the log, so a new sequence number could write it twice (invariant
+            # 4).
             self.fail(batch, error)
         else:
-            # It follows a hole, or a new leader lacks batches that were acknowledged with acks="leader". In
-            # both cases it was not written.
+            # The batch follows a hole, or a new leader lacks batches that were acknowledged with
+            # acks="leader". In both cases this batch was not written.
             batch.state = BatchState.RESEQUENCE
 
     def unanswered(self, batch: PendingBatch, *, arrived: bool = True) -> None:
-        """Record that an attempt will not be answered. Without a connection it cannot have `arrived`."""
+        """Record that an attempt will not be answered. `arrived` is False if it certainly reached
+        no broker.
+        """
         assert batch.state is BatchState.SENT, "only an attempt in flight can stay unanswered"
         batch.unknown = batch.unknown or arrived
         batch.state = BatchState.GIVEN_UP if batch.settled else BatchState.WAITING
@@ -295,7 +328,9 @@ class PartitionQueue:
             if self.open is batch:
                 self.open = None
             batch.close()
-        if batch.position is not None and batch.state is BatchState.READY:  # the next epoch has to fence it
+        # An adopted batch may still be on its way from the fast path. Later batches use the next epoch of its
+        # producer id, which fences that attempt (rule N6).
+        if batch.position is not None and batch.state is BatchState.READY:
             self.adopted = Identity(batch.position.producer_id, 1)
             self.confirmed = False
         self._settle(batch, -1, error)
@@ -304,7 +339,7 @@ class PartitionQueue:
         self._advance()
 
     def drop(self, error_of: Callable[[PendingBatch], MillpondError]) -> None:
-        """Fail all batches. Those that come later have another identity, since these leave a hole."""
+        """Fail all batches. They leave a hole, so the identity is retired, and later batches get another."""
         self.close_open()
         for batch in [*self.in_flight, *self.ready]:
             batch.unknown = batch.unknown or batch.state is BatchState.SENT
@@ -328,7 +363,10 @@ class PartitionQueue:
         raise AssertionError("a batch with a sequence is in flight")
 
     def _advance(self) -> None:
-        """Remove finished batches. If there is a hole and nothing is in flight, start a new sequence."""
+        """Remove finished batches from the front of `in_flight`, and look for a hole.
+
+        After a hole, start a new sequence as soon as no batch waits for an answer or a retry (invariant 5).
+        """
         in_flight = self.in_flight
         if self.identity is None:
             while in_flight and in_flight[0].settled:
@@ -341,13 +379,18 @@ class PartitionQueue:
         for batch in in_flight:
             is_unwritten = batch.state is BatchState.WAITING and not batch.unknown
             if is_unwritten and has_hole:
-                batch.state = BatchState.RESEQUENCE  # the broker would refuse any batch that follows a hole
+                # The broker would refuse any batch that follows a hole.
+                batch.state = BatchState.RESEQUENCE
             has_hole = has_hole or batch.state in lost
         self.holed = has_hole
         if has_hole and not any(other.state in (BatchState.SENT, BatchState.WAITING) for other in in_flight):
             self._restart_sequence()
 
     def _restart_sequence(self) -> None:
+        """Retire the identity, and put the batches that were not written back at the front of `ready`.
+
+        A batch with a `refusal` is split, and its refused records fail.
+        """
         to_renumber = [batch for batch in self.in_flight if batch.state is BatchState.RESEQUENCE]
         for batch in to_renumber:
             assert not batch.unknown, "a batch that may be in the log keeps its sequence number"
@@ -374,5 +417,5 @@ class PartitionQueue:
 
 def _should_retry(error: MillpondError) -> bool:
     """Whether the queue retries after this error. QueueFull is not retried, but reported to the program."""
-    is_behind = isinstance(error, UnknownTopic | UnknownPartition)  # or the topic was deleted
+    is_behind = isinstance(error, UnknownTopic | UnknownPartition)  # the broker may not know it yet
     return is_behind or (error.retriable and not isinstance(error, QueueFull))

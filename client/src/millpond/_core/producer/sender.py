@@ -1,19 +1,20 @@
 """Sends batches: it decides which go to which broker, and what each answer means for the partition queues.
 
 The sender receives events (a stream was opened or lost, a broker answered, the metadata changed, time passed)
-and returns messages (`take`). It has one session per leading broker. Times are seconds of one monotonic
-clock. Its policies, each with a bound:
+and returns messages (`take`). It has one *session*, which is one stream, for each broker that leads a
+partition with records. Times are seconds of one monotonic clock. Its policies, each with a bound:
 
-- Adaptive linger: a batch that is not full is sent at once while fewer than `NAGLE_MESSAGES` messages of its
-  session are unanswered, or none if it is small, and after `NAGLE_SECONDS` at the latest. An idle producer
-  thus sends without delay, and a busy one fills its batches. If answers always take a sync's time, a batch
-  does not wait for those of other partitions, up to `FAR_MESSAGES`.
-- After a refusal, a partition queue pauses, up to a second if refusals repeat, or until the metadata of its
+- Adaptive linger: a batch that is not full waits for more records only while its session has several
+  unanswered messages, and for `NAGLE_SECONDS` at most. An idle producer thus sends without delay, and a busy
+  one fills its batches. `_should_close_batch` has the numbers.
+- After a refusal, a partition queue pauses: up to a second if refusals repeat, or until the metadata of its
   partition change. A broker whose stream was lost is retried after similar pauses.
 - A session is closed if it has unanswered attempts and received no answer for `stall_s`.
 - Records that may go to any partition avoid a broker that gives no connection or no answer (`diverting`). The
-  sender keeps connecting to it, and so finds out without risking a record when it is back.
+  sender keeps connecting to that broker, and so finds out when it is back without risking a record.
 - A batch is given up at the delivery timeout of its first record (see `partition_queue` for what follows).
+
+`_transport.producer.stream` runs the sender. `pipeline` and `transactional` beside it flush and fail batches.
 """
 
 from __future__ import annotations
@@ -55,22 +56,31 @@ both working.
 NAGLE_MESSAGES: Final = 2
 """Unanswered messages at which batches start to linger: one that the broker processes, and one in transit."""
 SMALL_BYTES: Final = 16 << 10
-"""Below this size, a message costs client and brokers about the same whatever is in it."""
+"""A batch below this size lingers behind a single unanswered message, because a message this small costs
+client and brokers about the same whatever is in it.
+"""
 NAGLE_SECONDS: Final = 0.005
+"""The longest time that a batch lingers, unless the program has set `linger`."""
 FAR_SECONDS: Final = 0.0015
-"""If no answer of a session was quicker, its time goes to a disk or a network, and not to a busy broker."""
+"""A session is *far* if none of its answers came sooner than this. Its answers then wait for a disk or a
+network, and not for a busy broker.
+"""
 FAR_MESSAGES: Final = 3
-"""More would buy little, and each costs three brokers a millisecond or more."""
+"""Unanswered messages at which a batch starts to linger in a far session, if its own partition has nothing in
+flight. A higher limit would gain little, and each message costs three brokers a millisecond or more.
+"""
 STALL_SECONDS: Final = 20.0
 """How long a session may get no answer. This is twice the time that a replica may lag before it leaves the
 ISR (rule 9), which can delay acks="all".
 """
 UNCONNECTED_SECONDS: Final = 0.4
-"""A broker is avoided when a connection takes longer. A mistake only spreads some records less evenly."""
+"""A broker is avoided when connecting to it takes longer than this. The limit can be short, because avoiding
+a healthy broker only spreads some records less evenly.
+"""
 SILENT_SECONDS: Final = 2.0
-"""Likewise when it gives no answer for this long."""
+"""A broker is avoided when it has unanswered attempts and gives no answer for this long."""
 SORTING_COST: Final = 8
-"""About so many idle queues can be skipped in the time that it takes to sort an active one."""
+"""About this many idle queues can be skipped in the time that it takes to sort one active queue."""
 EPOCH_MAX: Final = (1 << 15) - 1
 """The highest producer epoch. The batch header has 16 bits for it."""
 WARN_AFTER_SECONDS: Final = 1.0
@@ -128,6 +138,7 @@ class SenderSession:
         self.wake_at = math.inf
         """The next time at which `take` may have something to send without any other event."""
         self.failed: MillpondError | None = None
+        """Set when the session is to be given up. The transport then ends its stream, and calls `lost`."""
 
 
 class Peer:
@@ -137,33 +148,42 @@ class Peer:
         self.broker = broker
         self.session: SenderSession | None = None
         self.queues: dict[PartitionQueue, int] = {}
-        """Each with a number that rises in this order."""
+        """The queues in the order of service, each with a number that rises in this order, for sorting."""
         self._places = count()
         self.failures = 0
+        """The number of sessions lost since the broker last acknowledged a batch."""
         self.not_before = 0.0
+        """The earliest time for the next session."""
         self.last_error: MillpondError | None = None
-        """Why its last session was lost, until the broker answers again."""
+        """Why the last session was lost, until the broker acknowledges a batch again."""
         self.failing_since = 0.0
         """When the first of the consecutive failed sessions was lost."""
         self.is_error_reported = False
         self.connect_by = math.inf
-        """When it is avoided unless a session has got its connection. Infinite if none is awaited."""
+        """The time from which the broker is avoided, unless a session has got its connection by then.
+        Infinite if no connection is awaited.
+        """
 
     def put_last(self, queue: PartitionQueue) -> None:
-        """Add a queue, or let all others be served before it."""
+        """Put a queue, new or known, at the end of the order of service."""
         place = next(self._places)
         if queue in self.queues:
             del self.queues[queue]
         self.queues[queue] = place
 
     def in_turn(self, active: Collection[PartitionQueue]) -> list[PartitionQueue]:
-        """Its queues in their order; if few are active, only those, so that idle ones cost nothing."""
+        """Return the queues in the order of service. If few are `active`, return only those, so that idle
+        queues cost nothing.
+        """
         if len(active) * SORTING_COST >= len(self.queues):
             return list(self.queues)
         return sorted(filter(self.queues.__contains__, active), key=self.queues.__getitem__)
 
     def takes_nothing(self, now: float) -> bool:
-        """Whether it owes a connection or an answer for too long, or again after a session has failed."""
+        """Whether the broker is to be avoided, because a connection or an answer is overdue.
+
+        After a session has failed, any unanswered attempt counts as overdue until a batch is acknowledged.
+        """
         session = self.session
         if now >= self.connect_by:
             return True
@@ -193,7 +213,9 @@ class Sender:
         self.flush_up_to = 0
         """Batches up to this number are sent without lingering."""
         self.acked_in: dict[tuple[bytes, int], int] | None = None
-        """For tables: by topic id and partition, the latest leader epoch that has acknowledged a batch."""
+        """By topic id and partition, the latest leader epoch in which a batch was acknowledged. None unless a
+        table or a transaction needs these epochs.
+        """
         self.throttled_ms = 0
         """Total ms for which brokers have delayed responses because of a quota."""
         self._jitter = jitter
@@ -232,6 +254,7 @@ class Sender:
         return is_waiting
 
     def _assign_to_broker(self, queue: PartitionQueue, broker: int | None) -> None:
+        """Move a queue to its partition's leader. Its attempts at the former leader count as unanswered."""
         if broker is None or broker == queue.broker:
             return  # while there is no leader, the former one may still answer
         if queue.broker is not None:
@@ -251,6 +274,8 @@ class Sender:
         queue.last_error = _with_partition_name(self.peers[broker].last_error, queue) or queue.last_error
 
     def _drop_deleted_queue(self, queue: PartitionQueue, partitions: int | None) -> None:
+        """Fail and remove a queue. `partitions`: how many its topic has, or None if the topic is gone."""
+
         def error_of(batch: PendingBatch) -> MillpondError:
             outcome = Outcome.UNKNOWN if batch.unknown else Outcome.NOT_WRITTEN
             if partitions is None:
@@ -265,6 +290,7 @@ class Sender:
     def _fail_queued_batches(
         self, queue: PartitionQueue, error_of: Callable[[PendingBatch], MillpondError]
     ) -> None:
+        """Fail all batches of a queue, forget their attempts, and detach the queue from its broker."""
         peer = None if queue.broker is None else self.peers[queue.broker]
         if peer is not None:
             for batch in queue.moved():
@@ -274,9 +300,10 @@ class Sender:
         queue.drop(error_of)
 
     def avoid_stuck_brokers(self, view: ClusterView, now: float) -> None:
-        """Find the brokers that take no records, and move batches away from them. Call `place_new` next."""
+        """Decide which brokers to avoid, and move batches away from them. Call `place_new` next."""
         self._judge_brokers(now)
-        # A commit may have told the coordinator already how many records each partition gets.
+        # A transaction's batches stay: an early commit may have told the coordinator already how many records
+        # each partition gets (rule 20).
         if self.options.is_transactional or not self.accumulator.has_choice:
             return
         leaders = (view.leader(queue.topic, queue.partition) for queue in self.accumulator.active)
@@ -285,13 +312,14 @@ class Sender:
                 self._retire_if_idle(queue)
 
     def _judge_brokers(self, now: float) -> None:
+        """Update `Accumulator.avoided`. A broker that stays avoided keeps the time since which it is."""
         if not self.accumulator.has_choice:
             return
         before = self.accumulator.avoided
         avoided = {}
         for broker, peer in self.peers.items():
             if not peer.queues:
-                peer.connect_by = math.inf  # it begins anew when it leads again
+                peer.connect_by = math.inf  # a broker that leads again gets the full time
             elif peer.takes_nothing(now):
                 avoided[broker] = before.get(broker, now)
         if avoided != before:
@@ -319,7 +347,10 @@ class Sender:
         return not self.accumulator.active.keys().isdisjoint(peer.queues)
 
     def release(self, session: SenderSession) -> bool:
-        """End a session without a failure if no batch is unsettled, and return whether it has ended."""
+        """End an idle session without a failure, so that its connection can go to the socket pool.
+
+        Returns False, and changes nothing, if the session has failed or any queue has batches.
+        """
         if session.outstanding or session.failed is not None or self.accumulator.active:
             return False
         self.peers[session.broker].session = None
@@ -334,6 +365,7 @@ class Sender:
             peer.failing_since = now
             peer.is_error_reported = False
         if peer.broker in self.accumulator.avoided:
+            # The broker stays avoided until a new session has its connection.
             peer.connect_by = now
         peer.failures += 1
         peer.last_error = error
@@ -346,11 +378,15 @@ class Sender:
             self._on_attempt_unanswered(batch.queue, batch, arrived=not refused)
             self._retire_if_idle(batch.queue)  # if the batch was given up, it needs no new stream
         for queue in peer.queues:
+            # The next stream begins with one batch in flight (invariant 3 of `partition_queue`).
             queue.confirmed = False
             queue.last_error = _with_partition_name(error, queue) or queue.last_error
 
     def take_unreachable_warning(self, now: float) -> MillpondError | None:
-        """The error of an unreachable leader that is needed or avoided, for a warning. Returned once."""
+        """Return the error of a leader that has been unreachable for WARN_AFTER_SECONDS, to be logged.
+
+        Only leaders that have batches waiting, or are avoided, count. Each outage is returned once.
+        """
         for peer in self.peers.values():
             queue = next((queue for queue in peer.queues if queue in self.accumulator.active), None)
             if queue is None and peer.broker in self.accumulator.avoided:
@@ -369,18 +405,24 @@ class Sender:
         if self.options.answered:
             queue.unanswered(batch, arrived=arrived)
             return
-        # It may have arrived, and without a sequence number a retry could write it twice.
+        # With acks="none" the batch fails: it may have arrived, and without a sequence number a retry could
+        # write it twice.
         batch.unknown = True
         if not batch.settled:
             reason = "the stream broke while the batch was written to it"
             queue.fail(batch, BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN))
+        # The batch is settled already, so this only takes it out of the queue.
         queue.acked(batch, -1)
 
     def _forget_attempt(self, session: SenderSession | None, batch: PendingBatch) -> None:
+        """Stop waiting for the answer to a batch's attempt. An answer that still comes is ignored."""
         if session is not None and session.outstanding.pop(batch.attempt, None) is not None:
             self._count_answered_batch(session, batch)
 
     def _count_answered_batch(self, session: SenderSession, batch: PendingBatch) -> None:
+        """Count a batch's attempt as ended. Its message counts as answered once all its attempts
+        have ended.
+        """
         assert batch.message is not None, "it was sent in a message"
         batch.message[0] -= 1
         if not batch.message[0]:
@@ -389,12 +431,15 @@ class Sender:
     # --- sending ----------------------------------------------------------------------------------------
 
     def take(self, session: SenderSession, now: float) -> list[Attempt]:
-        """The next message of a session. If empty, there is nothing to send until an event or `wake_at`."""
+        """Return the attempts for the next message of a session, taken from the broker's queues in turn.
+
+        If the list is empty, there is nothing to send until an event or `session.wake_at`.
+        """
         self.accumulator.cool()
         peer = self.peers[session.broker]
         session.wake_at = math.inf
         attempts: list[Attempt] = []
-        message = [0]
+        message = [0]  # counts the message's batches; see `PendingBatch.message`
         size = 0
         for queue in peer.in_turn(self.accumulator.active):
             if queue not in self.accumulator.active:
@@ -422,7 +467,8 @@ class Sender:
                 break
         if attempts:
             session.messages += 1
-        if peer.connect_by < math.inf:  # only a stream that has its connection asks for messages
+        # Only a stream that has its connection asks for messages, so the wait for a connection is over.
+        if peer.connect_by < math.inf:
             peer.connect_by = math.inf
             self._judge_brokers(now)
         return attempts
@@ -436,11 +482,14 @@ class Sender:
             return None
         if queue.in_flight and (batch := queue.next_retry()) is not None:
             return batch
+        # There is no retry to send. A new batch is the first ready one, or else the open one if it is due.
         has_ready = queue.ready and queue.has_ready
         if not has_ready and (queue.open is None or not self._should_close_batch(queue.open, session, now)):
             return None
+        # A batch adopted from the fast path has its own producer id, so it waits until nothing is in flight.
         if has_ready and queue.ready[0].position is not None:
             return None if queue.in_flight else queue.continue_adopted()
+        # Only a queue with nothing in flight can change its identity (invariant 6 of `partition_queue`).
         if not queue.in_flight:
             if self.options.is_transactional and self._fail_if_transaction_broken(queue):
                 return None
@@ -455,7 +504,12 @@ class Sender:
         return batch
 
     def _should_close_batch(self, batch: PendingBatch, session: SenderSession, now: float) -> bool:
-        """Whether an open batch is to be sent without waiting for more records."""
+        """Whether an open batch is to be sent without waiting for more records. If not yet, set `wake_at`.
+
+        With adaptive linger, the batch waits only if the session has enough unanswered messages: one for a
+        small batch, NAGLE_MESSAGES for a larger one, and FAR_MESSAGES in a far session if the batch's own
+        partition has nothing in flight.
+        """
         if not (batch.rows or batch.values):
             return False
         if batch.number <= self.flush_up_to:
@@ -475,8 +529,11 @@ class Sender:
         return False
 
     def _fail_if_transaction_broken(self, queue: PartitionQueue) -> bool:
-        """Whether a transaction has lost a batch in this partition. A transaction has only one identity, so
-        it cannot continue or commit: the queue's other batches are failed here.
+        """Fail the queue's batches if their transaction has ended, or has lost a batch in this partition.
+        Returns whether it has.
+
+        After a lost batch the queue would need a new identity. A transaction has only one, so it can neither
+        continue nor commit.
         """
         has_identity = self.identity is not None and self.identity is not queue.retired
         if self.transaction is not None and has_identity:
@@ -486,7 +543,10 @@ class Sender:
         return True
 
     def _assign_identity(self, queue: PartitionQueue) -> None:
-        """Give the current identity to a queue that has nothing in flight."""
+        """Give an identity to a queue that has nothing in flight: its adopted one, or else the sender's.
+
+        If the queue has retired that identity after a hole, the identity first moves to its next epoch.
+        """
         if not self.options.answered:
             return
         if queue.adopted is not None:
@@ -501,6 +561,7 @@ class Sender:
         queue.begin(self.identity)
 
     def _start_attempt(self, queue: PartitionQueue, batch: PendingBatch) -> Attempt | None:
+        """Encode a batch and record its attempt. Returns None if the batch cannot be encoded."""
         self._attempts += 1
         try:
             is_transactional = self.options.is_transactional
@@ -519,7 +580,7 @@ class Sender:
     # --- answers ----------------------------------------------------------------------------------------
 
     def note_epochs(self, session: SenderSession, epochs: Iterable[tuple[int, int]]) -> None:
-        """Add to `acked_in` the leader epoch in which each of these attempts was acknowledged."""
+        """Record the leader epochs of answers, given as (attempt id, epoch). Call this before `answered`."""
         assert self.acked_in is not None, "somebody wants them"
         for attempt, epoch in epochs:
             if (batch := session.outstanding.get(attempt)) is not None:
@@ -563,14 +624,16 @@ class Sender:
             if queue.adopted is not None:
                 queue.adopted = Identity(self.new_producer_id(), 0)
         if batch.state is BatchState.WAITING and now >= queue.not_before:
-            # One pause for all refused attempts.
+            # Attempts that were in flight together are refused together. Only the first starts a pause.
             queue.failures += 1
             queue.not_before = now + RETRY.delay_s(queue.failures, self._jitter())
 
     def _error_for_caller(
         self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError
     ) -> MillpondError:
-        """The broker's error with the topic's name, and with the outcome of all attempts (rule 8)."""
+        """Return a copy of the broker's error with the topic's name, and with the outcome of all of the
+        batch's attempts (rule 8).
+        """
         facts = error.facts()
         if isinstance(error, UnknownTopic):
             facts["topic"] = queue.topic
@@ -612,15 +675,17 @@ class Sender:
             session = peer.session
             if session is None or not session.outstanding or session.failed is not None:
                 continue
-            if now >= session.heard_at + self.options.stall_s:  # the same expression as in `wake_at`
+            # `wake_at` uses the same sum. With other rounding, the producer could wake and find nothing to
+            # do.
+            if now >= session.heard_at + self.options.stall_s:
                 stalled = f"no answer for {self.options.stall_s:.3g} s"
                 session.failed = ClusterUnavailable(tried={f"broker {session.broker}": stalled})
 
     def repair(self, sessions: Container[int], now: float) -> None:
-        """Complete what an interrupt left unfinished, since Ctrl-C can raise anywhere in a program's event
-        loop.
+        """Complete what an interrupt left unfinished. Ctrl-C can raise anywhere in a program's event loop.
 
-        `sessions` has the numbers of the sessions that have a stream.
+        `sessions` has the numbers of the sessions that have a stream. Any other session is lost, and an
+        attempt that no session awaits is unanswered.
         """
         for peer in list(self.peers.values()):
             if peer.session is not None and peer.session.number not in sessions:
@@ -634,6 +699,7 @@ class Sender:
                     self._on_attempt_unanswered(queue, batch)
 
     def _expire(self, expired: PendingBatch) -> None:
+        """Fail a batch at its deadline; if it was split, those of its parts that are not settled."""
         queue = expired.queue
         batches = [expired] if expired.parts is None else list(expired.parts)
         for batch in batches:
@@ -700,7 +766,7 @@ class Sender:
         self.transaction = writes
 
     def drop(self, error_of: Callable[[PendingBatch], MillpondError]) -> None:
-        """Fail all unsettled batches. Later ones are sent."""
+        """Fail all unsettled batches, each with its `error_of`. The sender stays usable for later ones."""
         self.accumulator.cool()
         for queue in list(self.accumulator.queues.values()):
             self._fail_queued_batches(queue, error_of)
@@ -722,7 +788,7 @@ def _have_same_producer_id(first: Identity | None, second: Identity | None) -> b
 
 
 def _next_epoch(identity: Identity) -> Identity | None:
-    """Return None after the last epoch, so that a new producer id is needed."""
+    """Return the identity with the next epoch, or None after the last: a new producer id is needed then."""
     if identity.epoch >= EPOCH_MAX:
         return None
     return Identity(identity.producer_id, identity.epoch + 1)

@@ -1,8 +1,10 @@
-"""Splits a batch that a broker refused because of some records, so that only those records fail.
+"""Splits a batch that a broker refused because of some of its records, so that only those records fail.
 
-This is possible only if no attempt of the batch can be in the log, since its records get new sequence numbers
-(see `partition_queue`). Some errors tell which records they are about, or at least the first of them. For
-others the batch is halved until the record is found, at most `SEPARATIONS_MAX` times.
+This is possible only if no attempt of the batch can be in the log, since its records get new sequence
+numbers. Some errors tell which records they are about, or at least the first of them. After other errors the
+batch is halved until the record is found, at most `SEPARATIONS_MAX` times.
+
+`partition_queue` asks `is_separable` at a refusal, and calls `separate` when it starts the new sequence.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ from millpond.wire.errors import InvalidRecord, MillpondError, QueueFull, Record
 from millpond.wire.positions import CUT, positions_in
 
 SEPARATIONS_MAX: Final = 40
-"""Times that one batch is halved: twice as many as it takes to find one record among a million. The rest then
-fails. Splits by positions do not count, because each settles some records."""
+"""How often a batch and its parts are halved in all: twice as often as it takes to find one record among a
+million. After that, a refused part fails whole. Splits around known records do not count, because each
+settles some records.
+"""
 
 
 def is_separable(batch: PendingBatch, error: MillpondError) -> bool:
@@ -32,9 +36,10 @@ def is_separable(batch: PendingBatch, error: MillpondError) -> bool:
 
 
 def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBatch], PendingBatch | None]:
-    """Split a batch into batches to be sent, in order, and one of the refused records if they are known.
+    """Split a batch. Returns the parts to send, in order, and a part with the refused records.
 
-    The new batches take the place of `batch`, and its deliveries refer to them from now on.
+    That last part is None if the error names no record; the batch is then halved. The parts take the place of
+    `batch`, whose deliveries get their results from them.
     """
     columns = batch.records()
     refused = [index for index in range(batch.count) if _error_concerns_record(error, columns, index)]
@@ -61,6 +66,7 @@ def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBat
 
 
 def _error_concerns_record(error: MillpondError, columns: Columns, index: int) -> bool:
+    """Whether the facts of the error show that the broker refused the record at `index`."""
     if isinstance(error, RecordTooLarge):
         key = None if columns.keys is None else columns.keys[index]
         return len(columns.values[index] or b"") + len(key or b"") > error.limit_bytes
@@ -82,6 +88,7 @@ def _has_truncated_positions(error: MillpondError) -> bool:
 
 
 def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> PendingBatch:
+    """Return a ready batch with the records of `batch` at `indexes`. `columns` are all its records."""
     part = PendingBatch(batch.queue, batch.number, batch.created_at, batch.deadline)
 
     def select_items(column: Sequence[Any] | None) -> list[Any] | None:

@@ -1,4 +1,9 @@
-"""What a producer has written in its open transaction."""
+"""What a producer has written in its open transaction: all that the commit has to name to the coordinator.
+
+`sender` and `_transport.producer.pipeline` record the batches. `_transport.producer.transactional` and
+`staging` add offsets, acknowledged messages and scheduled messages, and the former builds the commit (rule
+20).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ class TransactionWrites:
         self.followed: set[str] = set()
         """Topics that tables of this program follow."""
         self.kept: dict[PendingBatch, Batch] = {}
-        """The batches of those topics, which the tables get at the commit."""
+        """The encoded batches of the `followed` topics. The tables apply them at the commit."""
         self.partitions: dict[tuple[bytes, int], None] = {}
         """Topic ids and numbers of all partitions that an attempt was sent to."""
         self.records: dict[tuple[bytes, int], int] = {}
@@ -31,19 +36,21 @@ class TransactionWrites:
         self.error: MillpondError | None = None
         """The first error of a batch, which prevents the commit."""
         self.reason = ""
-        """Why the cluster aborted the transaction, if it did so before the producer."""
+        """Why the transaction was aborted, unless the program chose to. It is the reason in the error."""
         self.is_ending = False
         """Whether the transaction accepts no more records."""
         self.groups: dict[str, int] = {}
         """Consumer groups that have offsets in the transaction, each with its coordinator's leader epoch."""
         self.messages: dict[Receipt, str] = {}
-        """Messages of work queues that the transaction settles, and their topics."""
+        """The receipts of the work queues' messages that the transaction acknowledges, each with
+        its topic.
+        """
         self.scheduled: dict[bytes, None] = {}
         """The ids of the topics for which the transaction schedules or cancels messages."""
         self.has_joined = False
         """Whether brokers know that `messages` belong to the transaction."""
         self.is_in_doubt = False
-        """Whether the outcome of the commit is unknown."""
+        """Whether a request to commit may have reached the coordinator, and its outcome is unknown."""
 
     def __bool__(self) -> bool:
         """Whether a broker may know of the transaction."""
@@ -69,7 +76,9 @@ class TransactionWrites:
         self.leader_epochs[topic_id, partition] = min(earliest, leader_epoch)
 
     def expected_record_counts(self, unsettled: Iterable[PendingBatch]) -> dict[tuple[bytes, int], int]:
-        """How many records there will be in the partitions of these batches, once they are acknowledged."""
+        """Return how many records of the transaction each partition of these batches will have, once the
+        batches are acknowledged.
+        """
         counts: dict[tuple[bytes, int], int] = {}
         for batch in unsettled:
             key = batch.queue.topic_id, batch.queue.partition

@@ -1,7 +1,10 @@
 """The results of sends: `Delivery` for one record, and `SendResult` for many.
 
 A Delivery is created for every record, so it only refers to a batch and an index. A future is created only
-when a caller has to wait for a batch that is not settled yet.
+when a caller has to wait for a batch that is not settled yet. Awaiting a Delivery claims its record, so that
+`flush` does not raise the same failure again.
+
+`topic` creates the deliveries, and `send_many` the results.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ class Delivery:
 
 
 def claim(delivery: Delivery) -> PendingBatch:
-    """Return the batch, and count the record as awaited, since the sender is about to get an error for it."""
+    """Count the record as awaited, because its caller is about to get an error for it. Returns its batch."""
     batch = delivery._batch  # noqa: SLF001 - a method would be public
     batch.claim(delivery._index)  # noqa: SLF001 - as above
     return batch

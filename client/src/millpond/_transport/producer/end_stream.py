@@ -1,7 +1,7 @@
 """A stream to the coordinator of a transactional id, which carries the commit or abort of each transaction.
 
-A unary call for each would cost twice as much. After any failure here the caller falls back to the unary
-`End`, which reports what has become of the transaction.
+A unary call for each would cost twice as much. The stream only saves time: after any failure here, its user
+`transactional` falls back to the unary `End`, which reports what has become of the transaction.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from millpond.wire.errors import MillpondError
 TRANSACTIONS: Final = pb.DESCRIPTOR.services_by_name["TransactionService"]
 
 AGAIN_SECONDS: Final = 30.0
-"""The time after which a broker is tried again that has ended the stream without an answer. It may not know
+"""How long no stream is opened after one has failed without ever answering. Its broker may be too old to know
 the method.
 """
 
@@ -32,10 +32,13 @@ class EndStream:
         self._call: Any = None
         self._broker = -1
         self._has_answered = False
+        """Whether the current stream has answered a request."""
         self._not_before = 0.0
 
     async def tell(self, broker: int, request: Any, seconds: float) -> bool:
-        """Send a request to a broker, within `seconds`. Return whether it may have arrived."""
+        """Send a request to a broker within `seconds`, on a new stream if needed. Returns whether the request
+        may have arrived.
+        """
         now = self._connection.loop.time()
         if self._call is None or self._broker != broker or self._call.done():
             self.close()
@@ -48,7 +51,7 @@ class EndStream:
             self._broker = broker
             self._has_answered = False
         try:
-            async with asyncio.timeout(seconds):  # the first one waits for the connection
+            async with asyncio.timeout(seconds):  # a stream's first write waits for the connection
                 await self._call.write(request)
         except TimeoutError:
             self._close_after_failure()
@@ -78,6 +81,7 @@ class EndStream:
         return answer
 
     async def _read(self) -> Any:
+        """Return the next answer, or None if the stream has ended."""
         try:
             answer = await self._call.read()
         except asyncio.CancelledError:

@@ -1,4 +1,6 @@
-"""The time to live of a message: a header says when it expires."""
+"""Adds the header that says when a message expires, for the `ttl=` of producers, transactions and
+requests.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
 """The fast path of a producer: sends one record from its caller's own thread, on a pooled socket (rule N6).
 
-Each pooled socket has a producer id of its own. A record without a clear answer goes to the sender together
-with that id and its sequence number, so that only the sender retries, and no record is written twice.
+Each pooled socket has a producer id of its own. A record without a clear answer is *in doubt*: the sender
+adopts it together with that id and its sequence number. So only the sender retries, and no record is written
+twice.
+
+Nothing here takes the pipeline's lock, and an interrupt may come at any line, so the order of statements
+matters. `sync.producer` and `tasks.backends` call `fast_send`, and pass a record in doubt to
+`Pipeline.adopt`.
 """
 
 from __future__ import annotations
@@ -27,7 +32,9 @@ Record = tuple[bytes | None, bytes | None, Headers, int | None]
 """Value, key, headers and timestamp, as `BoundTopic.record` returns them."""
 
 HAND_OVER_SECONDS: Final = 2 * WAIT_SECONDS
-"""A `FastSend` that has neither an outcome nor been adopted after this long was given up by its caller."""
+"""How long a flush waits for a `FastSend`. A send that has neither an outcome nor been adopted by then was
+abandoned by its caller.
+"""
 
 _parse_response: Final[Any] = produce_pb2.ProduceResponse.FromString
 
@@ -36,7 +43,7 @@ class ProduceSocket(PooledSocket):
     """A pooled socket of a produce stream, with the numbering of its batches."""
 
     producer_id = 0
-    """0 if the next batch is to begin a new one."""
+    """The id under which this socket's batches are numbered. 0: the next send draws a new id."""
     sequences: dict[tuple[bytes, int], int]
     """The next sequence number, by topic id and partition."""
 
@@ -44,9 +51,13 @@ class ProduceSocket(PooledSocket):
 def fast_send(
     topic: BoundTopic[Any, Any], record: Record, asked: int | Partitioner | None
 ) -> FastSend | None:
-    """Prepare to send a record on the fast path, or return None. Raises as `TopicIntake.add`."""
+    """Prepare to send a record on the fast path, or return None if it must take the normal path.
+
+    `asked` is the record's `partition=` argument. Raises as `TopicIntake.add`.
+    """
     pipeline, view = topic.pipeline, topic.view
     accumulator = pipeline.accumulator
+    # Only the sender records leader epochs, so a producer that keeps `acked_in` has no fast path.
     is_allowed = topic._has_fast_path and topic._is_current and pipeline.sender.acked_in is None
     if accumulator.unsettled or not is_allowed:
         return None
@@ -58,14 +69,18 @@ def fast_send(
         return None
     placed = topic.partition_of(value, key, asked)
     partition = topic._partition_in_turn() if placed is None else placed
-    is_view_replaced = topic.view is not view  # by the loop, since the line that read it
+    # The event loop may have applied new metadata since `view` was read. The partition was then chosen from
+    # another view.
+    is_view_replaced = topic.view is not view
     if is_view_replaced or not accumulator.is_quiet(view, partition):
         return None
     broker = view.partitions[partition].leader
     if broker is None or (pooled := pipeline.socket_pool.check_out(broker)) is None:
         return None
     fast = FastSend(topic, view, partition, broker, pooled, record=record)
-    if pipeline.closed:  # since the check above, so its flush has not seen this send
+    # The producer was closed after `check`, so its last flush may not have seen this send. Nothing is written
+    # yet: return the socket.
+    if pipeline.closed:
         fast.is_in_doubt = False
         fast.finish()
         return None
@@ -108,10 +123,12 @@ class FastSend(Exchange):
         self._offset: int | None = None
         pooled.last_id += 1
         super().__init__(pooled, self._encode_request(), WAIT_SECONDS)
+        # From here on, a flush waits for this send.
         self._pipeline.fast_sends[broker] = self._began
 
     def leave(self) -> None:
-        """Tell a flush that the record has its outcome, or is one of the sender's now."""
+        """Stop holding up flushes, because the record has its outcome or the sender adopts it."""
+        # The entry may already belong to a later send to the same broker.
         if self._pipeline.fast_sends.get(self._broker) == self._began:
             self._pipeline.fast_sends.pop(self._broker, None)
 
@@ -140,6 +157,8 @@ class FastSend(Exchange):
                 continue
             if result.HasField("error"):
                 error = error_of(result.error)
+                # Brokers check the numbering before the append, so a misnumbered batch was not written. The
+                # socket's next send starts over under a new producer id.
                 is_misnumbered = isinstance(error, OutOfOrderSequence | ProducerFenced)
                 if is_misnumbered:
                     self._socket.producer_id = 0
@@ -153,10 +172,14 @@ class FastSend(Exchange):
         return self._pipeline.connection.is_led_by(self.view, self.partition, self._broker)
 
     def _conclude(self) -> bool:
+        # A socket whose record is in doubt is closed, since the sender takes over its producer id.
         return not self.is_in_doubt
 
     def finish(self) -> Ack | None:
-        """Return the acknowledgement. Without one, the record `is_in_doubt`, or was certainly not written."""
+        """Check the socket in, and return the acknowledgement.
+
+        Without an acknowledgement, either the record `is_in_doubt`, or it was certainly not written.
+        """
         pooled = self._socket
         if self._offset is not None:
             following = (self.position.sequence + 1) % SEQUENCE_MODULUS

@@ -1,8 +1,10 @@
-"""The parts of a producer behind its public class: the accumulator, the sender, the streams, and their
-waiters.
+"""The parts of a producer behind its public class: the accumulator, the sender and the streams.
 
-The accumulator and the sender are used only under `lock`. Threads of the synchronous client add records
+The pipeline connects them to the event loop and the clock, and has the waits for room and for a flush. The
+accumulator and the sender are used under `lock`, because threads of the synchronous client add records
 themselves.
+
+`Producer` creates one pipeline, which its `BoundTopic`s, `SendMany` and `Transactional` share.
 """
 
 from __future__ import annotations
@@ -43,9 +45,10 @@ from millpond.wire.errors import (
 )
 
 FAST_SEND_POLL_SECONDS: Final = 0.002
+"""How often a flush checks whether other threads' sends on the fast path have ended."""
 YIELD_SECONDS: Final = 0.003
-"""How long a task may send without a wait until `enqueue` lets others run. Any sooner, and batches would
-leave before they are full.
+"""How long a task may send without waiting before `enqueue` lets other tasks run. With a shorter time,
+batches would leave before they are full.
 """
 WARN_AFTER_SECONDS: Final = 3.0
 """How long `flush` and `close` wait before they log what they wait for."""
@@ -89,19 +92,22 @@ class Pipeline:
         """Called with each new view before the sender gets it. Set before `start`."""
         self.transactional_id = ""
         self.closed = False
-        """The producer accepts no more records."""
+        """Whether the producer accepts no more records. Buffered ones may still be delivered."""
         self.socket_pool: Final = SocketPool(fast_path.ProduceSocket)
         self.fast_sends: Final[dict[int, float]] = {}
-        """By broker: when the `FastSend` began that is under way to it. Callers' threads change it."""
+        """By broker: when the `FastSend` to that broker began, while one is under way. The callers' threads
+        change this without the lock.
+        """
         self.acks_code: Final = ACKS[acks]
         self._is_stopped = False
+        """Whether `stop` was called, after which no batch is sent any more."""
         self._acks = acks
         self._streams: ProduceStreams | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
         self._now = clock_of(connection.loop)
         self._flushing: dict[Callable[[], None], int] = {}
-        """Callbacks for when all batches up to a number are settled."""
+        """For each waiting flush: its callback, and the number of the last batch that it waits for."""
 
     def start(self) -> None:
         """Begin to send. The producer belongs to the running event loop from now on."""
@@ -124,9 +130,12 @@ class Pipeline:
             raise ClientClosed(what="producer")
 
     def check_writable(self, begun_in: TransactionWrites | None = None) -> TransactionWrites | None:
-        """Raise as `check`, and InvalidRequest if the producer writes in transactions and the caller is not
-        inside the open one. Return the open transaction. A call that has waited passes `begun_in`, and is
-        refused if another transaction is open by now.
+        """Check that the caller may send now. Returns the open transaction, or None for a producer without
+        transactions.
+
+        Raises as `check`, and InvalidRequest if the producer writes in transactions and the caller is not
+        inside the open one. A call that has waited passes the earlier result as `begun_in`, and is refused if
+        another transaction is open by now.
         """
         self.check()
         if not self.sender.options.is_transactional:
@@ -146,7 +155,7 @@ class Pipeline:
         return self.connection.deadline(self.delivery_timeout if timeout is None else timeout)
 
     def adopt(self, sent: fast_path.FastSend) -> PendingBatch:
-        """Go on with a record whose outcome the fast path has left in doubt. Call it on the event loop."""
+        """Pass a record that the fast path has left in doubt to the sender. Call this on the event loop."""
         sent.leave()
         if self._is_stopped or self.connection.closed:
             raise ClientClosed(what="producer", outcome=Outcome.UNKNOWN)
@@ -154,12 +163,13 @@ class Pipeline:
             batch = self.accumulator.adopt(
                 sent.view, sent.partition, sent.columns, sent.position, sent.spent_s
             )
-            self.sender.follow(self.connection.view)  # its topic may be gone
+            self.sender.follow(self.connection.view)  # fails the batch if its topic was deleted
         return batch
 
     # --- ticks ------------------------------------------------------------------------------------------
 
     def _begin_tick(self) -> tuple[float, int]:
+        """Schedule the end of a new tick. Returns the time in monotonic seconds, and in ms UTC."""
         loop = self._loop
         assert loop is not None, "only an open producer sends"
         self.connection.check_place()
@@ -177,7 +187,10 @@ class Pipeline:
                 self.accumulator.end_tick()
 
     def is_yield_due(self) -> bool:
-        """Whether other tasks should run now: a send with room never waits, and nothing leaves meanwhile."""
+        """Whether the sending task should let others run now.
+
+        A send never waits while the buffer has room, and no batch leaves until the event loop runs.
+        """
         return self._now() >= self.accumulator.now + YIELD_SECONDS
 
     # --- waiting ----------------------------------------------------------------------------------------
@@ -246,12 +259,14 @@ class Pipeline:
             raise caused(late, self.sender.delay_cause())  # noqa: B904 - `caused` chains it
 
     async def _wait_for_fast_sends(self) -> None:
+        """Wait until the sends that are on the fast path now have an outcome, or were adopted."""
         for broker, began in self.fast_sends.copy().items():
             until = began + fast_path.HAND_OVER_SECONDS
             while self.fast_sends.get(broker) == began and _system.monotonic() < until:  # noqa: ASYNC110 - callers tell nobody
                 await asyncio.sleep(FAST_SEND_POLL_SECONDS)
 
     async def _wait_for_batches(self) -> None:
+        """Send the current batches without lingering, and wait until all of them are settled."""
         loop = asyncio.get_running_loop()
         done = loop.create_future()
         wake = partial(resolve, done)

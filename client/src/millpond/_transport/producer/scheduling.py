@@ -1,7 +1,10 @@
-"""Sends messages to the brokers that keep them until they are due (rule S1).
+"""Sends scheduled messages to the coordinators that keep them until they are due (rule S1).
 
 Concurrent calls share requests. Each partition of `__scheduled` has one request under way, which is repeated
-with the same sequence until it is answered, so that its messages are scheduled once.
+with the same sequence number until it is answered, so that its messages are scheduled once.
+
+The functions at the end cancel, find and list scheduled messages. The callers are `millpond.schedules`,
+`staging` for transactions, and the restore of a backup.
 """
 
 from __future__ import annotations
@@ -103,6 +106,7 @@ class _ScheduleCall:
         self.done = done
         self.error: MillpondError | None = None
         self.outcome = Outcome.NOT_WRITTEN
+        """What a time-out reports: UNKNOWN from the first attempt on."""
 
     def fail(self, error: MillpondError) -> None:
         if not self.done.done():
@@ -117,15 +121,20 @@ class Scheduler:
         self._transaction = transaction
         self._partition_schedulers: dict[int, _PartitionScheduler] = {}
         self._turn = random.randrange(PARTITIONS)  # noqa: S311 - spreads messages, guards nothing
+        """The partition of `__scheduled` that got the last message which may go to any."""
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
         """Schedule a message and wait until it is durable. Raises a refusal, or OperationTimeout."""
         return await self.schedule_in(self.partition_for(topic, message), topic, message, deadline)
 
     def partition_for(self, topic: str, message: pb.MessageToSchedule) -> int:
-        """Choose the partition of `__scheduled` for a message. Messages that may be ordered share one,
-        because partitions deliver independently (rule Q7). So do a transaction's other messages, since each
-        partition costs it a marker.
+        """Choose the partition of `__scheduled` for a message.
+
+        - A message with an id goes where that id is replaced and cancelled.
+        - Messages that are bound for one partition of their topic share a partition here too. Partitions
+          deliver independently, so they could otherwise lose their order (rule Q7).
+        - Other messages take the partitions in turn. In a transaction they stay with one, since each
+          partition costs the transaction a marker.
         """
         view = self._connection.view
         name = view.full_name(topic)
@@ -155,6 +164,7 @@ class Scheduler:
             async with asyncio.timeout_at(deadline.at):
                 return await call.done
         except TimeoutError as error:
+            # A refusal can be a TimeoutError too. It is passed on as it is.
             if isinstance(error, MillpondError):
                 raise
             late = OperationTimeout(what="scheduling", timeout=deadline.timeout, outcome=call.outcome)
@@ -184,12 +194,13 @@ class _PartitionScheduler:
         try:
             while calls or self._waiting:
                 calls = await self._send_until_answered(calls or self._take_next_calls())
-        finally:  # the connection has closed, unless there are none
+        finally:  # calls are left only if the task was cancelled, because the connection has closed
             for call in (*calls, *self._waiting):
                 call.fail(ClientClosed(what="client", outcome=call.outcome))
             self._waiting.clear()
 
     def _take_next_calls(self) -> list[_ScheduleCall]:
+        """Take the waiting calls that fit into one request."""
         calls: list[_ScheduleCall] = []
         size = 0
         while self._waiting and len(calls) < MESSAGES_MAX and size < BYTES_MAX:
@@ -204,8 +215,10 @@ class _PartitionScheduler:
         return calls
 
     async def _send_until_answered(self, calls: list[_ScheduleCall]) -> list[_ScheduleCall]:
-        """Repeat a request until it is answered or nobody waits for it. Return the calls that are to be sent
-        again, because another one was refused.
+        """Repeat the request for these calls until it is answered, or nobody waits for it.
+
+        If the coordinator refuses one message, it schedules none. That call fails, and the others are
+        returned to be sent again.
         """
         request = pb.ScheduleRequest(
             partition=self._partition,
@@ -245,8 +258,9 @@ class _PartitionScheduler:
                     return [call for call in calls if call is not refused]
             failures += 1
             await asyncio.sleep(RETRY.delay_s(failures, random.random()))  # noqa: S311 - jitter
-        # Whether the messages are there is not known: a later request must not be taken for this one. A
-        # transaction keeps its name, and is not committed after this.
+        # The request may have been stored or not. With the same producer id and sequence number, the next
+        # request could be taken for its retry, so change the id. A transaction keeps its identity, but is not
+        # committed after this.
         if self._transaction is None:
             self._producer_id = pipeline.new_producer_id()
             self._sequence = 0
@@ -261,8 +275,10 @@ class _PartitionScheduler:
         return await link.call(SCHEDULES, method, request, ATTEMPT_SECONDS)
 
     def _should_retry(self, refused: _ScheduleCall) -> bool:
-        """Whether to repeat a request in which this message was refused. The broker may not have heard of a
-        new topic yet.
+        """Whether to repeat a request in which this message was refused.
+
+        UnknownTopic is retried as long as the client knows the topic, since the broker may not have heard of
+        a new topic yet.
         """
         if not isinstance(refused.error, UnknownTopic):
             return refused.error is not None and refused.error.retriable

@@ -1,4 +1,8 @@
-"""`send_many`: splits columns into batches, sends them as the buffer has room, and collects their offsets."""
+"""`send_many`: splits columns into batches, sends them as the buffer has room, and collects their offsets.
+
+Arguments are checked before anything is sent. After that, each batch succeeds or fails by itself. The code
+works on whole columns, to keep Python's work for each record small. `BoundTopic.send_many` is the caller.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ def columns_of(
     """Serialize and check a user's columns. Raises TypeError, and ValueError for unequal lengths."""
     value_column = list(values)
     header_column = None if headers is None else [headers_of(item) for item in headers]
-    times: Sequence[int] | int = -1
+    times: Sequence[int] | int = -1  # none given: each batch gets the time at which it is queued
     if isinstance(timestamps, int | datetime):
         times = milliseconds(timestamps)
     elif timestamps is not None:
@@ -104,12 +108,16 @@ class SendMany:
         self._writes = writes
         self._chunks: list[_Chunk] = []
         self._failed: dict[int, MillpondError] = {}
+        """The error of each failed record, by its index in the call."""
         self._sizes = self._record_sizes()
         if key is not None:
             self._check_fits_one_batch()
 
     def _record_sizes(self) -> list[int]:
-        """The size of each record, without ROW_OVERHEAD_BYTES. Raises RecordTooLarge."""
+        """Return the size of each record, without ROW_OVERHEAD_BYTES.
+
+        Raises RecordTooLarge by the same limits as `TopicIntake.measure`.
+        """
         values, keys, headers, _ = self._columns
         sizes = _lengths(values)
         if keys is not None:
@@ -167,14 +175,14 @@ class SendMany:
                 self._failed.update(dict.fromkeys(indexes, refusal))
                 continue
             with self._pipeline.lock:
-                if not self._topic.view.topic_id:  # deleted meanwhile
+                if not self._topic.view.topic_id:  # the topic was deleted meanwhile
                     accumulator.give_room(size)
                     self._failed.update(dict.fromkeys(indexes, UnknownTopic(topic=self._topic.view.name)))
                     continue
                 if self._writes is not None:
                     try:
                         self._pipeline.check_writable(self._writes)
-                    except InvalidRequest as error:  # it has ended meanwhile
+                    except InvalidRequest as error:  # the transaction has ended meanwhile
                         accumulator.give_room(size)
                         self._failed.update(dict.fromkeys(indexes, error))
                         continue
@@ -197,7 +205,9 @@ class SendMany:
                 await asyncio.sleep(0)
 
     async def _acquire_room(self, size: int, deadline: Deadline) -> MillpondError | None:
-        """Take room for a batch, or return why its records fail."""
+        """Take room for a batch, waiting if needed. Returns None, or the error with which its
+        records fail.
+        """
         accumulator = self._topic.accumulator
         try:
             self._pipeline.connection.check_cluster(deadline)
@@ -224,6 +234,7 @@ class SendMany:
                     yield number, indexes
 
     def _by_partition(self) -> dict[int | None, range | list[int]]:
+        """Return the indexes of the records by partition. The key None has those that may go anywhere."""
         values, keys, _, _ = self._columns
         if not values:
             return {}
@@ -231,7 +242,8 @@ class SendMany:
         partition_of = self._topic.partition_of
         partition = self._partition
         partitions = len(self._topic.view.partitions)
-        # Any partition will do for a record without a key, but a repeated call must choose the same one.
+        # Any partition will do for a record without a key. With an idempotency key, though, a repeated call
+        # must choose the same partition.
         keyless_partition = None if self._key is None else self._key.partition(partitions)
         numbers: Iterable[int | None]
         if callable(partition) or self._topic.accumulator.options.partitioner is not None:
@@ -241,7 +253,7 @@ class SendMany:
             return {keyless_partition if number is None else number: all_indexes}
         elif partitions == 1:
             return {0: all_indexes}
-        else:  # one call for each record, as this is the usual case
+        else:  # the usual case, by key: this skips `partition_of`, to make only one call for each record
             place_key = self._topic.place_key
             numbers = [keyless_partition if key is None else place_key(key, partitions) for key in keys]
         groups: dict[int | None, list[int]] = {}
@@ -254,11 +266,14 @@ class SendMany:
         return dict(groups)
 
     def _split_into_batches(self, indexes: range | list[int]) -> Iterator[range | list[int]]:
-        """Split indexes into groups that fit into one batch each."""
+        """Split indexes into groups that fit into one batch each. With an idempotency key, there is one
+        group.
+        """
         if self._key is not None:
             yield indexes
             return
         limit = min(self._topic.batch_bytes, self._topic.accumulator.options.buffer_bytes)
+        # With the running totals of the sizes, a binary search finds where each batch is full.
         ends: list[int] = list(accumulate(_items_at(self._sizes, indexes)))
 
         def end_of(index: int) -> int:
@@ -266,6 +281,7 @@ class SendMany:
 
         start = base = 0
         while start < len(indexes):
+            # A record above the limit gets a batch of its own.
             end = max(start + 1, bisect_right(range(len(ends)), base + limit, lo=start, key=end_of))
             end = min(end, start + RECORDS_MAX)
             base = end_of(end - 1)
@@ -307,6 +323,7 @@ class SendMany:
         return result
 
     def _collect_results(self, chunk: _Chunk, result: SendResult, deadline: Deadline | None) -> None:
+        """Enter the offsets of a batch's records in `result`, or their error in `_failed`."""
         batch, indexes = chunk
         if not batch.settled or batch.error is not None:
             if batch.error is not None:

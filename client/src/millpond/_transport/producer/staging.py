@@ -1,4 +1,7 @@
-"""A transaction's scheduled messages and cancellations. They take effect at the commit (rule S4)."""
+"""A transaction's scheduled messages and cancellations. They take effect at the commit (rule S4).
+
+`transactional` creates a `Staging` when a transaction first needs one, and `millpond.schedules` calls it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ class Staging:
         self._writes = writes
         self._transactional_id = transactional_id
         self._scheduler = Scheduler(connection, identity)
-        # By topic id and id: whether such a message will be there, by what this transaction has done.
+        # By topic id and message id: whether the message will exist after what this transaction has done so
+        # far.
         self._will_exist: dict[tuple[bytes, str], bool] = {}
         self._calls: set[asyncio.Future[None]] = set()
         self._has_ended = False
@@ -63,7 +67,7 @@ class Staging:
         partition = self._scheduler.partition_for(topic, message)
         try:
             answer = await self._scheduler.schedule_in(partition, topic, message, deadline)
-            # The commit names the version of the metadata, which has to have this topic.
+            # The commit names the client's metadata version, which must already include `__scheduled`.
             scheduled_topic = await self._connection.topic(SCHEDULED_TOPIC, deadline)
         except BaseException as error:  # of any kind, also a cancellation; re-raised
             cancelled = self._aborted_error("a call that schedules was cancelled")
@@ -75,6 +79,8 @@ class Staging:
         writes.acknowledged_in(
             scheduled_topic.topic_id, partition, scheduled_topic.partitions[partition].leader_epoch
         )
+        # The coordinator's answer knows only committed messages. This transaction's earlier calls override
+        # it.
         message_key = message.topic_id, answer.id
         answer.replaced = self._will_exist.get(message_key, answer.replaced)
         self._will_exist[message_key] = not message.cancel

@@ -1,8 +1,10 @@
 """Runs a sender: opens a stream to each broker that it has batches for, writes messages and reads answers.
 
-The sender makes all decisions. One supervisor task follows the metadata and the clock; each stream has a
-`StreamPump`. Streams end by half-close. The sender is used only under `lock`, since
-threads of the synchronous client add records.
+The sender makes all decisions. One supervisor task follows the metadata and the clock; each stream has a task
+with a `StreamPump`. A stream ends by half-close, so that the broker reads all that was written. The sender is
+changed only under `lock`, since threads of the synchronous client add records.
+
+`pipeline` starts, wakes and closes the `ProduceStreams`.
 """
 
 from __future__ import annotations
@@ -47,12 +49,12 @@ _log: Final = logging.getLogger("millpond")
 HALF_CLOSE_SECONDS: Final = 2.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
 UNREAD_SECONDS: Final = 15.0
-"""The same when a client ends a stream with acks="none". Megabytes may still be in the buffers of both
-kernels, a quota may slow their reading, and cancelling the stream drops them.
+"""Replaces HALF_CLOSE_SECONDS when the client ends a stream with acks="none". Megabytes may still be in the
+buffers of both kernels, a quota may slow their reading, and cancelling the stream drops them.
 """
 
 REPAIR_SECONDS: Final = 1.0
-"""The interval of repairs, and so the longest time that an interrupt can hold up a producer."""
+"""The interval of `Sender.repair`, and so the longest time that an interrupt can hold up a producer."""
 
 
 class _Stream:
@@ -62,15 +64,24 @@ class _Stream:
         self.session = session
         self.writer = MessageWriter(requests)
         self.stalled: asyncio.Future[None] = loop.create_future()
+        """Completed to end the wait of the stream's task: the session has failed, or its connection was
+        pooled.
+        """
         self.connecting: asyncio.Task[Any] | None = None
         """The stream's task, until it has its connection."""
         self.pump: StreamPump | None = None
+        """Set while the stream has its connection."""
         self.pooled: asyncio.Future[None] | None = None
-        """Set once its connection is in the socket pool. It is done when a caller has closed that."""
+        """Set once the connection is in the socket pool. The future is done when the socket was
+        closed there.
+        """
         self._probed_at = 0.0
 
     def check_liveness(self, now: float, *, may_probe: bool) -> float:
-        """Count moving bytes as an answer, and fail a silent connection. Returns when to repeat."""
+        """Probe a broker that owes answers, and fail the session if probes go unanswered (rule N4).
+
+        Bytes that cross the connection count as a sign of life. Returns the time of the next check.
+        """
         session = self.session
         pump = self.pump
         if pump is None or not session.outstanding or session.failed is not None:
@@ -109,12 +120,15 @@ class ProduceStreams:
         self._loop = asyncio.get_running_loop()
         self._now = clock_of(self._loop)
         self._streams: dict[int, _Stream] = {}
+        """By the number of their session."""
         self._wake = asyncio.Event()
         """Wakes the supervisor."""
         self._wake_at = 0.0
         """When the supervisor runs next if it is not woken."""
         self._check_seconds = min(REPAIR_SECONDS, sender.options.stall_s)
-        """The longest sleep of the supervisor while batches are unsettled. No new batch is due sooner."""
+        """The longest sleep of the supervisor while batches are unsettled. A new batch cannot time out or
+        stall sooner, so `wake` need not wake a supervisor that runs within this time anyway.
+        """
         self._defect: InternalError | None = None
         """The error that ended the supervisor, if any."""
         self._closing = False
@@ -165,7 +179,7 @@ class ProduceStreams:
         for stream in self._streams.values():
             stream.writer.wake()
             if stream.connecting is not None and not self._sender.accumulator.unsettled:
-                stream.connecting.cancel()  # it only checks whether an avoided broker is back
+                stream.connecting.cancel()  # with no batch to send, it only probes an avoided broker
         if seconds is not None:
             wait_s = min(wait_s, seconds)
         await until_ended(self._ending, self._ended, wait_s)
@@ -188,6 +202,9 @@ class ProduceStreams:
             raise
 
     async def _run_sender(self) -> None:
+        """The supervisor's loop: tell the sender the metadata and the time, and open the streams that it
+        plans.
+        """
         seen: ClusterView | None = None
         repair_at = 0.0
         while not self._closing:
@@ -202,7 +219,8 @@ class ProduceStreams:
                 if now >= repair_at:
                     self._sender.repair(self._streams, now)
                     repair_at = now + REPAIR_SECONDS
-                may_probe = self._sender.options.answered  # or leaving would lose what counts as sent
+                # With acks="none", giving a stream up would lose batches that already count as sent.
+                may_probe = self._sender.options.answered
                 next_checks = [
                     stream.check_liveness(now, may_probe=may_probe) for stream in self._streams.values()
                 ]
@@ -229,18 +247,22 @@ class ProduceStreams:
             await _wait_for_event(self._wake, self._wake_at, self._loop)
 
     def _deduct_search(self, broker: int, view: ClusterView) -> None:
-        """Do not wait again for a broker that the new client has just waited for in vain."""
+        """Shorten the wait for a connection if the new client has just waited for this broker in vain.
+
+        `outrun` has the bootstrap addresses that had not answered when the search for the cluster ended.
+        """
         if outrun := self._connection.watch.search.outrun:
             id_by_address = {member.address: broker_id for broker_id, member in view.brokers.items()}
             silent = {id_by_address.get(address) for address in outrun}
             if broker in silent:
                 self._sender.peers[broker].connect_by -= UNCONNECTED_SECONDS
-            elif None in silent:  # it may be this one, by another name
+            elif None in silent:  # an address of no known broker may be this broker's, by another name
                 self._sender.peers[broker].connect_by -= COMPARE_SECONDS
 
     # --- one stream -------------------------------------------------------------------------------------
 
     async def _run(self, session: SenderSession) -> MillpondError | None:
+        """Run one stream until it ends. Returns its error, if any."""
         try:
             link = self._connection.link(session.broker)
             return await self._pump_stream(link, self._streams[session.number])
@@ -253,7 +275,7 @@ class ProduceStreams:
         error = task.result() if has_returned else None
         if (stream := self._streams.pop(session.number, None)) is None:
             return  # its connection was moved to the socket pool
-        stream.connecting = stream.pump = None  # a cycle would keep the call alive
+        stream.connecting = stream.pump = None  # a reference cycle would keep the gRPC call alive
         self._ending.discard(session.number)
         with self._lock:
             self._sender.lost(session, session.failed or error, self._now())
@@ -266,8 +288,9 @@ class ProduceStreams:
         self._wake.set()
 
     async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
-        # Without answers, whatever the kernels buffer counts as sent, and is lost if the stream is cancelled.
         receive = partial(self._on_response, stream)
+        # With acks="none" the stream stays on its connection: whatever the kernels buffer counts as sent, and
+        # would be lost if the stream were cancelled.
         may_move = self._sender.options.answered
         async with StreamPump(
             self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move, may_break=may_move
@@ -294,7 +317,7 @@ class ProduceStreams:
                 self._sender.note_epochs(stream.session, epochs)
             self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
-            stream.writer.flush()  # before tasks that waited for room go on
+            stream.writer.flush()  # send the next batches before the tasks that waited for room run
         elif self._socket_pool.wanted and stream.pump is not None and stream.pump.can_be_pooled:
             self._loop.call_soon(self._pool_if_idle, stream)
 
@@ -309,7 +332,7 @@ class ProduceStreams:
                 return
         del self._streams[session.number]
         stream.pooled = pump.move_to_pool(self._socket_pool, session.broker)
-        stream.pump = None  # a cycle would keep the call alive
+        stream.pump = None  # a reference cycle would keep the gRPC call alive
         stream.stalled.set_result(None)
 
     def _serialized_requests(self, session: SenderSession) -> Messages:
@@ -321,14 +344,16 @@ class ProduceStreams:
                 yield session.wake_at
                 continue
             yield self._encode_request(attempts)
+            # The generator is resumed once the message is written, which completes these batches.
             if self._acks == produce_pb2.ACKS_NONE:
                 with self._lock:
                     self._sender.written(session, attempts)
 
     async def _wait_for_connection(self, pump: StreamPump, stream: _Stream) -> bool:
-        """Wait for the stream's connection, and give the stream up if there is none in time.
+        """Wait for the stream's connection, and return whether it came. Fail the session if it is late.
 
-        No batch is taken before, because one that was taken may have been written (rule 8).
+        No batch is taken from the sender until then, because a batch that was taken counts as possibly
+        written (rule 8).
         """
         seconds = self._sender.options.stall_s
         try:
@@ -342,11 +367,15 @@ class ProduceStreams:
             if not stream.stalled.done():
                 stream.stalled.set_result(None)
             return False
-        except WRITE_ERRORS:  # the reader says why
+        except WRITE_ERRORS:  # `pump.result` returns the reason
             return False
 
     def _encode_request(self, attempts: Sequence[Attempt]) -> bytes | list[Part]:
-        """Encode a message around its large batches, which are not copied."""
+        """Encode a ProduceRequest. With large batches, return it in parts, so that they are not copied.
+
+        Protobuf merges concatenated messages. A large batch therefore follows as a part of its own, behind
+        the request so far and the bytes that introduce its field.
+        """
         parts: list[Part] = []
         request = produce_pb2.ProduceRequest()  # filled in place, which saves a copy of each batch
         request.acks = self._acks

@@ -1,4 +1,9 @@
-"""`BoundTopic`, a producer bound to one topic. The methods of `Producer` call it for every send."""
+"""`BoundTopic`, a producer bound to one topic. The methods of `Producer` call it for every send.
+
+It serializes records, learns the topic's metadata and waits for room. Its base class `TopicIntake` chooses
+the partition and the batch. The code that runs for each record repeats some checks in place of calling a
+helper, since a call is a large part of a send's cost.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,7 @@ HeadersLike = Mapping[str, bytes] | Iterable[tuple[str, bytes]]
 Where = int | Partitioner
 
 _UNKNOWN_ID: Final = b""
+"""The topic id while the client does not know the topic."""
 
 
 class BoundTopic(TopicIntake, Generic[K, V]):
@@ -70,11 +76,15 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._key_context = SerdeContext(name, "key")
         self._value_context = SerdeContext(name, "value")
         self._seen: ClusterView | None = None
+        """The view of the cluster that was last applied."""
         self.companion_of: str | None = None
-        """If this is a priority topic, the topic that it belongs to. It is created when first needed."""
+        """If this is a priority topic, the name of its main topic. `learn` then creates this topic if it does
+        not exist yet.
+        """
         self._checked_id = _UNKNOWN_ID
         """The topic id that was last verified to belong to the main topic."""
         self._creating = asyncio.Lock()
+        """Lets one task at a time create the priority topic."""
         self.catch_up()
 
     @property
@@ -98,17 +108,20 @@ class BoundTopic(TopicIntake, Generic[K, V]):
 
     @property
     def _is_current(self) -> bool:
-        """Whether the topic is known, by the connection's current view."""
+        """Whether the topic is known, and the connection's current view has been applied."""
         return self._seen is self.pipeline.connection.view and bool(self.view.topic_id)
 
     def catch_up(self) -> None:
-        """Apply the connection's current view, so that metadata which the client has seen always count."""
+        """Apply the connection's current view, so that a send uses all metadata that the client has seen."""
         view = self.pipeline.connection.view
         if view is not self._seen:
             self.follow_view(view)
 
     def belong_to(self, owner: str) -> None:
-        """Mark this as a priority topic of `owner`. Raises InvalidRequest if another topic has its name."""
+        """Mark this as a priority topic of the topic `owner`.
+
+        Raises InvalidRequest if a topic of this name exists and does not belong to `owner`.
+        """
         self.companion_of = owner
         known = self.pipeline.connection.view.topics
         if (topic := known.get(self.name)) is not None and topic.topic_id != self._checked_id:
@@ -154,10 +167,9 @@ class BoundTopic(TopicIntake, Generic[K, V]):
     ) -> Delivery:
         """Send one record without waiting. Await the returned Delivery, now or later, for its Ack.
 
-        Raises BufferFull if the buffer has no room, or others wait for room;
-        await `producer.room()` and try again. Raises
-        UnknownTopic also for a new topic that this client does not know yet, because only `send` and
-        `enqueue` ask the cluster. For the arguments and other errors see `send`.
+        Raises BufferFull if the buffer has no room, or others wait for room; await `producer.room()` and try
+        again. Raises UnknownTopic also for a new topic that this client does not know yet, because only
+        `send` and `enqueue` ask the cluster. For the arguments and other errors see `send`.
         """
         is_plain = key is None and headers is None and partition is None and timestamp is None
         if is_plain and (delivery := self.put_plain(value)) is not None:
@@ -166,6 +178,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
 
     def put_plain(self, value: V | None) -> Delivery | None:
         """Append a record that has only a value to the hot batch. Returns None if it needs `put`."""
+        # The hottest path of the producer. A hot batch has its partition, its timestamp and its room already,
+        # and the value needs no serializer.
         batch = self.hot
         if batch is None or type(value) is not bytes:
             return None
@@ -212,11 +226,13 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         """
         pipeline = self.pipeline
         writes = pipeline.check_writable()
+        # The cheapest case: a record with only a value fits into the hot batch.
         is_plain = key is None and headers is None and partition is None and timestamp is None
         if is_plain and self.hot is not None and (delivery := self.put_plain(value)) is not None:
             if pipeline.is_yield_due():
                 await asyncio.sleep(0)
             return delivery
+        # Otherwise the record needs current metadata of the topic.
         if pipeline.connection.view is not self._seen:
             self.catch_up()
         deadline: Deadline | None = None
@@ -236,6 +252,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
                 if pipeline.is_yield_due():
                     await asyncio.sleep(0)
                 return delivery
+        # The buffer is full, or others wait for room: get in line.
         if deadline is None:
             deadline = pipeline.deadline(timeout)
         size = self.measure(value_bytes, key_bytes, checked_headers)
@@ -243,6 +260,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             raise self.accumulator.no_room(deadline.timeout)
         try:
             pipeline.check_writable(writes)
+            # The topic may have been deleted during the wait.
             self.require()
             batch, index = self.add(
                 value_bytes, key_bytes, checked_headers, partition, timestamp_ms, granted_bytes=size
@@ -286,6 +304,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         try:
             async with asyncio.timeout_at(deadline.at):
                 return await delivery
+        # DeliveryTimeout is a TimeoutError too, but is the record's own result.
         except DeliveryTimeout:
             raise
         except TimeoutError:

@@ -1,4 +1,6 @@
-"""`BoundTopic` for clients that trace messages. Without tracing, producers use the plain one."""
+"""A `BoundTopic` that traces its records. `Producer` uses it only if the client has a tracer, so that other
+producers pay nothing for tracing.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ class TracedTopic(BoundTopic[K, V]):
     ) -> None:
         self._tracer = tracer
         super().__init__(pipeline, name, key_encode, value_encode)
-        self._has_fast_path = False  # its spans end with batches of the sender
+        self._has_fast_path = False  # a span ends with its batch, and the fast path has none
 
     def follow_view(self, view: ClusterView) -> None:
         super().follow_view(view)

@@ -1,4 +1,16 @@
-"""The transactions of one producer. The coordinator gives each an identity, and commits or aborts it."""
+"""The transactions of one producer: takes its transactional id, and begins, commits and aborts each.
+
+The coordinator gives each transaction an identity (a producer id and epoch; the protocol calls it the
+transaction's *name*) in its answer to the previous end. So beginning usually needs no request. The
+invariants:
+
+- One transaction is open at a time. Every `begin` that succeeds is followed by one `commit` or `abort` that
+  passes the turn on.
+- An identity that a broker may have seen is never used for another transaction (rule 22).
+
+`Producer` owns the `Transactional`. `_transactions` runs its steps, and `_transport.consumer.binding` adds
+the offsets of groups.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +62,7 @@ from millpond.wire.record import TopicPartition
 TRANSACTIONS_TOPIC: Final = "__transactions"
 
 ATTEMPT_SECONDS: Final = 6.0
-"""How long a coordinator may take to answer. It waits for up to three seconds until all partitions know."""
+"""How long a coordinator may take to answer. It waits up to three seconds for the partitions' markers."""
 ABORT_SECONDS: Final = 5.0
 """The time limit for reporting an abort. An unreported transaction is aborted after its timeout."""
 IDLE_SECONDS: Final = 3600.0
@@ -79,8 +91,11 @@ class Transactional:
         pipeline.sender.acked_in = {}  # a table shows what a transaction has written to it
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex
+        """Tells this producer from other holders of the same transactional id."""
         self._next_identity: Identity | None = None
-        """The identity of the next transaction. None if the id has to be taken, maybe again."""
+        """The identity of the open transaction, or else of the next one. None if the id has to be taken
+        first, as after an end without an answer.
+        """
         self._has_taken = False
         self._identity_given_at = 0.0
         self._turns = Turns()
@@ -88,8 +103,10 @@ class Transactional:
         end.
         """
         self._fenced: MillpondError | None = None
+        """Set once another producer has taken the id. Every later `begin` raises it."""
         self._end_stream = EndStream(connection)
         self._staging: Staging | None = None
+        """The scheduled messages of the open transaction, once it has any."""
         self.consumers: dict[Binding, None] = {}
         """The consumers that are bound to this producer."""
 
@@ -136,8 +153,9 @@ class Transactional:
         self._adopt_next_identity(answer)
 
     async def begin(self, draft: Draft, timeout: float | None) -> TransactionWrites:
-        """Begin a transaction, once those of other tasks have ended. Without a `timeout`, each of them may
-        take as long as a transaction may. Raises OperationTimeout, and as `take`.
+        """Begin a transaction, once those of other tasks have ended. Raises OperationTimeout, and as `take`.
+
+        Without a `timeout`, the wait for each earlier transaction may last as long as a transaction may.
         """
         self._pipeline.check()
         deadline = self.deadline(timeout)
@@ -153,7 +171,7 @@ class Transactional:
             if self._fenced is not None:
                 raise self._fenced
             if self._next_identity is None or self._has_been_idle():
-                self._next_identity = None  # void even if the answer is lost
+                self._next_identity = None  # `take` voids it, even if the answer is lost
                 if timeout is None:
                     deadline = self.deadline(None)  # the wait for the turn does not count
                 await self.take(deadline)
@@ -161,11 +179,12 @@ class Transactional:
             assert self._next_identity is not None, "it was taken"
             sender = self._pipeline.sender
             with self._pipeline.lock:
+                # A new object, since queues tell identities apart with `is`.
                 sender.begin_transaction(Identity(*self._next_identity))
                 assert sender.transaction is not None, "it has begun"
                 sender.transaction.scope = draft
                 return sender.transaction
-        except BaseException:  # re-raised: the next task may try
+        except BaseException:  # no transaction has begun, so the next task gets its turn
             self._turns.pass_on()
             raise
 
@@ -192,7 +211,7 @@ class Transactional:
             producer_id=self._next_identity.producer_id,
             producer_epoch=self._next_identity.epoch,
         )
-        # The group is named at the end also if there is no answer.
+        # Before the request: the end must name the group even if the answer is lost.
         writes.groups.setdefault(group, coordinator_epoch(self._connection.view, GROUPS_TOPIC, group))
         error: MillpondError | None = None
         try:
@@ -224,9 +243,9 @@ class Transactional:
             await self.abort(writes)
             late.outcome = Outcome.UNKNOWN if writes.is_in_doubt else Outcome.NOT_WRITTEN
             raise
-        except DeliveryFailed as failed:  # also of an earlier block, where nobody has heard of it
+        except DeliveryFailed as failed:  # also for records of an earlier block that nobody awaited
             writes.failed(failed)
-        except BaseException:  # nothing of it should count; `is_in_doubt` says if it may all the same
+        except BaseException:  # such as a cancellation; `is_in_doubt` says if an early commit may win
             await self.abort(writes)
             raise
         if writes.error is not None:
@@ -236,11 +255,12 @@ class Transactional:
             self._check_open(writes)  # another task may abort at any time
             await self._acknowledge_messages(writes, deadline)
             self._check_open(writes)
-        except BaseException:  # nothing of it may count
+        except BaseException:  # such as a lost lease or a cancellation: nothing may be committed
             await self.abort(writes)
             raise
         identity = self._close(writes)
         try:
+            # No broker knows of an empty transaction, so the next one can use its identity.
             if not writes:
                 self._next_identity = identity
                 return
@@ -250,7 +270,8 @@ class Transactional:
             )
             writes.is_in_doubt = False
         except MillpondError as error:
-            is_cut_off = isinstance(error, ClientClosed | Unauthenticated)  # says nothing of earlier attempts
+            # These errors end the retries, and say nothing about the attempts before them.
+            is_cut_off = isinstance(error, ClientClosed | Unauthenticated)
             writes.is_in_doubt = is_cut_off or error.outcome is Outcome.UNKNOWN
             raise
         finally:
@@ -264,8 +285,8 @@ class Transactional:
         """
         reason = writes.reason or f"part of it has failed: {error}"
         if isinstance(error, ProducerFenced):
-            # Partitions say so of every transaction that has ended. Only the coordinator knows whether
-            # another producer has the id.
+            # A partition answers ProducerFenced for every transaction that has ended. Only the coordinator
+            # knows whether another producer has the id.
             if self._fenced is not None:
                 return self._fenced
             reason = writes.reason or "the cluster had already ended it, for instance after its timeout"
@@ -276,8 +297,10 @@ class Transactional:
         return TransactionAborted(transactional_id=self.id, reason=reason)
 
     async def _request_commit_early(self, writes: TransactionWrites, deadline: Deadline) -> bool:
-        """Ask the coordinator to commit as soon as everything is acknowledged, if its broker leads all of the
-        partitions with unacknowledged batches. Return whether the request may have arrived.
+        """Send the last batches, and ask for the commit without waiting for their acknowledgements (rule 20).
+
+        This needs a coordinator whose broker leads all partitions with unacknowledged batches. The request
+        says how many records to wait for in each. Returns whether the request may have arrived.
         """
         unsettled = self._pipeline.send_without_linger()
         if not unsettled or writes.error is not None:
@@ -302,7 +325,10 @@ class Transactional:
         return await self._end_stream.tell(broker, request, self._attempt_s(deadline))
 
     async def _acknowledge_messages(self, writes: TransactionWrites, deadline: Deadline) -> None:
-        """Move the leases of acknowledged messages from their workers to the transaction, until it ends."""
+        """Move the leases of acknowledged messages from their workers to the transaction, until it ends.
+
+        Raises TransactionAborted if a lease was lost.
+        """
         queues = writes.queues()
         if not queues:
             return
@@ -332,14 +358,15 @@ class Transactional:
         error = TransactionAborted(transactional_id=self.id, reason="the program has aborted it")
         with self._pipeline.lock:
             self._pipeline.sender.drop(lambda _: error)
-            self._pipeline.accumulator.tally = UnawaitedFailures()  # nobody has to hear of them
+            self._pipeline.accumulator.tally = UnawaitedFailures()  # aborted records are no lost sends
         identity = self._close(writes)
         try:
             if not writes:
                 self._next_identity = identity
                 return
             if writes.is_in_doubt:
-                self._end_stream.close()  # it may wait for what never comes
+                # An early commit on the stream may wait for records that were just dropped.
+                self._end_stream.close()
             await self._send_end_request(
                 self._build_end_request(identity, writes, commit=False),
                 self._connection.deadline(ABORT_SECONDS),
@@ -374,8 +401,9 @@ class Transactional:
             raise TransactionAborted(transactional_id=self.id, reason=reason)
 
     def _close(self, writes: TransactionWrites) -> Identity:
-        """Close the transaction to new records and return its identity. The next one waits until it has
-        ended.
+        """Close the transaction to new records, and return its identity.
+
+        The caller keeps its turn, so the next transaction waits until the coordinator knows this one's end.
         """
         sender = self._pipeline.sender
         assert sender.transaction is writes, "it was open"
@@ -389,7 +417,11 @@ class Transactional:
         return identity
 
     async def _send_end_request(self, request: Any, deadline: Deadline, *, is_sent: bool = False) -> None:
-        """Send the commit or abort to the coordinator, unless `is_sent`, and apply its answer."""
+        """Send the commit or abort to the coordinator, and take the next identity from its answer.
+
+        `is_sent`: the request is on the stream already, as an early commit. If the stream gives no answer,
+        the unary `End` repeats the request.
+        """
         if not is_sent:
             with suppress(BrokerNotReady):
                 broker = coordinator_of(self._connection.view, self.id)
@@ -427,6 +459,9 @@ class Transactional:
         return min(ATTEMPT_SECONDS, self._connection.left_s(deadline))
 
     def _adopt_next_identity(self, answer: Any) -> None:
+        """Keep the identity in the coordinator's answer. An answer without one means that the id
+        was taken.
+        """
         if answer.HasField("next"):
             self._next_identity = Identity(answer.next.producer_id, answer.next.producer_epoch)
             self._identity_given_at = self._connection.loop.time()
@@ -435,9 +470,10 @@ class Transactional:
             self._fence(ProducerFenced(producer_id=producer_id, epoch=epoch))
 
     def _fence(self, error: ProducerFenced) -> ProducerFenced:
+        """Remember that another producer has the transactional id. Returns the error, with that id added."""
         error.transactional_id = self.id
         self._fenced = copy_of(error)
-        self._fenced.outcome = Outcome.NOT_WRITTEN  # of the transactions after this one
+        self._fenced.outcome = Outcome.NOT_WRITTEN  # later transactions cannot even begin
         return error
 
     def _describe_operation(self, *, commit: bool) -> str:

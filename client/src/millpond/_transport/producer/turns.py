@@ -1,4 +1,7 @@
-"""The tasks and threads of one producer take turns with their transactions, in the order of their arrival."""
+"""The lock by which the tasks and threads of one producer take turns with their transactions.
+
+`transactional` takes it when a transaction begins, and passes it on when the transaction has ended.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ class Turns:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def take(self, seconds: float, *, for_each: bool) -> bool:
-        """Wait for the lock for `seconds`, in total or `for_each` earlier holder. False on timeout."""
+        """Wait for the lock, and return whether it was taken within `seconds`.
+
+        With `for_each`, the time starts again if the lock has changed hands meanwhile.
+        """
         if not self._is_taken:
             self._is_taken = True
             return True
@@ -29,7 +35,7 @@ class Turns:
                 has_line_moved = self._hand_overs != hand_overs_before
                 if not (for_each and has_line_moved):
                     break
-        except BaseException:  # cancelled: the turn must not stay with nobody
+        except BaseException:  # cancelled: if the lock was just passed to this task, pass it on
             if turn.done():
                 self.pass_on()
             raise
