@@ -25,8 +25,7 @@ from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.postponed import Write
-from millpond_broker.storage.segment import Segment, segment_name
-from millpond_broker.storage.sidecars import headers_from
+from millpond_broker.storage.segment import Segment, headers_from, segment_name
 
 OLDER_KEYS_MAX: Final = 20_000
 """How many keys the versions below feature level 11 remember. They look for them among the producers."""

@@ -30,18 +30,18 @@ from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
-from millpond_broker.storage.files import Files
-from millpond_broker.storage.prepared import filler_start
-from millpond_broker.storage.producer_files import ProducerFiles
-from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
-from millpond_broker.storage.segment import Segment, follows, segment_bases, segment_path
-from millpond_broker.storage.sidecars import (
+from millpond_broker.storage.epoch_file import (
     can_wait_for_room,
     completed_epochs,
     load_epochs,
     save_epochs,
     stored_epochs,
 )
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.prepared import filler_start
+from millpond_broker.storage.producer_files import ProducerFiles
+from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
+from millpond_broker.storage.segment import Segment, follows, segment_bases, segment_path
 
 
 class Corruption(NamedTuple):

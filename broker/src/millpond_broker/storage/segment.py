@@ -601,3 +601,21 @@ class Segment:
             (self._offsets, self.path.with_suffix(INDEX_SUFFIX)),
             (self._times, self.path.with_suffix(TIME_INDEX_SUFFIX)),
         )
+
+
+def headers_from(segments: list[Segment], offset: int) -> Iterator[BatchHeader]:
+    """Yield the headers of the batches from the one that contains `offset` on."""
+    for segment in segments:
+        if segment.next_offset <= offset:
+            continue
+        intact_end = max(offset, segment.base_offset)
+        was_open = segment.open_file is not None
+        try:
+            for stored in segment.batches_from(offset):
+                intact_end = stored.batch.header.next_offset
+                yield stored.batch.header
+        except BadBatch as bad:
+            raise LogDamaged(intact_end, str(bad)) from None
+        finally:
+            if not was_open and segment is not segments[-1]:  # there may be more segments than descriptors
+                segment.close()

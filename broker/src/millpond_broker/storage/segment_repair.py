@@ -23,6 +23,7 @@ from millpond_broker.core.storage.segment_repair import DamagedLog, FetchedBatch
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import SegmentWriter
+from millpond_broker.storage.epoch_file import stored_epochs
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.producer_files import ProducerFiles
@@ -36,7 +37,6 @@ from millpond_broker.storage.segment import (
     segment_bases,
     segment_path,
 )
-from millpond_broker.storage.sidecars import stored_epochs
 
 
 class Unrepairable(Exception):

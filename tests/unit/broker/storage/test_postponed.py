@@ -10,15 +10,15 @@ import pytest
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond_broker.core.storage.leader_epochs import ENDED_EPOCHS_KEPT
-from millpond_broker.storage import side_by_side, sidecars
+from millpond_broker.storage import epoch_file, side_by_side
 from millpond_broker.storage.checkpoint import Checkpoint
+from millpond_broker.storage.epoch_file import stored_epochs
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.recovery import corruptions
 from millpond_broker.storage.segment import segment_bases, segment_path
 from millpond_broker.storage.segments import PINNED_MAX
 from millpond_broker.storage.side_by_side import THREADS, SideBySide
-from millpond_broker.storage.sidecars import stored_epochs
 from tests.sim.disk import SimulatedCrash
 from tests.support.builders.storage import DIRECTORY, PARTITION, begun, disk, fill, open_log, tiny
 
@@ -66,7 +66,7 @@ def test_a_start_has_the_epochs_of_all_batches_wherever_the_sync_was_interrupted
 
 def test_a_start_has_the_epochs_that_could_never_be_written():
     log = restarted_and_elected_twice(files := disk())
-    with patch.object(sidecars, "write_document", side_effect=OSError(errno.ENOSPC, "full")):
+    with patch.object(epoch_file, "write_document", side_effect=OSError(errno.ENOSPC, "full")):
         commit(files, log)
         log.note_high_watermark(6)
         log.checkpoint()
