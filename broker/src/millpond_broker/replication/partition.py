@@ -318,7 +318,7 @@ class Partition:
         self.options = options
         if self.log is not None:
             self.log.options = log_options
-            self.log.call(self.name)
+            self.log.set_partition(self.name)
         self._follow_key_setting()
 
     def _follow_key_setting(self) -> None:

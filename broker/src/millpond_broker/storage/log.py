@@ -181,7 +181,7 @@ class Log:
                 raise StorageFull(path=str(directory)) from error
             raise StorageFailed(path=str(directory), reason=str(error)) from error
 
-    def call(self, partition: TopicPartition) -> None:
+    def set_partition(self, partition: TopicPartition) -> None:
         """Set the name that errors use, since the name of the directory may be shortened."""
         self.partition = partition
 

@@ -40,7 +40,13 @@ from millpond_broker.storage.epoch_file import (
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.prepared import filler_start
 from millpond_broker.storage.producer_files import ProducerFiles
-from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
+from millpond_broker.storage.scan import (
+    CHUNK_BYTES,
+    BadBatch,
+    LogDamaged,
+    is_recorded_as_durable,
+    position_after_invalid,
+)
 from millpond_broker.storage.segment import Segment, follows, segment_bases, segment_path
 
 
@@ -462,7 +468,7 @@ def _corruption_in_last(last: Segment, walk: _ScanResult, durable_end: int) -> C
         if offset < durable_end:
             return Corruption(offset, f"the log ends before its durable end {durable_end}", durable_end)
         return None
-    search_from = behind(last.file, last.size_bytes)
+    search_from = position_after_invalid(last.file, last.size_bytes)
     if offset < durable_end or is_recorded_as_durable(last.file, search_from, walk.file_size, offset):
         return Corruption(offset, walk.bad)
     return None

@@ -24,7 +24,13 @@ from millpond_broker.core.storage.segment_repair import NO_BATCHES, CompactionMa
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.prepared import filler_start
-from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, find_valid_batches, scan
+from millpond_broker.storage.scan import (
+    BadBatch,
+    StoredBatch,
+    find_valid_batches,
+    position_after_invalid,
+    scan,
+)
 from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
 FETCH_BYTES_MAX: Final = 1 << 20
@@ -62,13 +68,16 @@ def walk(
             break
         except BadBatch as bad:
             found = next(
-                find_valid_batches(file, max(bad.position + 1, behind(file, bad.position)), size_bytes), None
+                find_valid_batches(
+                    file, max(bad.position + 1, position_after_invalid(file, bad.position)), size_bytes
+                ),
+                None,
             )
             position = size_bytes if found is None else found.position
     end = offset if next_offset is None else next_offset
     used_to = filler_start(file, intact_to, size_bytes)
     if intact_to < used_to < size_bytes:  # the last bytes of a damaged batch may look like filler
-        used_to = max(used_to, min(behind(file, intact_to), size_bytes))
+        used_to = max(used_to, min(position_after_invalid(file, intact_to), size_bytes))
     if intact_to < used_to or offset < end:
         yield _with_checksums(file, Hole(offset, end, max(0, used_to - intact_to), epoch), intact_to)
 

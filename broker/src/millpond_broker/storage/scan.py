@@ -133,7 +133,7 @@ _MAGIC_AT: Final = PREFIX_BYTES - 5  # the magic byte precedes the 4-byte checks
 _MAGIC: Final = re.compile(b"[%c]" % MAGIC_COLUMNS)
 
 
-def behind(file: File, position: int) -> int:
+def position_after_invalid(file: File, position: int) -> int:
     """Return the position after the invalid batch at `position` if its frame confirms its length; otherwise
     the position of the next byte.
     """
@@ -147,7 +147,7 @@ def is_recorded_as_durable(file: File, position: int, end: int, offset: int) -> 
     """Whether a valid batch in [position, end) records a durable end above `offset`.
 
     If so, the invalid batch at `offset` was durable before. If the frame of that batch is damaged as well
-    (`behind`), the search tries every byte, so a payload that contains part of a log can mislead it; bytes
+    (`position_after_invalid`), the search tries every byte, so a payload that contains part of a log can mislead it; bytes
     are then kept unnecessarily.
     """
     for stored in find_valid_batches(file, position, end):
