@@ -81,13 +81,13 @@ _producer_ids: Final = count(1 << 40)
 _letter_batch: Final[Callable[..., Any]] = dead_letters.encode_dead_letters
 
 
-async def _settles_before_it_produces(self: Any, delivery: Any, found: Any) -> None:
-    producer = delivery.letters.producer
+async def _settles_before_it_produces(self: Any, pending: Any, found: Any) -> None:
+    producer = pending.producer
     if producer is None:
-        delivery.letters.set_producer_id(await self._letters.new_producer_id())
+        pending.set_producer_id(await self._letters.new_producer_id())
         return
-    delivery.letters.produced(found)
-    self._wake()
+    pending.produced(found)
+    self._wake_dispatcher()
     with suppress(MillpondError, TimeoutError):
         await self._letters.produce(self._partition, self._group, found, producer)
 

@@ -1,8 +1,10 @@
 """Dead letters: messages that no worker could handle go to `<topic>.dlq`, each exactly once (rule Q9).
 
 The topic is created on first use, and may be led by another broker. A dead letter has the key, value and
-headers of the message, plus headers with its origin and the reason for the failure. A `DeadLetterWriter`
-produces the dead letters of one queue in one partition.
+headers of the message, plus headers with its origin and the reason for the failure.
+
+`core/queues/pending_dead_letters.py` decides which letters go next, and under which sequence. Each
+`dispatcher` has a `DeadLetterWriter`, which produces them through the broker's one `DeadLetters`.
 """
 
 from __future__ import annotations
@@ -22,8 +24,7 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
-from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS, TOGETHER_MAX, Letter
+from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS, TOGETHER_MAX, Letter, Letters
 from millpond_broker.core.queues.progress import LetterProducer
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -37,7 +38,9 @@ TOGETHER_BYTES: Final = 256 << 10
 READ_BYTES: Final = 1 << 20
 """How much of the source log is read and decoded for one batch: a few milliseconds' work."""
 WRITE_BACKOFF: Final = Backoff.doubling(0.1, 5.0)
-"""The pauses after failures to write dead letters. The first are short: their topic may be about to open."""
+"""The pauses after failures to write dead letters. The first pauses are short, since a new dead-letter topic
+may be about to get its leader.
+"""
 
 
 class DeadLetters:
@@ -61,37 +64,40 @@ class DeadLetters:
     async def produce(
         self, source: Partition, group: str, letters: Sequence[Letter], producer: LetterProducer
     ) -> None:
-        """Produce dead letters. With the same `producer` they are stored once, however often this is called.
-        Raises retriable errors, and OutOfOrderSequence if the topic expects another sequence.
+        """Produce dead letters in one batch.
+
+        With the same `producer` they are stored once, however often this is called. Raises OutOfOrderSequence
+        if the topic expects another sequence, and the other errors of reading and producing.
         """
         await source.preloader.wait_for_each(offset for offset, _ in letters)
-        messages = _MessageReader(source)
-        found = [(messages.find(offset), redelivery) for offset, redelivery in letters]
-        if len(found) == 1 and found[0][0] is None:
+        reader = _MessageReader(source)
+        messages = [reader.find(offset) for offset, _ in letters]
+        if len(messages) == 1 and messages[0] is None:
             return  # retention has removed the message
         # The batch may already be stored, so it keeps its size: a message that was removed meanwhile gets a
         # dead letter without a value.
-        whole = [
-            (messages.placeholder(offset) if message is None else message, redelivery)
-            for (offset, _), (message, redelivery) in zip(letters, found, strict=True)
-        ]
-        batch = encode_dead_letters(whole, group, producer, self._clock.now_ms())
-        await self._internal_producer.produce(
-            await self._ensure_dead_letter_topic(source), 0, bytes(batch.data)
-        )
+        contents = []
+        for message, (offset, redelivery) in zip(messages, letters, strict=True):
+            content = reader.placeholder(offset) if message is None else message
+            contents.append((content, redelivery))
+        batch = encode_dead_letters(contents, group, producer, self._clock.now_ms())
+        topic_id = await self._ensure_dead_letter_topic(source)
+        await self._internal_producer.produce(topic_id, 0, bytes(batch.data))
 
     def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
-        """Return how many of these dead letters fit in one batch, up to the first cold one."""
-        messages = _MessageReader(source)
-        size = 0
+        """Return how many of these dead letters fit in one batch. This does not wait for the disk, so the
+        batch ends before the first message that is not cached.
+        """
+        reader = _MessageReader(source)
+        size_bytes = 0
         for number, (offset, redelivery) in enumerate(letters):
-            if not messages.is_cached(offset):
+            if not reader.is_cached(offset):
                 return number
-            message = messages.find(offset)
+            message = reader.find(offset)
             if message is not None:
-                size += len(message.key or b"") + len(message.value or b"") + len(redelivery.reason)
-                size += sum(len(name) + len(value) for name, value in message.headers.multi_items())
-            if size > TOGETHER_BYTES or messages.read_bytes > READ_BYTES:
+                size_bytes += len(message.key or b"") + len(message.value or b"") + len(redelivery.reason)
+                size_bytes += sum(len(name) + len(value) for name, value in message.headers.multi_items())
+            if size_bytes > TOGETHER_BYTES or reader.read_bytes > READ_BYTES:
                 return number
         return len(letters)
 
@@ -132,6 +138,7 @@ class _MessageReader:
     def __init__(self, source: Partition) -> None:
         self._source = source
         self._batch: dict[int, Message] = {}
+        """The messages of the batch that was decoded last, by offset."""
         self.read_bytes = 0
 
     def is_cached(self, offset: int) -> bool:
@@ -163,66 +170,67 @@ class DeadLetterWriter:
         group: str,
         letters: DeadLetters,
         *,
-        wake: Callable[[], None],
+        wake_dispatcher: Callable[[], None],
         may_join: Callable[[], bool],
     ) -> None:
-        """`wake`: called when there is something to store. `may_join`: whether several dead letters may share
-        a batch.
+        """`wake_dispatcher`: called when there is something to store. `may_join`: returns whether several
+        dead letters may share a batch.
         """
         self._partition = partition
         self._group = group
         self._letters = letters
-        self._wake = wake
+        self._wake_dispatcher = wake_dispatcher
         self._may_join = may_join
-        self._has_some = asyncio.Event()
+        self._has_letters = asyncio.Event()
 
-    def call(self) -> None:
+    def wake(self) -> None:
         """Wake the writer: there are dead letters to produce."""
-        self._has_some.set()
+        self._has_letters.set()
 
-    async def run(self, table: LeaseTable) -> None:
-        """Produce until cancelled. Failures are retried, since the dead-letter topic may be about to open."""
+    async def run(self, pending: Letters) -> None:
+        """Produce the pending letters until cancelled. Failures are retried, with growing pauses."""
         retries = 0
         while True:
-            await self._has_some.wait()
-            self._has_some.clear()
-            found = table.letters.next()
-            if not found:
+            await self._has_letters.wait()
+            self._has_letters.clear()
+            batch = pending.next()
+            if not batch:
                 continue
             try:
-                await self._produce(table, found)
+                await self._produce(pending, batch)
             except (MillpondError, TimeoutError) as error:
                 log_name = str(self._partition.name)
                 pause_s = WRITE_BACKOFF.pause_s(retries)
                 level = logging.WARNING if pause_s >= 1 else logging.DEBUG
                 event(_log, level, "dead_letter_waits", log=log_name, error=str(error))
                 if isinstance(error, MillpondError) and not error.retriable:
-                    table.letters.refused(found)
+                    pending.refused(batch)
                 await asyncio.sleep(pause_s)
                 retries += 1
             else:
                 retries = 0
-            self._wake()
+            self._wake_dispatcher()
 
-    async def _produce(self, table: LeaseTable, found: Sequence[Letter]) -> None:
-        letters = table.letters
-        producer = table.letters.producer
-        if producer is None or not await self._is_accepted(found, producer):
-            letters.set_producer_id(await self._letters.new_producer_id())
+    async def _produce(self, pending: Letters, batch: Sequence[Letter]) -> None:
+        """Produce one batch, or get a producer id for it. The next batch waits until the result is stored."""
+        producer = pending.producer
+        if producer is None or not await self._is_accepted(batch, producer):
+            pending.set_producer_id(await self._letters.new_producer_id())
             return
-        together = 0
+        next_batch_size = 0
         if self._may_join():
-            behind = letters.after(found, TOGETHER_MAX)
-            together = self._letters.count_fitting_in_batch(self._partition, behind)
-        letters.produced(found, together)
+            following = pending.after(batch, TOGETHER_MAX)
+            next_batch_size = self._letters.count_fitting_in_batch(self._partition, following)
+        pending.produced(batch, next_batch_size)
 
-    async def _is_accepted(self, found: Sequence[Letter], producer: LetterProducer) -> bool:
-        """Produce letters. Return False if the topic lacks earlier batches, so that they need a new
-        producer.
+    async def _is_accepted(self, batch: Sequence[Letter], producer: LetterProducer) -> bool:
+        """Produce a batch. Return False if the topic lacks earlier batches of this producer, so that the
+        letters need a new producer id.
         """
         try:
-            await self._letters.produce(self._partition, self._group, found, producer)
+            await self._letters.produce(self._partition, self._group, batch, producer)
         except OutOfOrderSequence as error:
-            # The topic is past this sequence if it has the batch as it was before a loss took a part of it.
-            return error.expected >= producer.sequence + len(found)
+            # The topic may have this batch with more letters, whose messages the source has lost since. It
+            # then expects a later sequence, and these letters count as written (rule Q9).
+            return error.expected >= producer.sequence + len(batch)
         return True

@@ -146,7 +146,7 @@ class Dispatcher:
         self.key: Final[Key] = (group, partition.topic_id.hex(), partition.name.partition)
         self._ask = ask
         self._letter_writer = DeadLetterWriter(
-            partition, group, letters, wake=self.look, may_join=lambda: level() >= LETTERS_LEVEL
+            partition, group, letters, wake_dispatcher=self.look, may_join=lambda: level() >= LETTERS_LEVEL
         )
         self._clock = clock
         self._key_reader = KeyReader(partition, self.look, self.note_lost)
@@ -417,7 +417,7 @@ class Dispatcher:
         async with asyncio.TaskGroup() as tasks:
             working = [
                 tasks.create_task(self._store_changes(table), name="store"),
-                tasks.create_task(self._letter_writer.run(table), name="dead letters"),
+                tasks.create_task(self._letter_writer.run(table.letters), name="dead letters"),
             ]
             idle_since = self._clock.monotonic()
             keeps_keys = False
@@ -446,7 +446,7 @@ class Dispatcher:
                 if table.changes.has_changes:
                     self._store_soon(table)
                 if has_letters:
-                    self._letter_writer.call()
+                    self._letter_writer.wake()
                 if self._has_room_at <= now:
                     self._has_room_at = 0.0
                     self._offer(table, table.available(now), now)

@@ -1,4 +1,9 @@
-"""Which worker owns a partition of an ordered queue, and when the partition moves to another (rule Q7)."""
+"""Which worker owns a partition of an ordered queue, and when the partition moves to another (rule Q7).
+
+The *owner* is the worker that gets the partition's messages now. The *preferred* worker is the one that
+should get them, so that the partitions are spread evenly. To move the partition, the owner gets nothing new
+until it has finished what it holds. Only `dispatcher` uses `PartitionOwnership`.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +23,17 @@ YIELD_SECONDS: Final = 5.0
 partition's keys make no progress meanwhile.
 """
 MOVE_BACKOFF: Final = Backoff.fixed(60.0)
-"""The pause before another attempt to move the partition, if the owner took longer."""
+"""The pause before another attempt to move the partition, if the owner needs more than YIELD_SECONDS."""
 
 
 class WorkerSubscription(Protocol):
-    """A worker's subscription to one partition."""
+    """A worker's subscription to one partition, as its dispatcher sees it.
+
+    `PartitionWork` implements this for a stream, and `ReceiptCall` for a single call.
+    """
 
     worker: str
+    """The worker's id."""
 
     @property
     def credit(self) -> int:
@@ -56,10 +65,13 @@ class PartitionOwnership:
         self._subscriptions = subscriptions
         self._count = count
         self._chosen = ""
-        self._chosen_of = -1
-        """The preferred worker, and the value of `LeaseTable.members` for which it was chosen."""
+        """The id of the preferred worker; empty if there is none."""
+        self._chosen_at_version = -1
+        """The value of `LeaseTable.members_version` for which the preferred worker was chosen."""
         self._compared: set[str] = set()
-        """The workers at that time, if hashing alone chose. Only new ones can then beat the chosen one."""
+        """The workers among which it was chosen, if they were so many that hashing alone decided. Only a
+        worker that has joined since can then beat the chosen one.
+        """
         self._yields_since: float | None = None
         """Since when the owner gets no new messages, so that the partition can move to another worker."""
         self._free_since: float | None = None
@@ -73,19 +85,21 @@ class PartitionOwnership:
         """
         if self._free_since is not None and now - self._free_since >= OFFER_SECONDS:
             return False
-        wanted = self._preferred_worker(table), self._subscriptions.get(table.owner or "")
-        credit = [subscription.ready() for subscription in wanted if subscription is not None]
-        return any(credit)
+        candidates = self._preferred_worker(table), self._subscriptions.get(table.owner or "")
+        # This is a list so that both are woken, even if the first one has credit.
+        has_credit = [subscription.ready() for subscription in candidates if subscription is not None]
+        return any(has_credit)
 
     def _preferred_worker(self, table: LeaseTable) -> WorkerSubscription | None:
         """Return the worker that should own the partition, if it is connected."""
-        if table.members != self._chosen_of:
-            self._chosen_of = table.members
+        if table.members_version != self._chosen_at_version:
+            self._chosen_at_version = table.members_version
             partitions = max(self._count(), self._number + 1)
             names = set(table.workers)
             are_many = len(names) * partitions > CHOICES_MAX
             if are_many and self._chosen in names:
                 rivals = (self._chosen, *(names - self._compared))
+                # With this number of partitions, `preferred` hashes although it gets only a few names.
                 self._chosen = preferred(rivals, self._number, CHOICES_MAX + 1) or ""
             else:
                 self._chosen = preferred(names, self._number, partitions) or ""
@@ -93,25 +107,38 @@ class PartitionOwnership:
         return self._subscriptions.get(self._chosen)
 
     def may_take(self, table: LeaseTable, subscription: WorkerSubscription, now: float) -> bool:
-        """Whether a worker may take messages. It must yield to the preferred worker if that one has
-        credit.
+        """Whether a worker may take messages. It must yield to the preferred worker, if that has credit.
+
+        The calls also drive the move of the partition: they start and end the times for which workers wait.
         """
-        first = self._preferred_worker(table)
-        if first is subscription and table.owner != subscription.worker and not table.is_free:
-            return True  # it gets nothing yet, and the owner's time to finish keeps running
-        if first is None or first is subscription or first.credit <= 0 or now < self._stays_until:
-            self._yields_since = self._free_since = None
+        preferred_worker = self._preferred_worker(table)
+        is_preferred = preferred_worker is subscription
+        is_next_owner = is_preferred and table.owner != subscription.worker
+        if is_next_owner and not table.is_free:
+            return True  # the table gives it nothing yet, and the owner's time to finish keeps running
+        if preferred_worker is None or is_preferred:
+            self._end_move()
+            return True
+        if preferred_worker.credit <= 0 or now < self._stays_until:
+            self._end_move()
             return True
         if table.is_free:
             if self._free_since is None:
                 self._free_since = now
-            first.ready()
-            return now - self._free_since >= OFFER_SECONDS  # the preferred worker does not take it
+            preferred_worker.ready()
+            return now - self._free_since >= OFFER_SECONDS  # the preferred worker has had its chance
         self._free_since = None
         if self._yields_since is None:
             self._yields_since = now
-        if now - self._yields_since < YIELD_SECONDS and not table.has_waiting(now + YIELD_SECONDS):
-            return table.is_held_up(subscription.worker)  # the owner finishes what it holds
+        has_time_left = now - self._yields_since < YIELD_SECONDS
+        if has_time_left and not table.has_waiting(now + YIELD_SECONDS):
+            # The owner gets only the redeliveries without which it cannot finish what it holds.
+            return table.is_held_up(subscription.worker)
+        # The owner cannot finish in time, so it keeps the partition for a while.
         self._yields_since = None
         self._stays_until = now + MOVE_BACKOFF.fixed_s
         return True
+
+    def _end_move(self) -> None:
+        self._yields_since = None
+        self._free_since = None

@@ -252,8 +252,8 @@ class Group:
                 now_ms=now_ms,
                 jitter=random.random,
                 has_letters=number != LETTERS,
+                has_unsized_batches=True,
             )
-            table.letters.has_unsized_batches = True
             offsets = [each.offset for each in at_work if each.partition == number]
             if offsets:  # the last process died while handling these
                 holds = [(table.changes.new_ticket(), Range(offset, offset + 1)) for offset in offsets]

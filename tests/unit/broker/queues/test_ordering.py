@@ -92,9 +92,9 @@ def test_an_owner_keeps_it_if_the_other_one_does_not_come(partition):
 
 
 def test_a_leader_that_compares_only_newcomers_chooses_as_one_that_compares_all():
-    draw, table, partitions = Random(1), SimpleNamespace(workers={}, members=0), CHOICES_MAX // 5
+    draw, table, partitions = Random(1), SimpleNamespace(workers={}, members_version=0), CHOICES_MAX // 5
     ownership = PartitionOwnership(2, table.workers, lambda: partitions)
-    for table.members in range(300):
+    for table.members_version in range(300):
         if table.workers.pop(name := str(draw.randrange(12)), None) is None:
             table.workers[name] = name
         assert ownership._preferred_worker(table) == preferred(table.workers, 2, partitions)

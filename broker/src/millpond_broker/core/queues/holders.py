@@ -1,6 +1,10 @@
 """Which workers may hold messages of a partition, so that a new leader knows whom to wait for (rule Q3).
 
-A worker is stored before its first lease. Once all of them have named what they hold, the rest is free.
+The coordinator stores a list of these *holders* with the queue's progress, each as a hash of its name. A
+worker is in the stored list before it gets its first lease. So once all listed workers have told a new leader
+what they hold, no other message is in work, and the leader need not wait any longer.
+
+Only `lease_table` uses the class `Holders`. `machine` applies each `HoldersChange` at the coordinator.
 """
 
 from __future__ import annotations
@@ -11,7 +15,9 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 ANYBODY: Final = 0
-"""Stands for workers that are not listed: below the feature level, or if there are too many."""
+"""In the list, stands for workers that are not listed: below HOLDERS_LEVEL, or if there are too many. A new
+leader then waits for the whole time.
+"""
 HOLDERS_MAX: Final = 10_000
 """The most workers that are listed: as many as a broker has streams by default. Each takes up to 18 bytes."""
 
@@ -24,32 +30,40 @@ class HoldersChange(NamedTuple):
 
 
 def _number_of(worker: str) -> int:
+    """Return the number that stands for a worker in the list. It is never ANYBODY."""
     return 1 + int.from_bytes(blake2b(worker.encode(), digest_size=7).digest())
 
 
 class Holders:
-    """One leader's copy of the stored list, and the changes that it needs. A worker's coming costs the same
-    however many there are.
+    """One leader's copy of the stored list, and the changes that the list needs.
+
+    The *wanted* list has the present workers and the awaited ones, or else only ANYBODY. It is never built as
+    a whole: only the numbers in `_touched` are compared, so a new worker costs the same however many there
+    are.
     """
 
     def __init__(self, stored: Iterable[int] = (ANYBODY,)) -> None:
         self._stored: Final = set(stored)
+        """The list that is known to be durable."""
         self._storing: Final = set(self._stored)
         """The list after the step that is being stored."""
         self._is_anybody = ANYBODY in self._stored
         """Whether the wanted list is only ANYBODY."""
         self._may_store = not self._is_anybody
+        """Whether the cluster is known to have the feature level for listing workers."""
         self.awaited: Final = set(self._stored)
-        """The workers of earlier leaders that have not come yet."""
+        """The numbers of the workers of earlier leaders that have not connected yet."""
         self.unlisted: Final[set[str]] = set()
-        """The workers that get nothing until the list is stored."""
+        """The workers that get no lease yet, because they are not in the stored list."""
         self._numbers: Final[dict[str, int]] = {}
+        """The number of each present worker."""
         self._present: Final = Counter[int]()
+        """How many present workers have each number. Two names may have the same hash."""
         self._touched = set(self._stored)
-        """Outside of these numbers, both lists are as wanted."""
+        """The only numbers in which `_stored` or `_storing` may differ from the wanted list."""
 
     def join(self, worker: str) -> None:
-        """A worker has named what it holds."""
+        """Note that a worker has connected, and has reported what it holds."""
         if worker not in self._numbers:
             number = self._numbers[worker] = _number_of(worker)
             self._present[number] += 1
@@ -59,15 +73,19 @@ class Holders:
             self.unlisted.add(worker)
 
     def stop_waiting(self) -> None:
-        """The workers that have not come are gone."""
+        """Give up the awaited workers. The next step removes them from the list."""
         self._touched |= self.awaited
         self.awaited.clear()
 
     def plan(self, workers: Collection[str], *, may_store: bool) -> bool:
-        """Take the current workers, and return whether a step is needed. `may_store`: by the level."""
+        """Forget the workers that are not among `workers` any more, and return whether the list needs a step.
+
+        `may_store`: whether the cluster has HOLDERS_LEVEL.
+        """
         if len(workers) != len(self._numbers):
             for worker in self._numbers.keys() - workers:
-                self._touched.add(number := self._numbers.pop(worker))
+                number = self._numbers.pop(worker)
+                self._touched.add(number)
                 self._present[number] -= 1
                 if not self._present[number]:
                     del self._present[number]
@@ -77,19 +95,24 @@ class Holders:
         return wanted != self._touched & self._storing
 
     def _wanted_of_touched(self) -> set[int]:
-        """Narrow `_touched` to where a list is not as wanted, and return which of those are wanted."""
-        is_many = len(self.awaited) + len(self._numbers) > HOLDERS_MAX
-        is_anybody = not self._may_store or ANYBODY in self.awaited or is_many
-        if is_anybody != self._is_anybody:
+        """Narrow `_touched` to the numbers in which a list really differs from the wanted one. Return those
+        of these numbers that the wanted list has.
+        """
+        are_too_many = len(self.awaited) + len(self._numbers) > HOLDERS_MAX
+        is_anybody = not self._may_store or ANYBODY in self.awaited or are_too_many
+        if is_anybody != self._is_anybody:  # every entry of the list changes
             self._is_anybody = is_anybody
             self._touched.update(self.awaited, self._present, (ANYBODY,))
-        if not (touched := self._touched):
+        touched = self._touched
+        if not touched:
             return set()
         if is_anybody:
             wanted = touched & {ANYBODY}
         else:
             wanted = {number for number in touched if number in self._present or number in self.awaited}
-        self._touched = (wanted ^ (touched & self._stored)) | (wanted ^ (touched & self._storing))
+        wrong_in_stored = wanted ^ (touched & self._stored)
+        wrong_in_storing = wanted ^ (touched & self._storing)
+        self._touched = wrong_in_stored | wrong_in_storing
         return wanted & self._touched
 
     def next_change(self) -> HoldersChange | None:
@@ -99,14 +122,17 @@ class Holders:
         self._storing.update(wanted)
         came = wanted - self._stored
         gone = (self._touched - wanted) & self._stored
-        return HoldersChange(tuple(sorted(came)), tuple(sorted(gone))) if came or gone else None
+        if not (came or gone):
+            return None
+        return HoldersChange(tuple(sorted(came)), tuple(sorted(gone)))
 
     def stored(self) -> None:
-        """That step is durable."""
+        """Note that the step with the last `next_change` is durable."""
         self._stored.difference_update(self._touched)
         self._stored.update(self._touched & self._storing)
         self.unlisted.difference_update([worker for worker in self.unlisted if self._is_listed(worker)])
 
     def _is_listed(self, worker: str) -> bool:
-        lists = self._stored, self._storing  # the next leader may load either
-        return all(ANYBODY in each or self._numbers[worker] in each for each in lists)
+        """Whether the next leader would wait for this worker, even if the step in flight is not stored."""
+        lists = self._stored, self._storing
+        return all(ANYBODY in listed or self._numbers[worker] in listed for listed in lists)

@@ -19,7 +19,7 @@ from millpond_broker.core.queues.available_records import AvailableRecords, Pick
 from millpond_broker.core.queues.filter_verdicts import AHEAD_MAX, FilterVerdicts
 from millpond_broker.core.queues.holders import ANYBODY, Holders
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
-from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
+from millpond_broker.core.queues.order import possibly_started, possibly_started_in_order
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD, Death
 from millpond_broker.core.queues.pending_dead_letters import Letters
@@ -53,6 +53,7 @@ class LeaseTable(AvailableRecords):
         now_ms: int = 0,
         jitter: Callable[[], float],
         has_letters: bool = True,
+        has_unsized_batches: bool = False,
         is_quiet: bool = False,
         holders: Iterable[int] = (ANYBODY,),
         truncations: Sequence[ProgressTruncation] = (),
@@ -67,7 +68,7 @@ class LeaseTable(AvailableRecords):
         super().__init__(progress, load, epoch_start, now, has_letters=has_letters)
         self.holders: Final = Holders(holders)
         self._truncations = truncations
-        self.letters: Final = Letters(self.changes)
+        self.letters: Final = Letters(self.changes, has_unsized_batches=has_unsized_batches)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
         )
@@ -82,7 +83,7 @@ class LeaseTable(AvailableRecords):
         """Returns the offsets at which the log has lost its records, or has skipped ahead (rule 52)."""
         self.key_of: Callable[[int], object] = lambda _offset: None
         """Returns the key of a record, or COLD_KEY. Leasing does not need it (rule Q7)."""
-        self.members = 0
+        self.members_version = 0
         """A counter that increases when workers join or leave."""
         self.interrupted: dict[str, None] = {}
         """Ordered workers that must reconnect, because records were taken from them or the order changed."""
@@ -268,7 +269,7 @@ class LeaseTable(AvailableRecords):
         known = self.workers.get(worker)
         if known is None:
             known = self.workers[worker] = Worker(terms, now)
-            self.members += 1
+            self.members_version += 1
         self.holders.join(worker)
         known.away_since = None
         known.silent_since = now
@@ -330,7 +331,7 @@ class LeaseTable(AvailableRecords):
         """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
         known = self.workers.pop(worker, None)
         self._chooser.leave(worker)
-        self.members += 1
+        self.members_version += 1
         for held in [] if known is None else known.held.values():
             tried = AttemptHistory(held.lease.failures, held.lease.deaths)
             for part in list(held.left):
@@ -591,7 +592,7 @@ class LeaseTable(AvailableRecords):
                 continue
             del self.workers[name]
             self._chooser.leave(name)
-            self.members += 1
+            self.members_version += 1
             is_silent = now >= worker.silent_since + self.silence_s
             self._free_dead_workers_records(
                 worker, can_have_begun, now_ms, "the lease ran out" if is_silent else "the worker was lost"
@@ -618,22 +619,10 @@ class LeaseTable(AvailableRecords):
         """
         if self.is_in_order:
             is_strict = "strict" in (self.settings.order, worker.terms.order)
-            offsets = begun(
+            return possibly_started_in_order(
                 worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
             )
-            return None if offsets is None else OffsetSet((offset, offset + 1) for offset in offsets)
-        found = OffsetSet()
-        count = worker.terms.concurrency
-        has_suspect = False
-        for held in worker.held.values():
-            for start, end in held.left:
-                if held.lease.deaths >= SUSPECT_DEATHS:  # suspects run one at a time
-                    end = start if has_suspect else start + 1  # noqa: PLW2901 - the others cannot have begun
-                    has_suspect = True
-                begun_to = min(end, start + count)
-                found.add(start, begun_to)
-                count -= max(0, begun_to - start)
-        return found
+        return possibly_started(worker)
 
     def wake_at(self, now: float) -> float | None:
         """The next time at which `tick` or `take` has something to do without any other event. Records that

@@ -1,4 +1,7 @@
-"""The values that workers and administrators exchange with a lease table: leases, outcomes and answers."""
+"""The values of a lease table: leases, outcomes and their answers, and what it knows of each worker.
+
+`rpc/queues.py` and the embedded queue convert between these values and those of their clients.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ RETRIES_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
 
 
 class Verdict(Enum):
-    """A worker's verdict on a record."""
+    """What a worker says is to become of a record that it held."""
 
     ACK = auto()
     """Done."""
@@ -25,18 +28,21 @@ class Verdict(Enum):
     RELEASE = auto()
     """Not begun, or given up without a failure."""
     REJECT = auto()
-    """Not to be tried again: a dead letter."""
+    """Failed, and not to be tried again: the record becomes a dead letter."""
     EXPIRE = auto()
-    """Past its time to live. It is settled, and counted."""
+    """Past its time to live. The record is settled, and counted as expired."""
 
 
 class Lease(NamedTuple):
     """Records leased to one worker. A record that has failed before is leased alone."""
 
     ticket: int
+    """Names this lease in the worker's outcomes. Later leases have greater tickets (rule Q2)."""
     records: Range
     failures: int = 0
+    """How many earlier attempts have failed."""
     deaths: int = 0
+    """How many of those failures were deaths of workers (rule Q6)."""
     wait_s: float = 0.0
     """How long the worker must wait before it starts; only in ordered delivery (rule Q7)."""
     is_last: bool = False
@@ -44,20 +50,22 @@ class Lease(NamedTuple):
     order: str = "none"
     """The order that the worker is to keep."""
     is_fresh: bool = False
-    """Whether it is certain that no earlier lease of these records was begun (rule Q15)."""
+    """Whether it is certain that no handler has begun these records under an earlier lease (rule Q15)."""
     slot: int | None = None
     """The key of the limit for which the record has a slot (rule Q16)."""
 
 
 class Settlement(NamedTuple):
-    """The outcome of some records of a lease. `caller` is told once it is stored."""
+    """The outcome of some records of a lease. It is answered with a `Settled` once it is stored."""
 
     caller: object
+    """Who gets the answer. The table only copies this value into the answer."""
     ticket: int
     records: Range
     verdict: Verdict
     delay_s: float | None = None
-    """The delay before redelivery. None: from the list of retries."""
+    """The delay before redelivery. None: a failure takes it from the list of retries, and a release has none.
+    """
     reason: str = ""
     may_dead_letter: bool = True
     """Whether the caller has the right to make dead letters."""
@@ -80,7 +88,7 @@ class Settled(NamedTuple):
 
 
 class Changed(NamedTuple):
-    """The answer once an administrator's change is stored: how many records it settled and reopened."""
+    """The confirmation that an administrator's change is stored, with how many records it has changed."""
 
     caller: object
     settled: int
@@ -102,32 +110,35 @@ class AttemptHistory(NamedTuple):
 
     failures: int
     deaths: int
+    """How many of the failures were deaths of workers."""
     retries_s: Sequence[float] | None = None
-    """None: as the queue's settings say."""
+    """The holder's waits before retries. None: as the queue's settings say."""
     may_dead_letter: bool = True
     """Whether the holder of the lease has the right to make dead letters."""
     is_fresh: bool = False
     """Whether it is certain that no handler has begun the record, not even under this lease."""
     delivered_ms: int = 0
-    """When this attempt was delivered; 0: not known."""
+    """When this attempt was delivered, in ms since 1970; 0: not known."""
 
 
 @dataclass(slots=True, eq=False)
 class Held:
-    """A lease, and its records that are not settled yet."""
+    """A lease that a worker holds."""
 
     lease: Lease
     left: OffsetSet
+    """The records of the lease that have no outcome yet."""
     begins_at: float = 0.0
-    """The earliest time at which the worker may start the records."""
+    """The earliest time at which the worker may start the records; 0 for a lease of an earlier leader."""
 
 
 class Terms(NamedTuple):
     """The options that a worker connects with."""
 
     concurrency: int = 1
+    """How many records the worker handles at once."""
     retries_s: Sequence[float] | None = None
-    """None: as the queue's settings say."""
+    """The waits before retries. None: as the queue's settings say."""
     client_id: str = ""
     address: str = ""
     order: str = "none"
@@ -135,15 +146,16 @@ class Terms(NamedTuple):
     rate: float = 0.0
     """Messages a second for the whole group; 0: as the queue's settings say."""
     follows_order: bool = False
-    """Whether the worker keeps the order that its leases specify."""
+    """Whether the worker keeps the order that its leases specify. Older workers keep only their own `order`.
+    """
     is_keyless_free: bool = False
     """Whether records without a key may run without waiting for each other."""
     may_dead_letter: bool = True
     """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
     fair: str = ""
-    """As in a queue's settings. It applies if the queue has neither that setting nor an order."""
+    """What takes turns, as in a queue's settings. It applies if the queue has neither `fair` nor an order."""
     process: str = ""
-    """The same for workers that are one to their users."""
+    """The host and process id, if the workers of that process are shown to users as one worker."""
 
     def order_with(self, of_queue: str) -> str:
         """Return the ordering that applies to this worker in a queue whose `order` setting is `of_queue`."""
@@ -163,7 +175,9 @@ class Worker:
 
     terms: Terms
     silent_since: float
+    """When the worker last connected or pinged."""
     away_since: float | None = None
+    """When the worker's stream broke; None while it is connected."""
     redriven_only: bool = False
     """Whether the worker wants only reopened dead letters."""
     held: dict[int, Held] = field(default_factory=dict)

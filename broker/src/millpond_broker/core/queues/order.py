@@ -1,4 +1,9 @@
-"""Ordered delivery: which worker gets a partition, and which records it may have started (rule Q7)."""
+"""Which worker gets a partition of an ordered queue, and which of its records a worker may have started
+(rules Q6 and Q7).
+
+Workers do not report when they start a record. So when a worker dies, the leader works out from the worker's
+terms which records may have been running. `queues/ordering.py` calls `preferred`, and `lease_table` the rest.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +12,18 @@ from functools import partial
 from typing import Final
 
 from millpond.wire.partitioner import partition_for
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.queues.leases import Worker
 from millpond_broker.core.queues.progress import Redelivery
 
 SUSPECT_DEATHS: Final = 2
-"""A message that this many workers have died with runs when nothing else does, one at a time (rule Q6)."""
+"""After this many workers have died with a message, it is a *suspect*: a worker begins it only when nothing
+else runs, so that the next death shows whether it is the cause (rule Q6).
+"""
 CHOICES_MAX: Final = 2000
 """Above this product of workers and partitions, `preferred` uses plain hashing, without even shares."""
 COLD_KEY: Final = object()
-"""In place of a record's key that is on its way from the disk (rule 70)."""
+"""Stands for the key of a record that has yet to be read from the disk (rule 70)."""
 
 
 def preferred(workers: Iterable[str], partition: int, partitions: int) -> str | None:
@@ -27,15 +35,14 @@ def preferred(workers: Iterable[str], partition: int, partitions: int) -> str | 
         return None
     if len(names) * partitions > CHOICES_MAX:  # with this many, hashing alone is even enough
         return max(names, key=partial(_rendezvous_weight, partition))
-    left = dict.fromkeys(names, -(-partitions // len(names)))
+    # Deal out the partitions up to this one. Each goes to the heaviest worker that lacks its share.
+    share = -(-partitions // len(names))
+    room = dict.fromkeys(names, share)
     chosen = names[0]
     for number in range(partition + 1):
-        chosen = max(
-            (name for name in names if left[name] > 0),
-            key=partial(_rendezvous_weight, number),
-            default=chosen,
-        )
-        left[chosen] -= 1
+        with_room = (name for name in names if room[name] > 0)
+        chosen = max(with_room, key=partial(_rendezvous_weight, number), default=chosen)
+        room[chosen] -= 1
     return chosen
 
 
@@ -43,19 +50,40 @@ def _rendezvous_weight(partition: int, name: str) -> int:
     return partition_for(f"{name}/{partition}".encode(), 1 << 32)
 
 
-def begun(
+def possibly_started(worker: Worker) -> OffsetSet:
+    """Return the records that a worker without an order may have started: as many as it handles at once, in
+    the order of their leases.
+    """
+    started = OffsetSet()
+    room = worker.terms.concurrency
+    has_suspect = False
+    for held in worker.held.values():
+        for start, end in held.left:
+            may_run_to = end
+            if held.lease.deaths >= SUSPECT_DEATHS:  # suspects run one at a time, so only the first counts
+                may_run_to = start if has_suspect else start + 1
+                has_suspect = True
+            started_to = min(may_run_to, start + room)
+            started.add(start, started_to)
+            room -= max(0, started_to - start)
+    return started
+
+
+def possibly_started_in_order(
     worker: Worker,
-    latest: Callable[[int], Redelivery | None],
+    latest_redelivery: Callable[[int], Redelivery | None],
     key_of: Callable[[int], object],
     *,
     is_strict: bool,
     now_ms: int,
-) -> list[int] | None:
-    """The records that a worker may have started: the first one of each key, unless it is not due yet. None
-    if that depends on a cold key.
+) -> OffsetSet | None:
+    """Return the records that a worker with an order may have started: the first one of each key, if that is
+    due. Return None if the answer depends on a key that is COLD_KEY.
+
+    `is_strict`: all records count as having the same key.
     """
     offsets = sorted(offset for held in worker.held.values() for part in held.left for offset in range(*part))
-    found = []
+    started = []
     keys = set()
     has_suspect = False
     for offset in offsets:
@@ -63,11 +91,15 @@ def begun(
         if key in keys:
             continue
         keys.add(key)
-        known = latest(offset)
-        is_suspect = known is not None and known.deaths >= SUSPECT_DEATHS
-        if (known is None or known.due_ms <= now_ms) and not (is_suspect and has_suspect):
-            found.append(offset)
+        entry = latest_redelivery(offset)
+        is_due = entry is None or entry.due_ms <= now_ms
+        is_suspect = entry is not None and entry.deaths >= SUSPECT_DEATHS
+        waits_for_suspect = is_suspect and has_suspect
+        if is_due and not waits_for_suspect:
+            started.append(offset)
             has_suspect = has_suspect or is_suspect
-        if is_strict or len(found) >= worker.terms.concurrency:
+        if is_strict or len(started) >= worker.terms.concurrency:
             break
-    return None if COLD_KEY in keys else found
+    if COLD_KEY in keys:
+        return None
+    return OffsetSet((offset, offset + 1) for offset in started)

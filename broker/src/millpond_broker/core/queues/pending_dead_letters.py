@@ -1,12 +1,15 @@
 """Dead letters that a leader has to produce, each exactly once and in the order of their deaths (rule Q9).
 
-The first letter is produced alone. While more wait, several go as one batch. The size of a batch is stored
-before it is produced, so that the next leader produces the same batch, and the log recognises it as a
-repetition.
+The leader is an idempotent producer, whose id and next sequence (`LetterProducer`) are stored with the
+queue's progress. The first letter is produced alone. While more wait, several go as one batch. The size of a
+batch is stored before the batch is produced. So the next leader produces the same batch, and the dead-letter
+topic recognises it as a repetition.
 
-A sequence must never serve a letter that was not stored with it, or the log would drop that letter. After a
-loss, later sequences may have been used already. So letters go on under a new producer id after a load, and
-after a refusal.
+A sequence must never serve another letter than the one it was stored with, or the topic would drop that
+letter as a repetition. If the coordinator's log has lost its end, later sequences may have been used already.
+So letters go on under a new producer id after a load, and after the topic has refused a batch.
+
+`lease_table` adds the letters. `queues/dead_letters.py` and the embedded queue produce them.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.ranges import Range
@@ -26,8 +29,13 @@ RETENTION_MS: Final = 30 * 24 * 3600 * 1000
 TOGETHER_MAX: Final = 500
 """The most dead letters in one batch."""
 
-Letter = tuple[int, Redelivery]
-"""The offset of a message, and why it is dead."""
+
+class Letter(NamedTuple):
+    """A message that is to be produced as a dead letter."""
+
+    offset: int
+    redelivery: Redelivery
+    """The message's attempts, and the reason of its last failure."""
 
 
 def renewed(producer: LetterProducer, ticket: int) -> LetterProducer:
@@ -37,7 +45,8 @@ def renewed(producer: LetterProducer, ticket: int) -> LetterProducer:
 
 
 def letter_producer_after_load(stored: Progress, loaded: Progress, ticket: int) -> LetterProducer | None:
-    """Return the producer for a loaded state, which lacks the letters of messages that the log has lost.
+    """Return the producer for the state `loaded`, which is `stored` without the messages that the log has
+    lost.
 
     The letters that are left of the first batch keep its sequence, since that batch may have been produced.
     """
@@ -50,26 +59,35 @@ def letter_producer_after_load(stored: Progress, loaded: Progress, ticket: int) 
         return renewed(producer, ticket)
     if left == len(first_batch):
         return producer
-    return producer._replace(together=left if left > 1 else 0)
+    return _with_batch_size(producer, left)
 
 
 def _tickets_of_letters(progress: Progress) -> list[int]:
     return sorted(entry.ticket for entry in progress.redeliveries.values() if entry.is_dead)
 
 
+def _with_batch_size(producer: LetterProducer, letters: int) -> LetterProducer:
+    """Set the size of the next batch. A single letter is stored as 0, which needs no feature level."""
+    together = letters if letters > 1 else 0
+    return producer._replace(together=together)
+
+
 class Letters:
     """The dead letters of one group and partition that wait to be produced."""
 
-    def __init__(self, changes: PendingChanges) -> None:
-        self._changes = changes
-        self._waiting: dict[int, int] = {}
-        """Offsets by ticket, in order."""
-        self._loaded_producer_id = None if self.producer is None else self.producer.producer_id
-        self.has_unsized_batches = False
-        """Whether the first letter may have been produced with others although no size is stored. The
-        embedded queue does that, and finds them again by their producer id.
+    def __init__(self, changes: PendingChanges, *, has_unsized_batches: bool = False) -> None:
+        """`has_unsized_batches`: the first letter may have been produced with others although no size is
+        stored. The embedded queue does that, and finds such letters again by their producer id.
         """
-        for offset, entry in sorted(changes.progress.redeliveries.items(), key=lambda item: item[1].ticket):
+        self._changes = changes
+        self._has_unsized_batches = has_unsized_batches
+        self._waiting: dict[int, int] = {}
+        """The offsets of the letters by their tickets, in the order in which they are produced."""
+        self._loaded_producer_id = None if self.producer is None else self.producer.producer_id
+        """The id that came with the loaded state. It serves only the first batch."""
+        redeliveries = changes.progress.redeliveries
+        for offset in sorted(redeliveries, key=lambda offset: redeliveries[offset].ticket):
+            entry = redeliveries[offset]
             if entry.is_dead:
                 self._waiting[entry.ticket] = offset
 
@@ -87,14 +105,17 @@ class Letters:
     @property
     def has_next(self) -> bool:
         """Whether letters can be produced now. The result of the last batch has to be stored first."""
-        return bool(self._waiting) and all(
-            step.letter_producer is None for step in self._changes.unstored_steps()
-        )
+        if not self._waiting:
+            return False
+        return all(step.letter_producer is None for step in self._changes.unstored_steps())
 
     def next(self) -> list[Letter]:
         """The letters to produce next, in one batch."""
-        count = 1 if self.producer is None else max(1, self.producer.together)
-        return self._first_waiting(count) if self.has_next else []
+        if not self.has_next:
+            return []
+        if self.producer is None:
+            return self._first_waiting(1)
+        return self._first_waiting(max(1, self.producer.together))
 
     def after(self, letters: Sequence[Letter], count_max: int) -> list[Letter]:
         """Up to `count_max` letters that follow the `letters` being produced."""
@@ -102,20 +123,23 @@ class Letters:
 
     def _first_waiting(self, count: int) -> list[Letter]:
         redeliveries = self._changes.progress.redeliveries
-        return [(offset, redeliveries[offset]) for offset in islice(self._waiting.values(), count)]
+        return [Letter(offset, redeliveries[offset]) for offset in islice(self._waiting.values(), count)]
 
     def drop_before(self, log_start: int) -> None:
-        """Drop letters whose messages retention has removed. The first may have been produced without an
-        answer, so its sequence is not used again.
-        """
+        """Drop the letters whose messages retention has removed, except those that are `kept`."""
         kept = self.kept
         dropped = [
             ticket for ticket, offset in self._waiting.items() if offset < log_start and offset not in kept
         ]
-        first = self.next()
-        if dropped and first and first[0][1].ticket == dropped[0] and self.producer is not None:
-            skipped = self.producer._replace(sequence=self.producer.sequence + 1)
-            self._changes.pending.letter_producer = skipped if self.has_unsized_batches else self._renewed()
+        next_batch = self.next()
+        drops_first = bool(dropped and next_batch) and next_batch[0].redelivery.ticket == dropped[0]
+        if drops_first and self.producer is not None:
+            # That letter may have been produced without an answer, so its sequence is not used again.
+            if self._has_unsized_batches:
+                following = self.producer._replace(sequence=self.producer.sequence + 1)
+            else:
+                following = self._renewed()
+            self._changes.pending.letter_producer = following
         for ticket in dropped:
             del self._waiting[ticket]
 
@@ -134,40 +158,40 @@ class Letters:
         return self._changes.progress.letter_producer
 
     def set_producer_id(self, producer_id: int) -> None:
-        """Use a new producer id for letters, as soon as that is stored."""
+        """Use a new producer id for letters, as soon as the id is stored."""
         self._changes.pending.letter_producer = LetterProducer(producer_id, 0)
 
     def produced(self, letters: Sequence[Letter], together: int = 0) -> None:
         """Settle the messages of produced letters. `together`: how many letters the next batch has."""
         assert self.producer is not None, "they were produced"
-        there = [self._waiting.pop(redelivery.ticket, None) for _, redelivery in letters]
-        if None in there:
-            return  # retention has removed the message meanwhile
+        offsets = [self._waiting.pop(redelivery.ticket, None) for _, redelivery in letters]
+        if None in offsets:
+            return  # retention has removed the message meanwhile, and `drop_before` has dealt with its letter
         if self.producer.producer_id == self._loaded_producer_id:
             following = self._renewed()
         else:
             following = LetterProducer(self.producer.producer_id, self.producer.sequence + len(letters))
-        self._changes.pending.letter_producer = following._replace(together=together if together > 1 else 0)
+        self._changes.pending.letter_producer = _with_batch_size(following, together)
         for offset, redelivery in letters:
             self._changes.settle(Range(offset, offset + 1))
             self._changes.count_dead(Range(offset, offset + 1), redelivery.reason)
 
     def refused(self, letters: Sequence[Letter]) -> None:
-        """Handle letters that their topic refused. A batch is retried with fewer; a single letter moves to
-        the end. This order is stored before the next ones are produced, because the next leader has to use
-        the same sequence for the same letter.
+        """Handle letters that their topic has refused.
+
+        A batch is retried with half as many letters. A single letter moves behind all others, so that it does
+        not hold them up. The new order is stored before the next letters are produced, because the next
+        leader has to use the same sequence for the same letter.
         """
         assert self.producer is not None, "they were produced"
+        pending = self._changes.pending
         if len(letters) > 1:
-            together = len(letters) // 2 if len(letters) > 3 else 0
-            self._changes.pending.letter_producer = self._renewed()._replace(together=together)
+            pending.letter_producer = _with_batch_size(self._renewed(), len(letters) // 2)
             return
         ((offset, redelivery),) = letters
         if self._waiting.pop(redelivery.ticket, None) is not None:
-            self._changes.pending.redeliveries[offset] = redelivery._replace(
-                ticket=self._changes.new_ticket()
-            )
-            self._changes.pending.letter_producer = self._renewed()
+            pending.redeliveries[offset] = redelivery._replace(ticket=self._changes.new_ticket())
+            pending.letter_producer = self._renewed()
 
     def _renewed(self) -> LetterProducer:
         assert self.producer is not None, "there is one to replace"

@@ -2,6 +2,9 @@
 
 The log gives the offsets of lost records out again. A worker that still holds a lost record must not be taken
 for the holder of the new record at its offset, or its acknowledgement would settle a job that never ran.
+
+The coordinator (`machine`) stores the truncations. `lease_table` checks the leases that workers reclaim
+against them.
 """
 
 from __future__ import annotations
@@ -12,11 +15,15 @@ from typing import Final, NamedTuple
 from millpond.wire.ranges import OFFSET_MAX
 
 TRUNCATIONS_MAX: Final = 32
-"""Each fail-over may add one while an old message is unsettled. No lease outlasts that many."""
+"""The most truncations that are kept. While an old message is unsettled, each fail-over may add one, but no
+lease outlasts this many fail-overs.
+"""
 
 
 class ProgressTruncation(NamedTuple):
-    """This load has dropped the state from `offset` on. Earlier loads leased other records there."""
+    """The load with the number `load` has dropped the queue's state from `offset` on. What earlier loads
+    leased at those offsets were other records, which the log has lost.
+    """
 
     offset: int
     load: int
@@ -25,11 +32,18 @@ class ProgressTruncation(NamedTuple):
 def with_truncation(
     truncations: Sequence[ProgressTruncation], new: ProgressTruncation, head: int
 ) -> tuple[ProgressTruncation, ...]:
-    """Return the truncations after a new one, in the order of offsets. `head`: all before it is settled."""
-    earlier = [each for each in truncations if each.offset < new.offset] if head < new.offset else []
+    """Return the truncations that matter after a new one, in the order of offsets.
+
+    `head`: all records before this offset are settled.
+    """
+    # The new truncation covers those from its offset on. Those before it matter only for unsettled records.
+    earlier: list[ProgressTruncation] = []
+    if head < new.offset:
+        earlier = [truncation for truncation in truncations if truncation.offset < new.offset]
     return (*earlier, new)[-TRUNCATIONS_MAX:]
 
 
 def void_from(truncations: Sequence[ProgressTruncation], load: int) -> int:
     """Return the offset from which the leases of this load are for records that the log has lost."""
-    return min((each.offset for each in truncations if each.load > load), default=OFFSET_MAX)
+    offsets = (truncation.offset for truncation in truncations if truncation.load > load)
+    return min(offsets, default=OFFSET_MAX)
