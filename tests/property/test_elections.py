@@ -454,7 +454,7 @@ def test_a_last_member_that_lost_records_in_its_repair_waits_for_the_other_logs(
             world.hosts[broker].kill()
         await within(15, lambda: state_of(world, "orders").isr == (4,))
         last = replica(world, 4, "orders")
-        last.repaired_at, last.has_lost = 0, True
+        last.damage.repaired_at, last.damage.has_lost = 0, True
         world.hosts[4].broker._running_replicas().give_up(last, leaves=True)
         await asyncio.sleep(10)
         assert state_of(world, "orders").is_offline

@@ -153,7 +153,9 @@ async def test_offsets_that_a_log_has_skipped_do_not_fill_a_queue(world, client)
 async def test_skipped_offsets_are_no_messages_after_a_trim_and_a_restart(world, client):
     _, *new = await skip_offsets(world, client)
     await asyncio.sleep(1)
-    await client.admin.trim_topic("jobs", before=replica(world, 1, "jobs").lost_records[-1].next_offset)
+    await client.admin.trim_topic(
+        "jobs", before=replica(world, 1, "jobs").damage.lost_records[-1].next_offset
+    )
     world.hosts[1].stop()
     await asyncio.sleep(20)
     world.hosts[1].start()

@@ -19,6 +19,7 @@ from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.replication.isr import Committed, InSync, Member
 from millpond_broker.observe.logs import JsonLines
 from millpond_broker.replication import health_monitor
+from millpond_broker.replication.damage import ReplicaDamage
 from millpond_broker.replication.health_monitor import FEW_CHECKS_MIN, HealthMonitor
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.space import FREE_BYTES_MIN, WatchedFiles
@@ -122,7 +123,7 @@ def test_too_few_replicas_in_sync_are_a_health_problem_once_it_lasts(tmp_path: P
     leader = SimpleNamespace(in_sync=few)
     name = TopicPartition("orders", 3)
     log = SimpleNamespace(corruption=None, failure=None)
-    partition: Any = SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, lost_records=())
+    partition: Any = SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, damage=ReplicaDamage())
     syncer: Any = SimpleNamespace(pending_seconds=0.0)
     monitor, files = HealthMonitor(), WatchedFiles(OsFiles())
     for _ in range(FEW_CHECKS_MIN):

@@ -303,7 +303,7 @@ class Invariants:
                 continue
             log = partition.log
             # A replica that is not intact says so, and takes no part until it has left.
-            is_intact = log.failure is None and log.corruption is None and not partition.has_lost
+            is_intact = log.failure is None and log.corruption is None and not partition.damage.has_lost
             if is_intact and log.durable_end < truth.high_watermark:
                 told = f"broker {member} has {topic.name}-{key[1]} up to {log.durable_end}"
                 raise Anomaly("isr-reaches-hw", f"{told}, and {truth.high_watermark} is committed: {state}")

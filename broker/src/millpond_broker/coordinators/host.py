@@ -142,7 +142,7 @@ class MachineHost:
     @property
     def _is_loss_accepted(self) -> bool:
         """Whether an administrator has accepted, in this leadership, that the state is lost (rule H6)."""
-        return self.partition.loss_accepted_by is self.leader
+        return self.partition.damage.loss_accepted_by is self.leader
 
     def check_serving(self) -> None:
         """Raise unless the host is serving.

@@ -21,7 +21,9 @@ def with_gaps_marked(partition: Partition, offset: int, stored: list[StoredBatch
         header = each.batch.header
         if header.base_offset > offset and partition.log is not None:
             is_compacted = partition.log.options.compaction is not None
-            for first, end in partition.lost_records if is_compacted else [(offset, header.base_offset)]:
+            for first, end in (
+                partition.damage.lost_records if is_compacted else [(offset, header.base_offset)]
+            ):
                 marked += _marks(Range(max(first, offset), min(end, header.base_offset)), each)
         marked.append(each)
         offset = header.next_offset

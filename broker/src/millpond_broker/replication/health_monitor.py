@@ -107,7 +107,12 @@ class HealthMonitor:
         for partition in partitions:
             log = partition.log
             leader = partition.leader
-            if log is None or log.corruption is not None or log.failure is not None or partition.lost_records:
+            if (
+                log is None
+                or log.corruption is not None
+                or log.failure is not None
+                or partition.damage.lost_records
+            ):
                 seen += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
                 few[partition.key] = checks = self._few.get(partition.key, 0) + 1
@@ -217,7 +222,7 @@ def _log_problems(partition: Partition) -> Iterator[Symptom]:
         yield Symptom(HealthProblemKind.LOG_DAMAGED, name, partition.error.reason)
     elif partition.state is State.OFFLINE and isinstance(partition.error, StorageFailed):
         yield Symptom(HealthProblemKind.LOG_FAILED, name, partition.error.reason)
-    if lost := partition.lost_records[:NAMED_MAX]:
+    if lost := partition.damage.lost_records[:NAMED_MAX]:
         yield Symptom(
             HealthProblemKind.RECORDS_LOST, name, ", ".join(_describe_lost_range(each) for each in lost)
         )

@@ -181,12 +181,12 @@ class LogWork:
                 or log.failure is not None
                 or log.corruption is not None
                 or log.is_skipping
-                or partition.missing is not None
+                or partition.damage.missing is not None
             ):
                 continue
             inventory.note(log.directory.name, inventory_entry_of(log))
-            if inventory.lost(log.directory.name) != partition.lost_records:
-                inventory.note_lost(log.directory.name, partition.lost_records)
+            if inventory.lost(log.directory.name) != partition.damage.lost_records:
+                inventory.note_lost(log.directory.name, partition.damage.lost_records)
         try:
             await self._disk.run(inventory.save)
         except OSError as error:
@@ -227,7 +227,7 @@ class LogWork:
         self._under_way.add(partition)
         try:
             log = partition.log
-            may_be_gone = isinstance(work, Reopen) or (isinstance(work, Clear) and partition.is_gone)
+            may_be_gone = isinstance(work, Reopen) or (isinstance(work, Clear) and partition.damage.is_gone)
             if may_be_gone and log is not None and await self._is_gone(partition, log):
                 work = Open(log.options)
                 partition.log = None
@@ -253,11 +253,11 @@ class LogWork:
         from what is left.
         """
         await self._syncer.forget(partition)
-        if not partition.is_gone:
-            partition.is_gone = await self._disk.run(log.is_gone)
-            if partition.is_gone:
+        if not partition.damage.is_gone:
+            partition.damage.is_gone = await self._disk.run(log.is_gone)
+            if partition.damage.is_gone:
                 event(_log, logging.ERROR, "log_was_removed", log=str(log.directory), log_end=log.log_end)
-                partition.reopened_at = float("-inf")
+                partition.damage.reopened_at = float("-inf")
             return False
         known = KnownEnd(log.log_start, log.log_end, log.cuts)
         self.inventory.note(log.directory.name, known, is_exact=True)
@@ -279,7 +279,7 @@ class LogWork:
             partition.log = None
             await self._delete(partition, log, work)
             return
-        if log is None or (isinstance(work, Reopen) and (log.failure is None or partition.is_gone)):
+        if log is None or (isinstance(work, Reopen) and (log.failure is None or partition.damage.is_gone)):
             return  # the log could not be opened, or the operation was requested twice
         partition.log = None
         await self._release_from_journal(partition, log)
@@ -353,11 +353,11 @@ class LogWork:
         finally:
             if opened:
                 partition.opened(opened[0][0])
-                partition.missing = opened[0][1]
-                partition.is_gone = False
-                partition.lost_records = self.inventory.lost(where.name)
+                partition.damage.missing = opened[0][1]
+                partition.damage.is_gone = False
+                partition.damage.lost_records = self.inventory.lost(where.name)
         report = opened[0][0].recovery
-        if (missing := partition.missing) is not None:
+        if (missing := partition.damage.missing) is not None:
             event(_log, logging.WARNING, "log_incomplete", log=str(where), **missing.lost._asdict())
         if report.cut_bytes or report.corruption is not None:
             event(
@@ -392,21 +392,21 @@ class LogWork:
                 )
         await self._open(partition, log.options)
         assert partition.log is not None, "it was opened"
-        partition.has_lost |= partition.log.corruption is None and partition.log.log_end < log.log_end
+        partition.damage.has_lost |= partition.log.corruption is None and partition.log.log_end < log.log_end
 
     async def _skip_missing_records(self, partition: Partition, log: Log) -> None:
         opened: list[Log] = []
         try:
             await self._disk.run(
-                lambda: opened.append(go_on(self._files, self.inventory, log, partition.missing))
+                lambda: opened.append(go_on(self._files, self.inventory, log, partition.damage.missing))
             )
         finally:
             if opened:
-                partition.missing = None
+                partition.damage.missing = None
                 partition.opened(opened[0])
-        known = partition.lost_records
-        partition.lost_records = self.inventory.lost(log.directory.name)
-        for lost in partition.lost_records:
+        known = partition.damage.lost_records
+        partition.damage.lost_records = self.inventory.lost(log.directory.name)
+        for lost in partition.damage.lost_records:
             if lost not in known:
                 event(_log, logging.ERROR, "records_lost", log=str(log.directory), **lost._asdict())
 
@@ -466,7 +466,7 @@ class LogWork:
                 event(_log, logging.ERROR, "log_not_closed", log=str(log.directory), error=str(error))
                 log.fail(error)
             log.close(broker_epoch)
-            if partition.missing is None and log.corruption is None:
+            if partition.damage.missing is None and log.corruption is None:
                 self.inventory.note(log.directory.name, inventory_entry_of(log))
 
         try:

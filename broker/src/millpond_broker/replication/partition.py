@@ -60,12 +60,11 @@ from millpond_broker.core.storage.retention import FAR_AHEAD_MS
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.replication.damage import ReplicaDamage
 from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.replication.preloader import Preloader, Wake
-from millpond_broker.storage.inventory import LostRange
 from millpond_broker.storage.keys import is_current
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import Missing
 from millpond_broker.storage.replica import beginning_at
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
@@ -237,33 +236,13 @@ class Partition:
         # The latest epoch in which this replica led. A log that was truncated can lead only in a later one
         # (rule 12).
         self.last_epoch = -1
-        # The log lost records when it was opened, and this broker had already registered without reporting
-        # it.
-        self.has_lost = False
-        # The leader epoch in which the partition was offline after such a loss.
-        self.lost_in: int | None = None
-        # The records that are missing in the log, until they are copied from another replica or given up.
-        self.missing: Missing | None = None
-        # Records that no replica has any more. Kept until an administrator trims the log past them.
-        self.lost_records: tuple[LostRange, ...] = ()
-        # The leadership in which an administrator accepted what an internal log has lost (rule H6).
-        self.loss_accepted_by: Leader[AckReceiver] | None = None
-        # Files of the open log were removed. It is opened again once this replica has left the ISR and the
-        # ELR.
-        self.is_gone = False
-        # The partition epoch in which the log was found to be so damaged that it can neither be truncated nor
-        # opened.
-        self.corrupt_in: int | None = None
+        self.damage: Final = ReplicaDamage()
         # Where the records end that this replica has taken from a backup, and the steady time of that.
         self.restored = (0, 0)
-        # The offset at which the log was repaired last (rule 48).
-        self.repaired_at: int | None = None
         # The greatest floor that the metadata have had for this replica: it has given up every ISR and ELR
         # membership from before that partition epoch. The metadata drop the floor when the replica is in sync
         # again.
         self.floor = 0
-        # The monotonic time at which the failed log was last opened again.
-        self.reopened_at = float("-inf")
         # The high watermark, and the leader epoch from which it is known, while this replica neither leads
         # nor follows. The next leader or follower machine starts with them.
         self.known_high_watermark = 0
@@ -941,7 +920,7 @@ class Partition:
         start = log.log_start
         log.trim(min(before_offset, log.durable_end))
         self._log_deletion(log, start, "trim")
-        self.lost_records = tuple(lost for lost in self.lost_records if lost.next_offset > before_offset)
+        self.damage.forget_losses_before(before_offset)
         self.advance()
         return log.log_start
 

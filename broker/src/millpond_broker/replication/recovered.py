@@ -24,7 +24,7 @@ def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tupl
 def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
     """Return what a replica has, for a comparison; None if its log is not fit to lead."""
     log = partition.log
-    if log is None or log.failure or log.corruption or partition.has_lost:
+    if log is None or log.failure or log.corruption or partition.damage.has_lost:
         return None
     if (leader := partition.leader) is not None:
         end = max(leader.high_watermark, leader.epoch_start)
@@ -62,6 +62,6 @@ class Recovered:
                 continue
             report = log.recovery
             epochs.add(report.clean_epoch or 0)
-            if report.may_have_lost or partition.missing is not None or has_lost_journal:
+            if report.may_have_lost or partition.damage.missing is not None or has_lost_journal:
                 cuts.append(TruncationReport(*partition.key, log.last_epoch, log.log_end))
         return cls(epochs.pop() if len(epochs) == 1 else 0, tuple(cuts))

@@ -579,7 +579,7 @@ class ReplicaManager:
             return
         if partition.log is None:
             self._work.ask(partition, Open(log_options_of(topic.config, topic.name)))
-        elif partition.corrupt_in is not None:
+        elif partition.damage.corrupt_in is not None:
             self._stand_by(partition, state)
             self._repair.start_over(partition, partition.log, state)
         elif self._is_being_repaired(partition, partition.log, state):
@@ -681,8 +681,8 @@ class ReplicaManager:
         name = partition.name
         error = NotLeader(topic=name.topic, partition=name.partition, leader=state.leader)
         self._stand_by(partition, state)
-        if partition.missing is not None:  # the loss was reported, and the leader has the records
-            partition.missing = None
+        if partition.damage.missing is not None:  # the loss was reported, and the leader has the records
+            partition.damage.missing = None
             self._note_loss_reported(partition, log, is_copied=True)
         if log.failure is not None:
             self._repair_log(partition)
@@ -863,8 +863,10 @@ class ReplicaManager:
             self._compared.pop(partition, None)
         elif log is not None and log.failure is None and partition.state is not State.CLOSED:
             if isinstance(work, Open | ReplaceSegment) and self._me() is not None:
-                partition.has_lost |= log.recovery.may_have_lost or partition.missing is not None
-            partition.corrupt_in = None
+                partition.damage.has_lost |= (
+                    log.recovery.may_have_lost or partition.damage.missing is not None
+                )
+            partition.damage.corrupt_in = None
             if partition.following is not None:
                 partition.following.log_ready()
             else:
@@ -872,14 +874,14 @@ class ReplicaManager:
         found = self._state_of(partition.key)
         has_failed = log is not None and log.failure is not None
         is_only = found is not None and set(found[1].replicas) == {self._options.broker_id}
-        is_beyond_repair = partition.is_gone and not is_only
+        is_beyond_repair = partition.damage.is_gone and not is_only
         if has_failed and found and (is_beyond_repair or isinstance(partition.error, CorruptBatch)):
-            partition.corrupt_in = found[1].partition_epoch
+            partition.damage.corrupt_in = found[1].partition_epoch
         if isinstance(work, Delete) or (
-            log is not None and (log.failure is None or partition.corrupt_in is not None)
+            log is not None and (log.failure is None or partition.damage.corrupt_in is not None)
         ):
             self._place_again(partition.key)
-        elif has_failed and partition.is_gone:
+        elif has_failed and partition.damage.is_gone:
             self._repair.reopen(partition)
         elif log is None and found is not None:
             self._repair.gives_up(partition, found[1])  # the log could not be opened
@@ -891,7 +893,7 @@ class ReplicaManager:
             self._assign_role(key, *state)
 
     def _repair_log(self, partition: Partition) -> None:
-        if partition.corrupt_in is None:
+        if partition.damage.corrupt_in is None:
             self._repair.reopen(partition)
         else:
             self._place_again(partition.key)

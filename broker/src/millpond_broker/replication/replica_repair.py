@@ -69,15 +69,15 @@ class ReplicaRepair:
         repaired. After an unclean stop or a loss of records, the controller compares the logs instead (rule
         50).
         """
-        if is_compared and partition.lost_in == state.leader_epoch:
+        if is_compared and partition.damage.lost_in == state.leader_epoch:
             return
         is_trusted = log.corruption is None and log.failure is None and not state.unverified
         if is_trusted and self._is_last_and_repaired(partition, state):
             self._requests.lead_again(partition, state.partition_epoch)
 
     def _is_last_and_repaired(self, partition: Partition, state: PartitionImage) -> bool:
-        is_repaired = partition.repaired_at is not None and (
-            partition.missing is None or bool(state.unverified)
+        is_repaired = partition.damage.repaired_at is not None and (
+            partition.damage.missing is None or bool(state.unverified)
         )
         return is_repaired and state.is_offline and state.elr == (self._broker_id,)
 
@@ -87,7 +87,9 @@ class ReplicaRepair:
         """
         is_only = set(state.replicas) == {self._broker_id}
         found = log.corruption
-        if partition.missing is None and not (is_only and found is not None and found.resumes_at is not None):
+        if partition.damage.missing is None and not (
+            is_only and found is not None and found.resumes_at is not None
+        ):
             return False
         self._work.ask(partition, SkipMissing())
         return True
@@ -120,11 +122,11 @@ class ReplicaRepair:
         partition offline, until the logs are compared (rule 50). If there are no other replicas, it goes on.
         """
         me = self._broker_id
-        partition.has_lost &= (me in state.isr or me in state.elr) and set(state.replicas) != {me}
-        if partition.has_lost and state.is_offline:
-            partition.has_lost = False
-            partition.lost_in = state.leader_epoch
-        if not partition.has_lost:
+        partition.damage.has_lost &= (me in state.isr or me in state.elr) and set(state.replicas) != {me}
+        if partition.damage.has_lost and state.is_offline:
+            partition.damage.has_lost = False
+            partition.damage.lost_in = state.leader_epoch
+        if not partition.damage.has_lost:
             return False
         if not self.gives_up(partition, state):
             event(_log, logging.ERROR, "lost_bytes_unreported", log=str(partition.name))
@@ -136,12 +138,12 @@ class ReplicaRepair:
         last member opens it anew instead, so that it is only damaged, and can be repaired.
         """
         me = self._broker_id
-        assert partition.corrupt_in is not None, "the log cannot be repaired"
-        if me not in (*state.isr, *state.elr) and dict(state.floors).get(me, 0) > partition.corrupt_in:
+        assert partition.damage.corrupt_in is not None, "the log cannot be repaired"
+        if me not in (*state.isr, *state.elr) and dict(state.floors).get(me, 0) > partition.damage.corrupt_in:
             self._work.ask(partition, Clear(log.log_start))
         elif {*state.isr, *state.elr} - {me}:
             self._requests.give_up(partition, leaves=True)
-        elif log.corruption is not None and not partition.is_gone:
+        elif log.corruption is not None and not partition.damage.is_gone:
             self._work.ask(partition, Open(log.options, is_anew=True))
 
     def reopen(self, partition: Partition) -> None:
@@ -151,10 +153,10 @@ class ReplicaRepair:
         """
         found = self._state_of(partition.key)
         seats = () if found is None else (*found[1].isr, *found[1].elr)
-        if partition.options.waits_for_sync or partition.is_gone or self._broker_id not in seats:
+        if partition.options.waits_for_sync or partition.damage.is_gone or self._broker_id not in seats:
             now = self._clock.monotonic()
-            if now - partition.reopened_at > REOPEN_SECONDS:  # otherwise the upkeep will try again
-                partition.reopened_at = now
+            if now - partition.damage.reopened_at > REOPEN_SECONDS:  # otherwise the upkeep will try again
+                partition.damage.reopened_at = now
                 self._work.ask(partition, Reopen())
         else:
             self._requests.give_up(partition, leaves=True)

@@ -99,7 +99,7 @@ class SegmentRepairer:
             # Damage at the same offset that was repaired last cannot be cured by another repair.
             assert log.corruption is not None, "only a damaged log is repaired"
             is_in_vain = (
-                partition.repaired_at == log.corruption.offset and log.recovery.corruption is not None
+                partition.damage.repaired_at == log.corruption.offset and log.recovery.corruption is not None
             )
             case = _RepairAttempts(log, self._clock.monotonic())
             if is_in_vain:
@@ -194,7 +194,7 @@ class SegmentRepairer:
         if damage is None or log.generation != generation or not self._can_repair_now(partition, log):
             await self._disk.run(repair.discard)
             return OffsetSet()
-        partition.repaired_at = damage.offset
+        partition.damage.repaired_at = damage.offset
         self._work.ask(partition, ReplaceSegment(repair))
         return repair.given_up
 

@@ -386,8 +386,8 @@ def _accept_losses(
     if any(before[number] > start for number, start in starts.items()):
         check_not_internal(topic_id)
     for partition in found.values():
-        partition.loss_accepted_by = partition.leading()[1]
-        partition.lost_records = ()
+        partition.damage.loss_accepted_by = partition.leading()[1]
+        partition.damage.lost_records = ()
     return starts
 
 

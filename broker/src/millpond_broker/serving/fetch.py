@@ -491,7 +491,7 @@ def _compacted_to(partition: Partition) -> int:
     log = partition.log
     if log is None or log.options.compaction is None:
         return 0
-    if partition.repaired_at is not None and partition.leader is not None:
+    if partition.damage.repaired_at is not None and partition.leader is not None:
         # The source replica of the repair may have been ahead of this log.
         return max(log.compacted_to, partition.leader.epoch_start)
     return log.compacted_to

@@ -219,7 +219,7 @@ async def test_a_coordinator_serves_no_state_whose_middle_is_missing(monkeypatch
         await node.up()
         await cluster.led()
         async with serving(cluster) as made:
-            await until(lambda: bool(node.partition().lost_records))
+            await until(lambda: bool(node.partition().damage.lost_records))
             await cluster.led()
             with pytest.raises(CorruptBatch, match="has lost records before 2"):
                 await made.ask(Read("a"))
@@ -246,7 +246,7 @@ async def test_a_coordinator_whose_log_is_lost_begins_anew_once_that_is_accepted
             with pytest.raises(InvalidRequest, match="only brokers change it"):
                 _accept_losses(GROUPS.topic_id, {0: node.partition()}, {0: log_start + 1})
             assert _accept_losses(TOPIC, {0: node.partition()}, {0: log_start}) == {0: log_start}
-            assert node.partition().lost_records == ()
+            assert node.partition().damage.lost_records == ()
             await until(lambda: serves(made))
             assert await made.ask(Add("a", 5)) == 5
             await until(lambda: node.log().durable_end == log_start + 2)  # the event and a snapshot

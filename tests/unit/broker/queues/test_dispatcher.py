@@ -26,6 +26,7 @@ from millpond_broker.queues import worker_stream as work
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS, UNHURRIED_MS
 from millpond_broker.queues.worker_stream import NOTHING, Start, WorkerOptions, WorkSession
+from millpond_broker.replication.damage import ReplicaDamage
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
 from millpond_broker.storage.options import LogOptions
@@ -64,7 +65,7 @@ class Partition:
 
     stable_bounds = bounds
     stable_end = 10
-    lost_records = ()
+    damage = ReplicaDamage()
 
     def without_aborted(self, stored):
         return [each.batch.data for each in stored]

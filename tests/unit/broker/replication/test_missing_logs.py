@@ -60,13 +60,15 @@ async def test_the_only_replica_goes_on_without_its_log_and_gives_no_offset_out_
         await node.crash()
         await node.up()
         await cluster.led()
-        assert node.partition().lost_records == (LostRange(0, 3),), "until an administrator takes note of it"
+        assert node.partition().damage.lost_records == (LostRange(0, 3),), (
+            "until an administrator takes note of it"
+        )
         node.partition().trim(3)
         await node.partitions.upkeep(nothing_needed)
         await node.crash()
         await node.up()
         await cluster.led()
-        assert node.partition().lost_records == ()
+        assert node.partition().damage.lost_records == ()
 
 
 async def test_segments_that_are_removed_while_the_only_replica_leads_cost_only_themselves() -> None:
@@ -80,9 +82,9 @@ async def test_segments_that_are_removed_while_the_only_replica_leads_cost_only_
         node.log()._segments.close()  # or what was open would still be read
         with pytest.raises(StorageFailed):
             node.partition().read(1, 1)
-        await until(lambda: bool(node.partition().lost_records))
+        await until(lambda: bool(node.partition().damage.lost_records))
         await cluster.led()
-        assert node.partition().lost_records == (LostRange(1, 2),)
+        assert node.partition().damage.lost_records == (LostRange(1, 2),)
         assert [stored.batch.header.base_offset for stored in node.partition().read(0, 4 << 20)] == [
             0,
             2,
@@ -165,7 +167,7 @@ async def test_a_restart_reports_the_log_that_the_last_eligible_replica_lost_whi
         await until(lambda: cluster.state().isr == (1,))
         last.lose_disk()
         await last.partitions.upkeep(nothing_needed)
-        await until(lambda: last.partition().is_gone)
+        await until(lambda: last.partition().damage.is_gone)
         await other.up()
         assert cluster.state().isr == (1,), "broker 2 cannot join a leader without a log"
         await last.crash()
@@ -188,10 +190,10 @@ async def test_the_only_replica_goes_on_when_its_log_is_removed_while_it_leads(h
             node.files.unlink(node.segment())
             node.files.open(node.segment(), create=True)
         await node.partitions.upkeep(nothing_needed)
-        await until(lambda: bool(node.partition().lost_records))
+        await until(lambda: bool(node.partition().damage.lost_records))
         await cluster.led()
         assert await cluster.send(b"after") == 1
-        assert node.partition().lost_records == (LostRange(0, 1),)
+        assert node.partition().damage.lost_records == (LostRange(0, 1),)
 
 
 async def test_a_log_that_may_never_have_existed_is_not_called_lost_for_certain() -> None:
