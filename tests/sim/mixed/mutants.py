@@ -54,6 +54,7 @@ from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.queues.dead_letters import DeadLetters
+from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Partition
 from millpond_broker.schedules.coordinator import ScheduleCoordinator
 from millpond_broker.schedules.target_writer import TargetWriter
@@ -104,9 +105,9 @@ async def _leaves_quietly(original: Any, self: Any, kind: Any, *rest: Any) -> No
     self._part.draft.is_open = False
 
 
-def _trims_what_is_open(original: Any, self: Any, before_offset: int) -> Any:
+def _trims_what_is_open(original: Any, partition: Any, before_offset: int) -> Any:
     with patch.object(Partition, "stable_end", property(lambda each: each.high_watermark)):
-        return original(self, before_offset)
+        return original(partition, before_offset)
 
 
 def _takes_from_anybody(original: Any, self: Any, *arguments: Any) -> Any:
@@ -152,7 +153,7 @@ TRANSACTIONS: Final = (
     Mutant(
         "a trim passes an open transaction",
         ("cut-transaction",),
-        (around(Partition, "trim", _trims_what_is_open),),
+        (around(deletion, "trim", _trims_what_is_open),),
         story("transactions", "trimming", trims_to="end", trimming_every=0.3, lingers=1, lingers_for=1.0),
     ),
     Mutant(

@@ -44,6 +44,7 @@ from millpond_broker.core.coordination import (
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.logs import event
+from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
 from millpond_broker.ticks import event_or_tick, next_tick
@@ -405,7 +406,7 @@ class MachineHost:
         self._snapshot_bytes = size
         while self.leader.high_watermark < end:
             await self._wait_for_partition_change()
-        self.partition.trim(taken_at)
+        deletion.trim(self.partition, taken_at)
 
     def _append_snapshot_batch(self, batch: bytes) -> int:
         """Append a batch of a snapshot, and return the log end. Raises if this host's leadership is over."""

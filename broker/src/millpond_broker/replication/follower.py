@@ -141,7 +141,7 @@ class Following:
         """Handle the end of the stream to the leader."""
         self._send = None
         self._apply_effects(self._machine.interrupted())
-        self._partition.followed()  # wakes readers, whom this replica no longer serves
+        self._partition.wake_watchers()  # wakes readers, whom this replica no longer serves
 
     def answered(self, answer: Answer) -> None:
         """Handle the leader's answer to a position report, or the end of a session."""
@@ -213,7 +213,10 @@ class Following:
         """
         if not log.log_start < message.log_start <= log.log_end:
             return message
-        start = self._partition.log_start_to_follow(log, message.log_start, self._ask_for_log_start)
+        partition = self._partition
+        start = partition.deletion_guard.log_start_to_follow(
+            partition.name, log, message.log_start, self._ask_for_log_start
+        )
         return message if start == message.log_start else replace(message, log_start=start)
 
     def _ask_for_log_start(self) -> None:
@@ -320,7 +323,7 @@ class Following:
         partition = self._partition
         if self._machine.high_watermark != self._shown:
             self._shown = self._machine.high_watermark
-            partition.followed()
+            partition.wake_watchers()
         while turn.trim_to is not None:
             log = partition.log
             assert log is not None, "the log is not being truncated"

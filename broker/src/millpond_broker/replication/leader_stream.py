@@ -298,8 +298,14 @@ class StreamToFollower:
             return None
         if (own := self._throttles.get(key)) is not None and own.left_bytes > 0:
             bytes_max = min(bytes_max, own.bytes_per_second)  # or a small partition would pass in one push
+        log = partition.log
+        leader = partition.leader
+        if log is None or leader is None:
+            return None
         try:
-            due = partition.next_push(self._member.broker_id, min(bytes_max, PUSH_BYTES_MAX))
+            due = partition.pushes.next_push(
+                log, leader, self._member.broker_id, min(bytes_max, PUSH_BYTES_MAX)
+            )
         except MillpondError as error:
             event(_log, logging.ERROR, "not_pushed", log=str(partition.name), error=str(error))
             self._throttle_for(key, PUSH_BACKOFF.fixed_s)

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import enum
-import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, replace
-from operator import attrgetter
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from millpond.wire.batch import Batch
@@ -26,7 +25,6 @@ from millpond.wire.errors import (
     InvalidRequest,
     MillpondError,
     NotLeader,
-    OffsetOutOfRange,
     Outcome,
     StorageFailed,
     StorageFull,
@@ -35,42 +33,35 @@ from millpond.wire.errors import (
 from millpond.wire.header import Attributes
 from millpond.wire.jobs import Need
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
-from millpond_broker.core.cluster.internal_topics import is_internal
-from millpond_broker.core.keys.admission import BATCH_RECORDS_MAX, KeyRules
+from millpond_broker.core.keys.admission import BATCH_RECORDS_MAX
 from millpond_broker.core.keys.index import STEP_RECORDS, Changes, KeyIndex
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import Acks, Leader, LeaderEffects, LeaderTerm
 from millpond_broker.core.replication.messages import (
     Acknowledgement,
     FencedLeaderEpoch,
-    OutOfRange,
     PositionReport,
-    Push,
     Serving,
     UnknownLeaderEpoch,
 )
 from millpond_broker.core.replication.messages import (
     Answer as Answered,
 )
-from millpond_broker.core.storage.batch_changes import AS_SENT, BatchSettings, changed
-from millpond_broker.core.storage.batch_checks import AdmissionLimits, admit, check_record_size
+from millpond_broker.core.storage.batch_changes import AS_SENT, changed
+from millpond_broker.core.storage.batch_checks import admit, check_record_size
 from millpond_broker.core.storage.leader_epochs import History
-from millpond_broker.core.storage.retention import FAR_AHEAD_MS
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
-from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.damage import ReplicaDamage
+from millpond_broker.replication.deletion_guard import DeletionGuard
 from millpond_broker.replication.latest_batches import LatestBatches
+from millpond_broker.replication.partition_options import PartitionOptions, TopicSettings
 from millpond_broker.replication.preloader import Preloader, Wake
+from millpond_broker.replication.push_reader import PushReader
 from millpond_broker.storage.keys import is_current
-from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.replica import beginning_at
+from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
-
-_log: Final = logging.getLogger(__name__)
-_FRAMED: Final = attrgetter("framed")
 
 if TYPE_CHECKING:
     from millpond_broker.replication.background_writer import BackgroundWriter
@@ -131,26 +122,6 @@ class Bounds(NamedTuple):
     log_start: int
     high_watermark: int
     log_end: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class PartitionOptions:
-    """Settings of the broker and of the partition's topic."""
-
-    limits: AdmissionLimits
-    record_bytes_max: int
-    waits_for_sync: bool
-    flush_interval_ms: int
-    batches: BatchSettings = AS_SENT
-    catch_up_rate: int | None = None
-    """Bytes a second, to each replica that is not in sync. None: there is only the limit for all
-    partitions.
-    """
-    is_restoring: bool = False
-    """Only a backup may be written to it, and nobody reads it."""
-    has_transactions: bool = True
-    keys: KeyRules | None = None
-    """None unless the topic has a key index."""
 
 
 class PartitionHost(Protocol):
@@ -247,13 +218,16 @@ class Partition:
         # nor follows. The next leader or follower machine starts with them.
         self.known_high_watermark = 0
         self.known_in_epoch = -1
-        # A leader has deleted the records before this offset for their age, which this machine's clock
-        # contradicts (rule 45).
-        self._contradicted_start = 0
         self._latest = LatestBatches()  # of this leadership
         reads = host.cold_reads
         self.preloader: Final = Preloader(lambda: self.log, clock, add=reads.add, discard=reads.discard)
-        self._cold_followers: dict[int, None] = {}  # their next push is on its way from the disk
+        self.pushes: Final = PushReader(
+            self._latest,
+            self.preloader,
+            schedule_push=partial(host.push, self),
+            handle_read_error=self._handle_read_error,
+        )
+        self.deletion_guard: Final = DeletionGuard(clock, self.preloader)
         self._clock = clock
         self._metrics = metrics
         self._host = host
@@ -289,21 +263,21 @@ class Partition:
 
     # --- role -----------------------------------------------------------------------------------------
 
-    def configure(self, topic: str, options: PartitionOptions, log_options: LogOptions) -> None:
+    def configure(self, settings: TopicSettings) -> None:
         """Apply the topic's name and settings from the metadata. Before that, the name is taken from the
         directory of the log, which may contain only a part of it.
         """
-        self.name = TopicPartition(topic, self.name.partition)
-        self.options = options
+        self.name = TopicPartition(settings.topic_name, self.name.partition)
+        self.options = settings.options
         if self.log is not None:
-            self.log.options = log_options
+            self.log.options = settings.log_options
             self.log.set_partition(self.name)
         self._follow_key_setting()
 
     def _follow_key_setting(self) -> None:
         if self.options.keys is None and self.keys is not None:
             self.keys = None
-            self._wake_watchers()
+            self.wake_watchers()
         elif self.options.keys is not None and self.keys is None and self.leader and self.log:
             self.keys = KeyIndex(self.log.log_start)
             self._host.on_key_index(self)
@@ -391,7 +365,7 @@ class Partition:
             told.outcome = Outcome.UNKNOWN  # the batches may have been replicated (rule 8)
             for answer in leader.retire():
                 answer.settle(told)
-        self._wake_watchers()
+        self.wake_watchers()
 
     def leading(self) -> tuple[Log, Leader[AckReceiver]]:
         """Return the log and the `Leader` machine. Raises the reason if this replica does not lead."""
@@ -599,7 +573,7 @@ class Partition:
             self._host.push(self, step.push_to)
         if step.high_watermark_moved:
             if self._watchers:
-                self._wake_watchers()
+                self.wake_watchers()
             self._host.announce_high_watermark(self)
 
     def _lease_expired_error(self, outcome: Outcome) -> NotLeader | None:
@@ -662,49 +636,6 @@ class Partition:
     def is_in_sync(self, follower: int) -> bool:
         """Whether the follower is in the ISR of this leadership."""
         return self.leader is not None and follower in self.leader.in_sync.committed.isr
-
-    def next_push(self, follower: int, bytes_max: int) -> tuple[Push, bytes, bool] | OutOfRange | None:
-        """Return the next push for a follower, its batches and whether more is due, and record that it was
-        sent; None if there is nothing to send yet. With `bytes_max` 0, only pushes without batches are
-        returned.
-
-        Raises StorageFailed and CorruptBatch, after handling the damage to the log.
-        """
-        if self.leader is None or self.log is None:
-            return None
-        push = self.leader.due(follower)
-        if not isinstance(push, Push):
-            return push
-        data = b""
-        next_offset = push.from_offset
-        if push.from_offset < self.log.log_end:
-            if not bytes_max:
-                return None
-            if not self.is_cached(push.from_offset, bytes_max, self._on_push_preloaded):
-                self._cold_followers[follower] = None
-                return None
-            data, next_offset = self._read_framed(self.log, push.from_offset, bytes_max)
-            if data and push.from_offset < push.settled_below:  # a copy, which may have begun elsewhere
-                data = beginning_at(data, push.from_offset)
-                push = replace(push, cleaned_to=self.log.compacted.cleaned_to)
-            if push.from_offset < (compacted_to := self.log.compacted_to):
-                push = replace(push, compacted_to=compacted_to)
-        self.leader.pushed(follower, push, next_offset)
-        return push, data, self.leader.due(follower) is not None
-
-    def _on_push_preloaded(self) -> None:
-        followers = self._cold_followers
-        self._cold_followers = {}
-        self._host.push(self, list(followers))
-
-    def _read_framed(self, log: Log, offset: int, bytes_max: int) -> tuple[bytes, int]:
-        """Read batches for a push."""
-        if latest := self._latest.read(log, offset, bytes_max, log.log_end):
-            return b"".join(map(_FRAMED, latest)), latest[-1].batch.header.next_offset
-        try:
-            return log.read_framed(offset, bytes_max, log.log_end)
-        except (StorageFailed, CorruptBatch) as error:
-            raise self._handle_read_error(error) from None
 
     def owe(self, high_watermark: int) -> None:
         """Push this high watermark to the followers that have not received it yet."""
@@ -884,50 +815,13 @@ class Partition:
         """Stop notifying this watcher."""
         self._watchers.pop(watcher, None)
 
-    def followed(self) -> None:
-        """Wake the readers of this follower, after its high watermark has moved or its stream has closed."""
-        if self._watchers:
-            self._wake_watchers()
-
-    def _wake_watchers(self) -> None:
+    def wake_watchers(self) -> None:
+        """Wake the readers that wait, because what they can read here has changed."""
         watchers = self._watchers
-        self._watchers = {}
-        for watcher in watchers:
-            watcher.wake()
-
-    # --- deleting records -----------------------------------------------------------------------------
-
-    def trim(self, before_offset: int) -> int:
-        """Delete the records before the offset, which is at most the high watermark, but none behind the last
-        stable offset. Return the new log start. Records before it that were lost are no longer reported.
-
-        Raises OffsetOutOfRange, StorageFailed, StorageFull, and InvalidRequest with a key index (rule K6).
-        """
-        log, leader = self.leading()
-        if self.keys is not None and before_offset > log.log_start:
-            raise InvalidRequest(reason=f"topic {self.name.topic!r} has a key index; delete keys instead")
-        if before_offset > leader.high_watermark:
-            raise OffsetOutOfRange(
-                topic=self.name.topic,
-                partition=self.name.partition,
-                offset=before_offset,
-                log_start=log.log_start,
-                log_end=leader.high_watermark,
-            )
-        before_offset = min(before_offset, self.stable_end)
-        # With flush=interval, the high watermark may exceed the durable end, and only durable records can be
-        # trimmed.
-        start = log.log_start
-        log.trim(min(before_offset, log.durable_end))
-        self._log_deletion(log, start, "trim")
-        self.damage.forget_losses_before(before_offset)
-        self.advance()
-        return log.log_start
-
-    @property
-    def unsynced_seconds_max(self) -> float:
-        """How long an appended batch may wait for its sync."""
-        return 0.0 if self.options.waits_for_sync else self.options.flush_interval_ms / 1000
+        if watchers:
+            self._watchers = {}
+            for watcher in watchers:
+                watcher.wake()
 
     async def wait_until_isr_trimmed(self, log_start: int) -> None:
         """Wait until all in-sync replicas have trimmed their logs; before that, a fail-over could bring back
@@ -942,73 +836,3 @@ class Partition:
                 await answer.done
             finally:
                 leader.forget(answer)
-
-    def retain(self, is_needed: Callable[[Partition, int, bool], bool]) -> None:
-        """Apply the topic's retention (rule 35). Raises the errors of `Log.retain`. While the topic is being
-        restored, nobody knows yet what its work queues need.
-        """
-        log, leader = self.leading()
-        if self.options.is_restoring:
-            return
-        below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
-        start = log.log_start
-        now_ms = self._clock.retention_ms()
-        uptime = None if self.takes_times_far_ahead else self._clock.uptime
-        log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about), uptime)
-        self._log_deletion(log, start, "retention")
-        self.advance()
-
-    @property
-    def takes_times_far_ahead(self) -> bool:
-        """Whether producers may date records a day ahead. Such a date then shows no wrong clock (rule 35)."""
-        return self.options.limits.timestamp_ahead_ms_max >= FAR_AHEAD_MS
-
-    def trim_settled(self, end: int) -> None:
-        """Delete the segments before an offset, to make room (rule 73). Raises as `retain`."""
-        log, leader = self.leading()
-        if self.options.is_restoring:
-            return
-        below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
-        start = log.log_start
-        log.trim_segments(min(end, below, log.durable_end))
-        self._log_deletion(log, start, "space")
-        self.advance()
-
-    def _log_deletion(self, log: Log, start: int, why: str) -> None:
-        """Log what the leader has deleted. Coordinators trim their logs all the time, and lose nothing."""
-        if log.log_start > start and not is_internal(self.topic_id):
-            fields = {"from_offset": start, "next_offset": log.log_start, "why": why}
-            event(_log, logging.INFO, "records_deleted", log=str(self.name), **fields)
-            self._wake_watchers()  # tables drop these keys (rule 63)
-
-    def log_start_to_follow(self, log: Log, leaders_start: int, ask_again: Wake) -> int:
-        """Return the offset before which this follower deletes its records (rule 45).
-
-        Normally that is `leaders_start`, the leader's first offset. If only other brokers' clocks say that
-        the records have expired, the follower keeps them and returns an earlier offset. It also keeps them
-        while their times are on the way from the disk, and then calls `ask_again`.
-        """
-        age_ms_max = log.options.retention_ms
-        own_ms = self._clock.own_ms()
-        now_ms = self._clock.now_ms()
-        is_behind = now_ms - own_ms > SKEW_MS_MAX
-        was_contradicted = leaders_start <= self._contradicted_start
-        if age_ms_max is None or not (is_behind or was_contradicted):
-            return leaders_start
-        own_limit_ms = own_ms - age_ms_max
-        others_limit_ms = now_ms + SKEW_MS_MAX - age_ms_max
-        # Once the records are kept, nobody waits for the answer, and the next push asks anyway.
-        wake = (lambda: None) if was_contradicted else ask_again
-        if not self.preloader.is_cached_for_times((own_limit_ms, others_limit_ms), wake):
-            return log.log_start
-        try:
-            young = log.find_time(own_limit_ms, leaders_start)
-            if young is None or (not was_contradicted and log.find_time(others_limit_ms, leaders_start)):
-                return leaders_start  # they are old by every clock, or were deleted for another reason
-        except MillpondError:  # a log that cannot be read is repaired, and decides then
-            return log.log_start
-        if not was_contradicted:
-            self._contradicted_start = leaders_start
-            fields = {"from_offset": young[0], "next_offset": leaders_start}
-            event(_log, logging.ERROR, "deletion_not_followed", log=str(self.name), **fields)
-        return young[0]

@@ -31,14 +31,12 @@ from millpond.wire.jobs import Need
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.internal_topics import shown_name
-from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.balancing import rate_of_each_move
 from millpond_broker.core.metadata.commands import (
     COMPARISON_LEVEL,
     ID_BYTES,
     REPLICA_FETCH_LEVEL,
-    TRANSACTIONS_LEVEL,
     TruncationReport,
 )
 from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
@@ -50,7 +48,6 @@ from millpond_broker.core.replication.doubt import elections_in_doubt, predates_
 from millpond_broker.core.replication.follower import Follower
 from millpond_broker.core.replication.isr import Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import LeaderTerm
-from millpond_broker.core.storage.batch_changes import BatchSettings
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
@@ -61,6 +58,7 @@ from millpond_broker.peers.port import PeerStream, PeerStreams
 from millpond_broker.replication.background_writer import BackgroundWriter
 from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Cleaning
 from millpond_broker.replication.cold_reads import ColdReads
+from millpond_broker.replication.deletion import IsNeeded
 from millpond_broker.replication.disk_stalls import DiskStalls
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.follower_stream import StreamToLeader
@@ -72,20 +70,21 @@ from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.last_copies import LastCopies, known_in
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Open, ReplaceSegment, Truncate, Work
-from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
+from millpond_broker.replication.partition import Key, Partition, State
+from millpond_broker.replication.partition_options import PartitionOptions, TopicSettings
 from millpond_broker.replication.producer_state_fetcher import ProducerStateFetcher
 from millpond_broker.replication.recovered import Recovered, log_report, partitions_relying_on
 from millpond_broker.replication.replica_repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
 from millpond_broker.replication.segment_repairer import SegmentRepairer
-from millpond_broker.replication.upkeep import IsNeeded, Upkeep
+from millpond_broker.replication.upkeep import Upkeep
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.options import LogOptions, log_options_of
-from millpond_broker.storage.reserve import Reserve, segment_bytes_max
+from millpond_broker.storage.options import log_options_of
+from millpond_broker.storage.reserve import Reserve
 from millpond_broker.system import Blocking, ClusterClock, chore
 from millpond_broker.ticks import next_tick
 
@@ -93,8 +92,6 @@ _log: Final = logging.getLogger(__name__)
 
 TICK_SECONDS: Final = 0.25
 """How often leaders check for lagging followers and repeat unanswered requests."""
-
-_Settings = tuple[str, PartitionOptions, LogOptions]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -188,7 +185,7 @@ class ReplicaManager:
         self.push = self._followers.push
         self.announce_high_watermark = self._followers.announce_high_watermark
         self._image: MetadataImage = EMPTY
-        self._settings: dict[bytes, _Settings] = {}  # by topic id, as of this image
+        self._settings: dict[bytes, TopicSettings] = {}  # by topic id, as of this image
         self._leaders: dict[int, StreamToLeader] = {}  # one for each broker that was ever followed
         self._tasks: asyncio.TaskGroup | None = None
         self._stream_number = 0
@@ -566,7 +563,7 @@ class ReplicaManager:
             return
         if partition is None:
             partition = self._new_partition(key, shown_name(topic), topic.config)
-        partition.configure(*self._settings_of(topic))
+        partition.configure(self._settings_of(topic))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
         is_wanted = are_logs_wanted(state, topic.min_insync_of(len(state.replicas)))
         if is_wanted and self._image.feature_level >= COMPARISON_LEVEL:
@@ -598,19 +595,13 @@ class ReplicaManager:
                 partition, partition.log, state, is_compared=partition in self._compared
             )
 
-    def _settings_of(self, topic: TopicImage) -> _Settings:
-        """Return what a topic's partitions share. Making it takes longer than most changes of a role."""
-        if (settings := self._settings.get(topic.topic_id)) is None:
-            settings = self._settings[topic.topic_id] = (
-                shown_name(topic),
-                self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions))),
-                log_options_of(
-                    topic.config,
-                    topic.name,
-                    postpones_files=self._image.feature_level >= COMPARISON_LEVEL,
-                    segment_bytes_max=segment_bytes_max(self.reserve.size_bytes),
-                ),
-            )
+    def _settings_of(self, topic: TopicImage) -> TopicSettings:
+        """Return what a topic's partitions share. Deriving that takes longer than most changes of a role."""
+        settings = self._settings.get(topic.topic_id)
+        if settings is None:
+            feature_level = self._image.feature_level
+            settings = TopicSettings.of(topic, self._options.limits, feature_level, self.reserve.size_bytes)
+            self._settings[topic.topic_id] = settings
         return settings
 
     def _is_being_repaired(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
@@ -746,7 +737,7 @@ class ReplicaManager:
         self._held[key] = partition = Partition(
             topic_id,
             TopicPartition(topic, number),
-            self._options_for(config),
+            PartitionOptions.of(config, self._options.limits, self._image.feature_level),
             clock=self._clock,
             metrics=self._metrics,
             host=self,
@@ -762,19 +753,6 @@ class ReplicaManager:
         if self._rate_of_each_move is None:
             self._rate_of_each_move = rate_of_each_move(self._image)
         return self._rate_of_each_move
-
-    def _options_for(self, config: TopicConfig, keys: KeyRules | None = None) -> PartitionOptions:
-        return PartitionOptions(
-            limits=self._options.limits,
-            record_bytes_max=config.record_bytes_max,
-            waits_for_sync=config.flush == "commit",
-            flush_interval_ms=config.flush_interval_ms,
-            batches=BatchSettings.of(config),
-            catch_up_rate=config.catch_up_rate,
-            is_restoring=config.restoring > 0,
-            has_transactions=self._image.feature_level >= TRANSACTIONS_LEVEL,
-            keys=keys,
-        )
 
     def _drop_partition(self, partition: Partition) -> None:
         if partition.state is not State.CLOSED:

@@ -12,6 +12,7 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.deletion import IsNeeded, retain
 from millpond_broker.replication.idempotency import KeyWindows
 from millpond_broker.replication.log_tasks import LogWork
 from millpond_broker.replication.partition import Key, Partition, State
@@ -30,11 +31,6 @@ READS_SECONDS_MAX: Final = 1.0
 
 TURN_SECONDS: Final = 0.001
 """How long a round runs before other tasks get a turn. A turn costs more than an idle partition's upkeep."""
-
-IsNeeded = Callable[[Partition, int, bool], bool]
-"""`is_needed(partition, end, is_cut)` returns whether a queue still needs records before offset `end` (rule
-Q12). `is_cut` says that the records are deleted regardless, because the topic exceeds its size limit.
-"""
 
 
 class Upkeep:
@@ -122,7 +118,7 @@ class Upkeep:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
     def _seal_if_ahead(self, partition: Partition, log: Log) -> None:
-        if partition.takes_times_far_ahead:
+        if partition.options.takes_times_far_ahead:
             return
         try:
             log.seal_if_ahead(self._clock.now_ms())
@@ -131,7 +127,7 @@ class Upkeep:
 
     def _apply_retention(self, partition: Partition, is_needed: IsNeeded) -> None:
         try:
-            partition.retain(is_needed)
+            retain(partition, is_needed, self._clock)
         except MillpondError as error:
             event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
             if partition.log is not None and partition.log.failure is not None:

@@ -36,6 +36,7 @@ from millpond_broker.core.schedules.messages import (
 )
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.observe.logs import event
+from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
 
@@ -402,7 +403,7 @@ class ScheduledLog(MachineHost):
             done += size
             await asyncio.sleep(0)
         await self.committed(self.partition.leading()[0].log_end)
-        self.partition.trim(min(offset, end))
+        deletion.trim(self.partition, min(offset, end))
 
     def _rewrite_chunk(self, offset: int) -> tuple[int, int]:
         """Append the live records of one chunk again. Return the next chunk's offset, and the bytes read."""

@@ -36,6 +36,7 @@ from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.proposer import Proposing
+from millpond_broker.replication import deletion
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -249,9 +250,9 @@ class Topics:
         found = {number: self._local.find(topic_id, number) for number in before}
         if is_internal(topic_id):
             return _accept_losses(topic_id, found, before)
-        starts = {number: partition.trim(before[number]) for number, partition in found.items()}
+        starts = {number: deletion.trim(partition, before[number]) for number, partition in found.items()}
         seconds = TRIM_SECONDS_MAX + max(
-            [partition.unsynced_seconds_max for partition in found.values()], default=0
+            [partition.options.unsynced_seconds_max for partition in found.values()], default=0
         )
         try:
             async with asyncio.timeout(seconds):

@@ -8,6 +8,7 @@ from millpond.wire.batch import encode_batch
 from millpond.wire.errors import NotLeader
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.replication import deletion
 from millpond_broker.replication.lag import LagReader, lag_at
 from tests.support.fakes.brokers import TOPIC, Brokers, brokers
 
@@ -34,7 +35,7 @@ async def test_the_lag_counts_from_the_position_to_the_high_watermark() -> None:
         for offset, timestamp in enumerate(TIMES):
             assert lag_at(leader, offset) == Lag(len(TIMES) - offset, timestamp)
         assert lag_at(leader, len(TIMES)) == lag_at(leader, 1_000_000) == Lag(0, None)
-        leader.trim(4)
+        deletion.trim(leader, 4)
         assert lag_at(leader, 0) == lag_at(leader, 4) == Lag(2, 5000)
 
 

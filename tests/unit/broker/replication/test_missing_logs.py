@@ -10,6 +10,7 @@ from millpond.wire.errors import StorageFailed
 from millpond_broker.core.metadata.commands import CreateTopic
 from millpond_broker.core.metadata.image import Truncation
 from millpond_broker.core.storage.retention import nothing_needed
+from millpond_broker.replication import deletion
 from millpond_broker.replication.health_monitor import HealthMonitor
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.missing import OFFSETS_UNSEEN
@@ -63,7 +64,7 @@ async def test_the_only_replica_goes_on_without_its_log_and_gives_no_offset_out_
         assert node.partition().damage.lost_records == (LostRange(0, 3),), (
             "until an administrator takes note of it"
         )
-        node.partition().trim(3)
+        deletion.trim(node.partition(), 3)
         await node.partitions.upkeep(nothing_needed)
         await node.crash()
         await node.up()

@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
 )
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.replication import deletion
 from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
 
@@ -153,7 +154,7 @@ async def test_a_follower_adopts_the_log_start_of_its_leader() -> None:
         await away.crash()
         for i in range(10):
             await cluster.send(b"%d" % i)
-        cluster.leader().partition().trim(15)
+        deletion.trim(cluster.leader().partition(), 15)
         there = next(node for node in cluster.nodes.values() if node not in (away, cluster.leader()))
         await until(lambda: there.log().log_start == 15)
         await away.up()
@@ -170,7 +171,7 @@ async def test_a_new_replica_begins_at_the_batch_that_contains_the_log_start() -
         node = follower_of(cluster)
         await node.crash()
         node.lose_disk()
-        cluster.leader().partition().trim(5)
+        deletion.trim(cluster.leader().partition(), 5)
         await node.up()
         assert await cluster.settled() == 10
         await until(lambda: node.log().log_start == 5)
