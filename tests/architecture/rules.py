@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -378,6 +379,10 @@ RUN_OTHER_TESTS: Final = (
 )
 """They plant a bug, and show that a certain test then fails."""
 
+WITHOUT_CIRCLES: Final = ("millpond_broker.replication", "millpond_broker.core.replication")
+"""Packages whose modules form no circle of imports, not even under TYPE_CHECKING or inside a function. A
+module that needs something from a higher one takes a Protocol or callbacks."""
+
 # --- a module, as the checks see it ----------------------------------------------------------
 
 
@@ -561,6 +566,24 @@ def crossing_of(importer: str, target: str) -> Crossing | None:
         if within(importer, crossing.importer) and within(target, crossing.imported):
             return crossing
     return None
+
+
+def circle_in(package: str, modules: Sequence[Module]) -> list[str]:
+    """Modules of the package that import each other in a circle, the first repeated; empty if none do."""
+    members = {module.name: module for module in modules if within(module.name, package)}
+    graph: TopologicalSorter[str] = TopologicalSorter()
+    for name, module in members.items():
+        for found in module.imports:
+            # The target is a module, or a name in a module.
+            imported = found.target if found.target in members else found.target.rpartition(".")[0]
+            if imported in members:
+                graph.add(imported, name)
+    try:
+        graph.prepare()
+    except CycleError as error:
+        _message, circle = error.args
+        return circle
+    return []
 
 
 # --- fences ----------------------------------------------------------------------------------

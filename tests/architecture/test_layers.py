@@ -42,6 +42,34 @@ def test_every_crossing_is_in_use(tree) -> None:
     assert set(rules.CROSSINGS) <= taken
 
 
+@pytest.mark.parametrize("package", rules.WITHOUT_CIRCLES)
+def test_the_modules_of_a_package_import_each_other_in_no_circle(package: str, tree) -> None:
+    assert package in {module.name for module in tree}
+    circle = rules.circle_in(package, tree)
+    assert not circle, " imports ".join(circle)
+
+
+@pytest.mark.parametrize(
+    "closing_import",
+    [
+        "from millpond_broker.replication.a import A",
+        "from millpond_broker.replication import a",
+        "import millpond_broker.replication.a",
+        "from .a import A",
+        "if TYPE_CHECKING:\n    from millpond_broker.replication.a import A",
+        "def f():\n    from millpond_broker.replication.a import A",
+    ],
+)
+def test_a_planted_circle_is_found(closing_import: str) -> None:
+    package = "millpond_broker.replication"
+    directory = "broker/src/millpond_broker/replication"
+    a = Module(f"{directory}/a.py", f"from {package}.b import B")
+    b = Module(f"{directory}/b.py", f"from {package}.c import C")
+    assert rules.circle_in(package, [a, b, Module(f"{directory}/c.py", "")]) == []
+    circle = rules.circle_in(package, [a, b, Module(f"{directory}/c.py", closing_import)])
+    assert set(circle) == {f"{package}.{name}" for name in "abc"}
+
+
 SDK = "client/src/millpond/__init__.py"
 WIRE = "client/src/millpond/wire/x.py"
 SDK_CORE = "client/src/millpond/_core/x.py"

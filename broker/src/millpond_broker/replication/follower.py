@@ -11,22 +11,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, Final, Protocol, TypeVar
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
+from millpond.wire.record import TopicPartition
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push, Serving
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.replication_messages import Acknowledged, PositionReported
+from millpond_broker.replication.deletion_guard import DeletionGuard
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
-
-if TYPE_CHECKING:
-    from millpond_broker.replication.background_writer import BackgroundWriter
-    from millpond_broker.replication.partition import Partition
-    from millpond_broker.replication.producer_state_fetcher import ProducerStateFetcher
 
 FromLeader = TypeVar("FromLeader", Serving, Push)
 ToLeader = TypeVar("ToLeader", PositionReport, Acknowledgement)
@@ -37,52 +34,62 @@ POSITION_BACKOFF: Final = Backoff.doubling(0.02, 0.5)
 learned of this leader epoch yet. The same pause applies before writing to a full disk again."""
 
 
-class FollowerHost(Protocol):
-    """What a follower needs from its broker. None of these methods block."""
+class FollowingReplica(Protocol):
+    """What a follower needs from its `Partition`."""
 
-    background_writer: BackgroundWriter
-    producer_state_fetcher: ProducerStateFetcher
+    name: TopicPartition
+    log: Log | None
+    """None while another thread works on the log."""
 
-    def request_sync(self, partition: Partition) -> None:
-        """Schedule a sync, or the repair of a log that failed."""
+    @property
+    def key(self) -> tuple[bytes, int]:
+        """The topic id and the partition number."""
 
-    def cut(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
-        """Truncate the log in another thread, then call `log_ready`."""
+    @property
+    def deletion_guard(self) -> DeletionGuard:
+        """Decides how far the replica adopts its leader's log start."""
 
-    def empty(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
-        """Delete all records in another thread, so the log starts at the offset; then call `log_ready`."""
+    def wake_watchers(self) -> None:
+        """Wake the consumers that wait to read from this replica."""
 
-    def cannot_write(self, partition: Partition) -> None:
-        """Report that an operation was refused for lack of disk space or file descriptors."""
 
-    def give_up(self, partition: Partition, *, leaves: bool) -> None:
-        """Ask the controller to remove this replica from the ISR and the ELR."""
+@dataclass(frozen=True, kw_only=True, slots=True)
+class FollowerCallbacks:
+    """What a follower asks its broker to do for its partition. None of these calls block."""
+
+    request_sync: Callable[[], None]
+    """Schedule a sync of the log, or its repair if it has failed."""
+    request_writes: Callable[[], None]
+    """Have the log's postponed writes made soon, and then call `Following.written`."""
+    truncate: Callable[[int, bool], None]
+    """`truncate(offset, sets_aside)`: truncate the log in another thread, then call `Following.log_ready`."""
+    clear: Callable[[int, bool], None]
+    """Like `truncate`, but delete all records, so that the log starts at the offset."""
+    cannot_write: Callable[[], None]
+    """Report that a write was refused for lack of disk space or file descriptors."""
+    leave_isr: Callable[[], None]
+    """Ask the controller to remove this replica from the ISR and the ELR."""
+    on_served: Callable[[Log, Serving], None]
+    """The leader has opened a session. Its answer says whether there is producer state to fetch (rule 16)."""
+    push_again: Callable[[], None]
+    """Offer the pushes again for which `Following.pushed` has returned False."""
+    on_end: Callable[[], None]
+    """The replica has stopped following in this leader epoch."""
 
 
 class Following:
-    """Follows one partition's leader in one leader epoch. `machine` must reflect the current state of the
-    log.
-    """
+    """Follows one partition's leader in one leader epoch."""
 
     def __init__(
-        self,
-        partition: Partition,
-        machine: Follower,
-        host: FollowerHost,
-        *,
-        known_in: int,
-        on_end: Callable[[], None],
-        push_again: Callable[[], None],
+        self, partition: FollowingReplica, machine: Follower, callbacks: FollowerCallbacks, *, known_in: int
     ) -> None:
-        """`known_in` is the leader epoch from which the machine's high watermark is known. `on_end` is called
-        once the replica stops following, and `push_again` when it may take a push that it did not take.
+        """`machine` must reflect the current state of the log. `known_in` is the leader epoch from which the
+        machine's high watermark is known.
         """
         self._partition = partition
         self._machine = machine
-        self._host = host
+        self._callbacks = callbacks
         self.known_in_epoch = known_in
-        self._on_end = on_end
-        self._push_again = push_again
         self._is_holding = False
         # Whether the leader was told a log start that is behind, because the true one was not durable.
         self._owes_start = False
@@ -128,7 +135,7 @@ class Following:
         """Stop following. Nothing happens afterwards."""
         self._cancel_retry()
         self._send = None
-        self._on_end()
+        self._callbacks.on_end()
 
     # --- the stream -----------------------------------------------------------------------------------
 
@@ -155,7 +162,7 @@ class Following:
                     self.leader_epoch,
                     self.session,
                 ):
-                    self._host.producer_state_fetcher.served(self._partition, log, answer)
+                    self._callbacks.on_served(log, answer)
             self._apply_effects(turn)
 
     def pushed(self, push: Push, data: bytes) -> bool:
@@ -193,7 +200,7 @@ class Following:
                 log.adopt_compacted(push.high_watermark)  # no leader compacts beyond it
             if not log.prepare_replica(parsed):
                 self._is_holding = True
-                self._host.background_writer.request(self._partition, is_awaited=True)
+                self._callbacks.request_writes()
                 return False
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
@@ -203,7 +210,7 @@ class Following:
             return True
         self._retries = 0
         self._write_error = ""
-        self._host.request_sync(self._partition)
+        self._callbacks.request_sync()
         self._apply_effects(self._machine.appended(log.position()))
         return True
 
@@ -241,7 +248,7 @@ class Following:
             self._is_holding = False
             if error is not None:
                 self._handle_log_failure(log, error)
-            self._push_again()
+            self._callbacks.push_again()
 
     def log_ready(self) -> None:
         """Resume after the log was durably truncated or emptied, or reopened after a failure."""
@@ -338,10 +345,10 @@ class Following:
             self._send_to_leader(turn)
         if turn.cut_to is not None:
             event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=turn.cut_to)
-            self._host.cut(partition, turn.cut_to, sets_aside=turn.sets_aside)
+            self._callbacks.truncate(turn.cut_to, turn.sets_aside)
         if turn.empty_at is not None:
             event(_log, logging.WARNING, "log_emptied", log=str(partition.name), offset=turn.empty_at)
-            self._host.empty(partition, turn.empty_at, sets_aside=turn.sets_aside)
+            self._callbacks.clear(turn.empty_at, turn.sets_aside)
         if turn.begin_later:
             self._send_position_later()
         if turn.fault is not None:
@@ -374,13 +381,13 @@ class Following:
             return message
         if not self._owes_start:
             self._owes_start = True
-            self._host.background_writer.request(self._partition, is_awaited=True)
+            self._callbacks.request_writes()
         return replace(message, log_start=log.stored_start)
 
     def _handle_fault(self, fault: FollowerFault) -> None:
         self._log_failure("follower_stopped", fault.value)
         if fault in (FollowerFault.BAD_BYTES, FollowerFault.BEGINS_ANEW):
-            self._host.give_up(self._partition, leaves=True)
+            self._callbacks.leave_isr()
 
     def _handle_log_failure(self, log: Log, error: MillpondError) -> None:
         """Handle an operation on the log that failed completely or partly."""
@@ -389,11 +396,11 @@ class Following:
             self.log_corrupt()
         elif log.failure is not None:
             self.log_failed()
-            self._host.request_sync(self._partition)  # this also schedules the repair of failed logs
+            self._callbacks.request_sync()  # this also schedules the repair of failed logs
         else:
             if isinstance(error, StorageFull | StorageFailed):
                 self._write_error = "no space left" if isinstance(error, StorageFull) else error.reason
-                self._host.cannot_write(self._partition)
+                self._callbacks.cannot_write()
             self._interrupt_and_retry()
 
     def _log_failure(self, name: str, error: object) -> None:

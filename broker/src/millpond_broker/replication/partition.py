@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from millpond.wire.batch import Batch
 from millpond.wire.errors import (
@@ -54,19 +54,15 @@ from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.damage import ReplicaDamage
 from millpond_broker.replication.deletion_guard import DeletionGuard
+from millpond_broker.replication.follower import Following
 from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.replication.partition_options import PartitionOptions, TopicSettings
-from millpond_broker.replication.preloader import Preloader, Wake
+from millpond_broker.replication.preloader import Preloader, ReadQueue, Wake
 from millpond_broker.replication.push_reader import PushReader
 from millpond_broker.storage.keys import is_current
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
-
-if TYPE_CHECKING:
-    from millpond_broker.replication.background_writer import BackgroundWriter
-    from millpond_broker.replication.cold_reads import ColdReads
-    from millpond_broker.replication.follower import Following
 
 Key = tuple[bytes, int]
 """A topic id and a partition number."""
@@ -125,17 +121,18 @@ class Bounds(NamedTuple):
 
 
 class PartitionHost(Protocol):
-    """What a partition needs from its broker. None of these methods block."""
+    """What a partition needs from its broker. None of these methods block the event loop."""
 
     broker_id: int
-    background_writer: BackgroundWriter
-    cold_reads: ColdReads
 
     def has_lease(self) -> bool:
         """Whether this broker may act as a leader now (rule 39)."""
 
     def request_sync(self, partition: Partition) -> None:
         """Schedule a sync, or the repair of a log that failed."""
+
+    async def wait_until_written(self, partition: Partition) -> None:
+        """Wait until the log has made the writes that it has postponed so far (rule 70)."""
 
     def alter(self, partition: Partition, wanted: WantedIsr) -> None:
         """Ask the controller for a change of the ISR; `altered` receives the result."""
@@ -185,6 +182,7 @@ class Partition:
         *,
         clock: ClusterClock,
         metrics: BrokerMetrics,
+        cold_reads: ReadQueue,
         host: PartitionHost,
     ) -> None:
         self.topic_id: Final = topic_id
@@ -219,8 +217,7 @@ class Partition:
         self.known_high_watermark = 0
         self.known_in_epoch = -1
         self._latest = LatestBatches()  # of this leadership
-        reads = host.cold_reads
-        self.preloader: Final = Preloader(lambda: self.log, clock, add=reads.add, discard=reads.discard)
+        self.preloader: Final = Preloader(lambda: self.log, clock, cold_reads)
         self.pushes: Final = PushReader(
             self._latest,
             self.preloader,
@@ -828,7 +825,7 @@ class Partition:
         deleted records (rule 7). The caller sets the time-out. Raises the errors of `leading` if the
         leadership ends, and StorageFailed and StorageFull.
         """
-        await self._host.background_writer.written(self)
+        await self._host.wait_until_written(self)
         _, leader = self.leading()
         answer = WaitingCaller(asyncio.get_running_loop().create_future())
         if not leader.wait_for_log_start(log_start, answer):

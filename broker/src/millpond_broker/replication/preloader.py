@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.storage.log import Log
@@ -34,22 +34,24 @@ Wake = Callable[[], object]
 _Question = Callable[[Log], Cold | None]
 
 
+class ReadQueue(Protocol):
+    """Runs jobs that read from the disk in other threads. `ColdReads` is the broker's."""
+
+    def add(self, job: Job) -> None:
+        """Run the job when its turn comes."""
+
+    def discard(self, job: Job) -> None:
+        """Drop the job, unless it has begun."""
+
+
 class Preloader:
     """Answers for one partition. Anything may have changed after a wait, also who leads."""
 
-    def __init__(
-        self,
-        log: Callable[[], Log | None],
-        clock: Clock,
-        *,
-        add: Callable[[Job], None],
-        discard: Callable[[Job], None],
-    ) -> None:
-        """`log` returns None while the log must not be touched. The others are those of `ColdReads`."""
+    def __init__(self, log: Callable[[], Log | None], clock: Clock, reads: ReadQueue) -> None:
+        """`log` returns the partition's log, or None while the log must not be touched."""
         self._log = log
         self._now = clock.monotonic
-        self._add = add
-        self._discard = discard
+        self._reads = reads
         # The first offset and the time of the last two periods with appends.
         self._older = self._newer = 0, float("-inf")
         self._coming: dict[int, dict[Wake, None]] = {}
@@ -83,7 +85,7 @@ class Preloader:
         if wake is not None:
             if cold is not None and len(self._coming) < COMING_MAX:
                 self._coming[offset] = {}
-                self._add(partial(self._bring, cold, question, partial(self._wake, offset, bytes_max)))
+                self._reads.add(partial(self._bring, cold, question, partial(self._wake, offset, bytes_max)))
             self._coming[offset if offset in self._coming else next(iter(self._coming))][wake] = None
         return False
 
@@ -123,7 +125,7 @@ class Preloader:
             questions = [partial(self._lacks_at_time, timestamp) for timestamp in timestamps]
             if all(self._ask(question) is None for question in questions):
                 return True
-            self._add(partial(self._bring_times, questions))
+            self._reads.add(partial(self._bring_times, questions))
         self._wake_for_times = wake
         return False
 
@@ -151,7 +153,7 @@ class Preloader:
             if (cold := self._ask(question)) is None:
                 return True
             done = self._for_retention = asyncio.Event()
-            self._add(partial(self._bring, cold, question, done.set))
+            self._reads.add(partial(self._bring, cold, question, done.set))
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await done.wait()
@@ -178,7 +180,7 @@ class Preloader:
         if (cold := self._ask(question)) is None:
             return False
         done = asyncio.Event()
-        self._add(job := partial(self._bring, cold, question, done.set))
+        self._reads.add(job := partial(self._bring, cold, question, done.set))
         try:
             async with asyncio.timeout(WAIT_SECONDS_MAX):
                 await done.wait()
@@ -187,7 +189,7 @@ class Preloader:
                 reason=f"its disk has not answered a read for {WAIT_SECONDS_MAX:g} s"
             ) from None
         finally:
-            self._discard(job)
+            self._reads.discard(job)
         return True
 
     def _wake(self, offset: int, bytes_max: int) -> None:

@@ -60,7 +60,7 @@ from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Clean
 from millpond_broker.replication.cold_reads import ColdReads
 from millpond_broker.replication.deletion import IsNeeded
 from millpond_broker.replication.disk_stalls import DiskStalls
-from millpond_broker.replication.follower import Following
+from millpond_broker.replication.follower import FollowerCallbacks, Following
 from millpond_broker.replication.follower_stream import StreamToLeader
 from millpond_broker.replication.full_disk import FullDisk
 from millpond_broker.replication.group_sync import Syncer
@@ -159,6 +159,7 @@ class ReplicaManager:
         self._streams = streams
         self.cleaner = self._make_cleaner(cleaning or BlockingCleaning(files, disk))
         self.background_writer = BackgroundWriter(disk, self.syncer, self._log_failed)
+        self.wait_until_written = self.background_writer.written
         others = OtherBrokers(streams, self._peer_address)
         self._work = self._make_log_work(others)
         self._requests = Requests(metadata, self._me, self._state_of)
@@ -690,14 +691,18 @@ class ReplicaManager:
             last_session=self._sessions,
         )
         link = self._stream_to_leader(state.leader)
-        following = Following(
-            partition,
-            machine,
-            self,
-            known_in=known_in_epoch,
-            on_end=lambda: self._unfollow(link, partition),
-            push_again=lambda: link.push_again(partition.key),
+        callbacks = FollowerCallbacks(
+            request_sync=partial(self.syncer.request, partition),
+            request_writes=partial(self.background_writer.request, partition, is_awaited=True),
+            truncate=lambda offset, sets_aside: self._work.ask(partition, Truncate(offset, sets_aside)),
+            clear=lambda offset, sets_aside: self._work.ask(partition, Clear(offset, sets_aside)),
+            cannot_write=partial(self.cannot_write, partition),
+            leave_isr=partial(self._requests.give_up, partition, leaves=True),
+            on_served=lambda log, answer: self.producer_state_fetcher.served(partition, log, answer),
+            push_again=partial(link.push_again, partition.key),
+            on_end=partial(self._unfollow, link, partition),
         )
+        following = Following(partition, machine, callbacks, known_in=known_in_epoch)
         partition.follow(following, error)
         self._stalls.withdraw_if_stalled(partition)
         if log.corruption is not None:
@@ -740,6 +745,7 @@ class ReplicaManager:
             PartitionOptions.of(config, self._options.limits, self._image.feature_level),
             clock=self._clock,
             metrics=self._metrics,
+            cold_reads=self.cold_reads,
             host=self,
         )
         return partition
@@ -821,14 +827,6 @@ class ReplicaManager:
             self._log_failed(partition)
         else:
             self._place_again(partition.key)
-
-    def cut(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
-        """Truncate the log at the offset."""
-        self._work.ask(partition, Truncate(offset, sets_aside))
-
-    def empty(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
-        """Delete all records of the log, which then starts at the offset."""
-        self._work.ask(partition, Clear(offset, sets_aside))
 
     # --- logs -----------------------------------------------------------------------------------------
 
