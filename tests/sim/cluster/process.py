@@ -137,7 +137,7 @@ class BrokerHost:
             return
         self.world.loop.block(owner, self.speed.most + self.speed.stall)
         replicas = None if self.broker is None else self.broker._partitions
-        if self.is_ready and replicas is not None and replicas._image.feature_level >= COMPARISON_LEVEL:
+        if self.is_ready and replicas is not None and replicas._view.image.feature_level >= COMPARISON_LEVEL:
             calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(None)]
             self.world.synced_on_loop(f"{owner} syncs {path} in {' < '.join(calls[:14])}")
 

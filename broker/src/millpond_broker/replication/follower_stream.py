@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
 from typing import Final
 
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.replication.isr import Member
+from millpond_broker.core.metadata.replicas import running
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import (
     PeerStream,
@@ -32,6 +33,7 @@ from millpond_broker.peers.replication_messages import (
     Pushed,
 )
 from millpond_broker.replication.follower import Following
+from millpond_broker.replication.metadata_view import MetadataView
 from millpond_broker.replication.partition import Key
 
 _log: Final = logging.getLogger(__name__)
@@ -65,23 +67,13 @@ class StreamToLeader:
     """Keeps a stream to one leader open, and dispatches its messages. `run` is its task, until cancelled."""
 
     def __init__(
-        self,
-        leader: int,
-        streams: PeerStreams,
-        *,
-        address: Callable[[], str | None],
-        me: Callable[[], Member | None],
-        next_number: Callable[[], int],
+        self, leader: int, streams: PeerStreams, view: MetadataView, stream_numbers: Iterator[int]
     ) -> None:
-        """`address` returns the current host:port of the leader, or None if it is not known. `me` returns
-        this broker as it is registered, or None before that. `next_number` returns a greater number at each
-        call.
-        """
+        """`stream_numbers` yields increasing numbers, by which the leader knows the latest stream."""
         self.leader: Final = leader
         self._streams = streams
-        self._address = address
-        self._me = me
-        self._next_number = next_number
+        self._view = view
+        self._stream_numbers = stream_numbers
         # The partitions that follow this leader; at most those of this broker.
         self._followings: dict[Key, Following] = {}
         self._stream: PeerStream | None = None
@@ -163,8 +155,8 @@ class StreamToLeader:
 
     async def _run_one_stream(self) -> bool:
         """Open a stream and use it until it breaks. Return whether any message was received."""
-        address = self._address()
-        me = self._me()
+        address = self._view.peer_address(self.leader)
+        me = self._view.me()
         if address is None or me is None:
             self._failing_since = None
             return False
@@ -182,7 +174,7 @@ class StreamToLeader:
             self._reported_at = None  # no answer can come on this stream
         self._has_heard = False
         try:
-            stream.send(Hello(me.broker_id, me.broker_epoch, self._next_number()))
+            stream.send(Hello(me.broker_id, me.broker_epoch, next(self._stream_numbers)))
             self._stream = stream
             for following in list(self._followings.values()):
                 following.connected(self._send)
@@ -246,3 +238,58 @@ class StreamToLeader:
         self._taken = {}
         self._taken_bytes = 0
         return taken
+
+
+class StreamsToLeaders:
+    """The stream to each broker that a replica here follows, or has ever followed."""
+
+    def __init__(self, streams: PeerStreams | None, view: MetadataView) -> None:
+        """`streams` is None if this broker runs alone."""
+        self._streams = streams
+        self._view = view
+        self._by_leader: dict[int, StreamToLeader] = {}
+        self._tasks: asyncio.TaskGroup | None = None
+        self._stream_numbers = count(1)
+        self.last_session = 0
+        """The greatest session of any follower that has ended. A new follower counts on from there, since it
+        may follow in the same leader epoch, in which sessions must increase (rule 37).
+        """
+
+    def start_in(self, tasks: asyncio.TaskGroup) -> None:
+        """Run the existing streams, and all later ones, in this task group."""
+        self._tasks = tasks
+        for leader, stream in self._by_leader.items():
+            tasks.create_task(stream.run(), name=f"stream to {leader}")
+
+    def stream_to(self, leader: int) -> StreamToLeader:
+        """Return the stream to a broker, which is created on first use."""
+        stream = self._by_leader.get(leader)
+        if stream is None:
+            assert self._streams is not None, "a broker that runs alone follows no other"
+            stream = StreamToLeader(leader, self._streams, self._view, self._stream_numbers)
+            self._by_leader[leader] = stream
+            if self._tasks is not None:
+                self._tasks.create_task(stream.run(), name=f"stream to {leader}")
+        return stream
+
+    def unfollow(self, stream: StreamToLeader, key: Key) -> None:
+        """Take a partition off the stream on which it has followed."""
+        following = stream.remove(key)
+        if following is not None:
+            self.last_session = max(self.last_session, following.session)
+
+    def note_restarts(self, since_version: int) -> None:
+        """Tell the streams whose brokers have registered again after this version of the metadata."""
+        brokers = self._view.image.brokers
+        for leader, stream in self._by_leader.items():
+            # A broker's epoch is the version of the metadata at its registration.
+            if leader in brokers and brokers[leader].epoch > since_version:
+                stream.leader_restarted()
+
+    def unreached(self) -> tuple[int, ...]:
+        """Return the ids of the running brokers that this one cannot reach as a follower (rule 51)."""
+        return tuple(
+            leader
+            for leader, stream in self._by_leader.items()
+            if stream.is_unreached and leader in running(self._view.image)
+        )

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -23,7 +22,7 @@ from millpond.wire.errors import (
     MillpondError,
 )
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.apply import MetadataImage, PartitionImage, RefusedItem, TopicImage
+from millpond_broker.core.metadata.apply import PartitionImage, RefusedItem
 from millpond_broker.core.metadata.commands import (
     AlterPartitions,
     Election,
@@ -36,7 +35,8 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.replication.isr import AlterOutcome, Member, WantedIsr
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
-from millpond_broker.replication.partition import Key, Partition, State
+from millpond_broker.replication.metadata_view import MetadataView, state_in
+from millpond_broker.replication.partition import Partition, State
 
 _log: Final = logging.getLogger(__name__)
 
@@ -73,18 +73,12 @@ class _Resignation(NamedTuple):
 class Requests:
     """Collects requests to the controller, and sends and retries them in batches. `run` is its task."""
 
-    def __init__(
-        self,
-        metadata: Proposing,
-        me: Callable[[], Member | None],
-        state_of: Callable[[Key], tuple[TopicImage, PartitionImage] | None],
-    ) -> None:
-        """`state_of` returns a partition from the image that its replica follows, on which requests are
-        based; `metadata.image` may be newer.
+    def __init__(self, metadata: Proposing, view: MetadataView) -> None:
+        """A request is based on the image of `view`, by which the replica has acted. Whether it is still
+        needed is decided by `metadata.image`, which may be newer.
         """
         self._metadata = metadata
-        self._me = me
-        self._state_of = state_of
+        self._view = view
         # The requested changes, one for each partition; at most the partitions of this broker.
         self._wanted: dict[Partition, WantedIsr] = {}
         self._given_up: dict[Partition, _Resignation] = {}
@@ -100,10 +94,10 @@ class Requests:
         """Request the end of the current leadership; with `leaves`, also of the ISR and ELR membership. The
         request is repeated until the metadata show the result.
         """
-        if (found := self._state_of(partition.key)) is not None:
-            self._queue_resignation(
-                partition, _Resignation(leaves, partition.last_epoch, found[1].partition_epoch)
-            )
+        state = self._view.state_of(partition.key)
+        if state is not None:
+            resignation = _Resignation(leaves, partition.last_epoch, state.partition_epoch)
+            self._queue_resignation(partition, resignation)
             self._wake.set()
 
     def lead_again(self, partition: Partition, partition_epoch: int) -> None:
@@ -132,7 +126,7 @@ class Requests:
                 async with asyncio.timeout(REQUEST_BACKOFF.fixed_s if has_requests else None):
                     await self._wake.wait()
             self._wake.clear()
-            me = self._me()
+            me = self._view.me()
             if me is None:
                 continue  # not registered yet, so this broker leads nothing
             # First, because it may make requested ISR changes obsolete.
@@ -142,7 +136,7 @@ class Requests:
 
     async def _request_leadership_back(self, me: Member) -> None:
         for partition, seen in list(self._returning.items()):
-            state = _state_of(self._metadata.image, partition)
+            state = state_in(self._metadata.image, partition.key)
             log = partition.log
             if state is None or state.partition_epoch != seen or log is None or log.corruption is not None:
                 del self._returning[partition]
@@ -196,7 +190,7 @@ class Requests:
         asked = []
         for partition, wish in list(self._given_up.items())[:CHANGES_MAX]:
             del self._given_up[partition]  # first, so that a new request in the meantime is kept
-            state = _state_of(image, partition)
+            state = state_in(image, partition.key)
             if state is not None and not wish.is_applied(state, me, partition.floor):
                 seen = state.partition_epoch
                 items.append(GiveUp(partition.topic_id, partition.name.partition, seen, wish.leaves))
@@ -213,13 +207,6 @@ class Requests:
             failed = [item.position for item in refused]
         for position in failed:
             self._queue_resignation(*asked[position])
-
-
-def _state_of(image: MetadataImage, partition: Partition) -> PartitionImage | None:
-    topic = image.topics.get(partition.topic_id)
-    if topic is None or partition.name.partition >= len(topic.partitions):
-        return None
-    return topic.partitions[partition.name.partition]
 
 
 def _position_and_outcome(item: RefusedItem) -> tuple[int, AlterOutcome]:

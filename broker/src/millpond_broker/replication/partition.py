@@ -137,8 +137,8 @@ class PartitionHost(Protocol):
     def alter(self, partition: Partition, wanted: WantedIsr) -> None:
         """Ask the controller for a change of the ISR; `altered` receives the result."""
 
-    def corrupt(self, partition: Partition) -> bool:
-        """Handle a damaged log. Return whether this replica resigns because other replicas exist."""
+    def resign_if_damaged(self, partition: Partition) -> bool:
+        """Handle damage that the leader has found in its log. Return whether the leader resigns."""
 
     def cannot_write(self, partition: Partition) -> None:
         """Report that an append was refused for lack of disk space or file descriptors. Other replicas may
@@ -646,7 +646,7 @@ class Partition:
         log = self.log
         assert log is not None, "it was just read"
         if log.corruption is not None:
-            if self._host.corrupt(self):
+            if self._host.resign_if_damaged(self):
                 reason = log.corruption.reason
                 error = StorageFailed(path=str(log.directory), reason=reason, outcome=Outcome.NOT_WRITTEN)
         elif log.failure is not None:

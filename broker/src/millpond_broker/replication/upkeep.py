@@ -15,6 +15,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.replication.deletion import IsNeeded, retain
 from millpond_broker.replication.idempotency import KeyWindows
 from millpond_broker.replication.log_tasks import LogWork
+from millpond_broker.replication.metadata_view import MetadataView
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.salvage import Rescue
@@ -34,34 +35,31 @@ TURN_SECONDS: Final = 0.001
 
 
 class Upkeep:
-    """Runs rounds of upkeep over all partitions.
-
-    The callbacks are the replica manager's: `corrupt` handles damage that a leader has found, `log_failed` a
-    log that is out of service, and `place_again` gives a replica its role again.
-    """
+    """Runs rounds of upkeep over all partitions."""
 
     def __init__(
         self,
         held: Mapping[Key, Partition],
+        view: MetadataView,
         work: LogWork,
         clock: ClusterClock,
         key_windows: KeyWindows,
         *,
-        corrupt: Callable[[Partition], bool],
+        resign_if_damaged: Callable[[Partition], bool],
         log_failed: Callable[[Partition], None],
         place_again: Callable[[Key], None],
-        is_in_sync: Callable[[Partition], bool],
-        recovering_epoch: Callable[[Partition], int | None],
     ) -> None:
+        """`resign_if_damaged` handles damage in a leader's log, and `log_failed` a log that is out of
+        service. `place_again` gives a replica its role again.
+        """
         self._held = held
+        self._view = view
         self._work = work
         self._clock = clock
         self._key_windows = key_windows
-        self._corrupt = corrupt
+        self._resign_if_damaged = resign_if_damaged
         self._log_failed = log_failed
         self._place_again = place_again
-        self._is_in_sync = is_in_sync
-        self._recovering_epoch = recovering_epoch
 
     async def run(self, is_needed: IsNeeded) -> None:
         """Do one round of upkeep over all partitions, yielding to other tasks in between."""
@@ -82,9 +80,9 @@ class Upkeep:
                 if self._clock.monotonic() < checkpoints_until:
                     self._checkpoint(partition, partition.log)
                 if partition.log.has_asides and not partition.log.postponed.is_due:
-                    is_in_sync = self._is_in_sync(partition)
+                    is_in_sync = self._view.is_in_sync(partition)
                     rescue = self._work.last_copies.rescue_for(
-                        partition.log, self._recovering_epoch(partition)
+                        partition.log, self._view.recovering_epoch_of(partition)
                     )
                     partition.log.postponed.add(
                         partial(self._drop_asides, partition.log, rescue, is_in_sync=is_in_sync)
@@ -94,7 +92,7 @@ class Upkeep:
                 self._work.background_writer.request(partition)
             if partition.state is State.LEADING:
                 if partition.log is not None and partition.log.corruption is not None:
-                    self._corrupt(partition)
+                    self._resign_if_damaged(partition)
                 if is_cached:
                     self._apply_retention(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:

@@ -102,7 +102,7 @@ async def test_a_takeover_or_a_backup_reads_the_journal_and_reports_what_it_cann
         for value in b"first", b"second":
             await cluster.send(value)
         node = cluster.leader()
-        image, segment = node.partitions._image, node.log().directory / f"{0:020d}.log"
+        image, segment = node.partitions._view.image, node.log().directory / f"{0:020d}.log"
         await node.crash()
         files, directory = node.files, node.directory
         files.cut(segment, 0)
@@ -111,6 +111,8 @@ async def test_a_takeover_or_a_backup_reads_the_journal_and_reports_what_it_cann
         elif fault == "segment":
             files.fail_writes(segment)
         for _ in ("a dry run", "the real one"):
-            gaps = await losses_of(files, directory, node.partitions._disk, image, logs_in(files, directory))
+            gaps = await losses_of(
+                files, directory, node.partitions._work._disk, image, logs_in(files, directory)
+            )
             assert any("journal" in gap.reason for gap in gaps) == bool(fault)
         assert fault or (not gaps and b"second" in files.open(segment).read_at(0, 1000))

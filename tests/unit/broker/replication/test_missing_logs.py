@@ -123,7 +123,7 @@ async def test_without_an_inventory_the_metadata_say_which_logs_are_missing() ->
 async def test_the_log_of_a_topic_that_is_created_during_the_search_for_orphans_stays(monkeypatch) -> None:
     async with brokers() as cluster:
         partitions = cluster.nodes[1].partitions
-        run = partitions._disk.run
+        run = partitions._work._disk.run
 
         async def slowly(call):
             monkeypatch.undo()
@@ -131,7 +131,7 @@ async def test_the_log_of_a_topic_that_is_created_during_the_search_for_orphans_
             await cluster.settled()
             return await run(call)
 
-        monkeypatch.setattr(partitions._disk, "run", slowly)
+        monkeypatch.setattr(partitions._work._disk, "run", slowly)
         await partitions.remove_orphans()
         assert cluster.nodes[1].files.exists(cluster.nodes[1].log().directory)
 
