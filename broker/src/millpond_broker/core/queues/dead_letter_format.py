@@ -1,4 +1,8 @@
-"""Encodes dead letters: the message's key, value and headers, and the reason of its failure (rule Q9)."""
+"""Encodes dead letters (rule Q9), for `queues/dead_letters.py` and the SDK's `embedded/_letters.py`.
+
+A dead letter has the message's key, value and headers. Further headers `millpond-dead-*` say where the
+message came from and why it failed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ Message = Record[bytes | None, bytes | None]
 def encode_dead_letters(
     letters: Sequence[tuple[Message, Redelivery]], group: str, producer: LetterProducer, now_ms: int
 ) -> Batch:
-    """Return dead letters as one batch. With the same `producer`, a log detects a repeated batch."""
+    """Return dead letters as one batch. If it is sent again with the same `producer`, the log notices."""
     keys = [message.key for message, _ in letters]
     return encode_batch(
         [message.value for message, _ in letters],

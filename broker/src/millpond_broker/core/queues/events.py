@@ -1,7 +1,11 @@
 """The events of a coordinator's log that store the state of work queues.
 
-Topics are named by their ids in hexadecimal. Fields are only added at the end, with a default that means what
-their absence did.
+`machine.py` converts between these events and a `progress.Change`, and applies them. `messages.py` sends the
+same events between brokers. Topics are named by their ids in hexadecimal.
+
+An event holds only flat tuples, so a list of entries is stored as parallel columns. The events are a stored
+format: a field may only be added at the end, and its default must mean what the event meant without the
+field.
 """
 
 from __future__ import annotations
@@ -26,11 +30,11 @@ class ProgressLoaded(NamedTuple):
     topic_id: str
     partition: int
     load: int
-    """Greater than the number of any earlier load of this group and partition."""
+    """The number of this load: greater than that of any earlier load of this group and partition."""
     truncated_from: int
     """The log has lost its records from this offset on, so their state is dropped; -1: none."""
     epochs: tuple[int, ...]
-    """The leader epochs of the log, and where each began."""
+    """The leader epochs of the leader's log. `epoch_starts` has the offset at which each began."""
     epoch_starts: tuple[int, ...]
 
 
@@ -41,12 +45,14 @@ class ProgressChanged(NamedTuple):
     topic_id: str
     partition: int
     step: int
-    """Counts from 1 in each load."""
+    """The number of this step, which counts from 1 in each load."""
     leased_to: int = 0
     settled_starts: tuple[int, ...] = ()
     settled_ends: tuple[int, ...] = ()
     redeliveries: tuple[int, ...] = ()
-    """Offsets of records that are to be leased again, with the fields of `progress.Redelivery`."""
+    """The offsets of the records that are to be leased again. The next six fields are parallel to this one,
+    and have the fields of each record's `progress.Redelivery`.
+    """
     tickets: tuple[int, ...] = ()
     due_ms: tuple[int, ...] = ()
     failures: tuple[int, ...] = ()
@@ -54,13 +60,15 @@ class ProgressChanged(NamedTuple):
     reasons: tuple[str, ...] = ()
     are_dead: tuple[bool, ...] = ()
     letter_producer: tuple[int, ...] = ()
-    """The producer id for dead letters and the next sequence, if they have changed. From `LETTERS_LEVEL` on,
-    a third item is the size of the next batch, if it has several letters.
+    """The fields of a `progress.LetterProducer`, or empty if it has not changed.
+
+    These are the producer id for dead letters and the next sequence. From `LETTERS_LEVEL` on, a third item is
+    the size of the next batch, if that has several letters.
     """
 
 
 class ProgressExtended(NamedTuple):
-    """The parts of a step for which `ProgressChanged`, earlier in the same batch, has no fields."""
+    """The parts of a step for which `ProgressChanged` has no fields. It follows that event in one batch."""
 
     group: str
     topic_id: str
@@ -76,13 +84,16 @@ class ProgressExtended(NamedTuple):
     are_out: tuple[int, ...] = ()
     """The offsets in `ProgressChanged.redeliveries` that were handed out with receipts."""
     joined: tuple[int, ...] = ()
-    """The offsets among `are_out` that are part of a transaction."""
+    """The offsets among `are_out` that are part of a transaction. The next two fields name each one's."""
     producer_ids: tuple[int, ...] = ()
     epochs: tuple[int, ...] = ()
 
 
 class ProgressMarked(NamedTuple):
-    """Further fields of redeliveries that are stored already, or earlier in the same batch."""
+    """Sets the later fields of `progress.Redelivery`, from `is_fresh` on, as columns.
+
+    The redeliveries themselves are stored already, or earlier in the same batch.
+    """
 
     group: str
     topic_id: str
@@ -92,7 +103,7 @@ class ProgressMarked(NamedTuple):
     are_cancelled: tuple[bool, ...]
     limit_keys: tuple[int, ...]
     limit_slots: tuple[int, ...]
-    """0: the record has no limit."""
+    """The number of slots of each record's limit; 0 if the record has no limit."""
     have_slots: tuple[bool, ...]
     limit_rates: tuple[float, ...] = ()
     """Empty if no record has a rate."""
@@ -114,11 +125,14 @@ class ProgressMoved(NamedTuple):
     due_ms: tuple[int, ...] = ()
     """Empty if all are 0."""
     are_fresh: tuple[bool, ...] = ()
-    """Empty if none is."""
+    """Empty if all are False."""
 
 
 class PageStored(NamedTuple):
-    """A `deferred.store.Piece` in a copy of a state."""
+    """A packed page of deferred records, or a part of one: the fields of a `deferred.store.Piece`.
+
+    Only whole copies of a state have pages, such as snapshots and restores. Ordinary steps have moves.
+    """
 
     group: str
     topic_id: str
@@ -130,7 +144,7 @@ class PageStored(NamedTuple):
 
 
 class HoldersListed(NamedTuple):
-    """`holders` may hold leases from now on, and those `gone` no longer (see `holders.py`)."""
+    """From now on the workers in `holders` may hold leases, and those in `gone` may not (`holders.py`)."""
 
     group: str
     topic_id: str
@@ -140,8 +154,10 @@ class HoldersListed(NamedTuple):
 
 
 class ClockRead(NamedTuple):
-    """The time at which a queue's latest wait has begun. If the stored one is far ahead of this one, the
-    clock has been set back, and the waits move with it (rule S5).
+    """The coordinator's time when a queue's latest wait began, such as that for a retry.
+
+    If the time that was stored before is far ahead of this one, the clock has been set back. The due times of
+    the queue's records then move back with it (rule S5).
     """
 
     group: str
@@ -158,7 +174,10 @@ class ProgressDeleted(NamedTuple):
 
 
 class LoadReached(NamedTuple):
-    """No deleted queue had a later load. Snapshots keep it, since a queue may be made again."""
+    """Only in snapshots: the highest load number of any deleted queue.
+
+    A deleted queue may be created again, and its loads must then have higher numbers than before.
+    """
 
     load: int
 

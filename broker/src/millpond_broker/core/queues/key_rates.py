@@ -1,4 +1,10 @@
-"""A coordinator's token buckets for rates by key (rule Q20)."""
+"""A coordinator's token buckets for rates by key (rule Q20).
+
+A bucket is one number: the time from which its next token may be used. Taking a token moves that time on by
+`1 / rate`. The time counts as at most BURST_MS ago, which bounds how many tokens a bucket holds.
+
+`machine.py` takes a token for each slot that it grants to a key with a rate.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +18,13 @@ from millpond.wire.key_rates import slot_name
 from millpond_broker.core.queues.progress import Limit
 
 BURST_MS: Final = 250
-"""The unused allowance of this much time can be used at once. It covers the time between two claims."""
+"""A bucket holds the tokens of this much time, which covers the time between two claims."""
 HOLD_MS: Final = 400
-"""How long a key gets no token at least, after a leader has reported one that no worker takes."""
+"""The least time for which a bucket stays empty after a leader has reported a token that no worker takes."""
 SPREAD_MS: Final = 40
-"""The mean of what is added to the wait of a partition of normal priority."""
+"""The mean of the random time that is added to the wait of a partition of normal priority."""
 KEYS_MAX: Final = 250_000
-"""How many buckets that are not full a coordinator keeps, at about 170 bytes each."""
+"""How many buckets a coordinator keeps, at about 170 bytes each. A full bucket need not be kept."""
 
 
 def at_once(limit: Limit) -> int:
@@ -27,7 +33,10 @@ def at_once(limit: Limit) -> int:
 
 
 class KeyRates:
-    """The time of the next token, by group, key and rate. It is not stored: the default is a full bucket."""
+    """The time of each bucket's next token, by group, key and rate.
+
+    Nothing is stored in the log. A bucket that is not known here is full.
+    """
 
     def __init__(self) -> None:
         self._next_ms: OrderedDict[int, float] = OrderedDict()
@@ -36,6 +45,7 @@ class KeyRates:
         return len(self._next_ms)
 
     def _next(self, group: str, limit: Limit, now_ms: int) -> float:
+        """Return the time of a bucket's next token. It lies in the past if the bucket has tokens."""
         name = hash(group) ^ slot_name(limit.key, limit.rate)
         latest_ms = _held_until(limit, now_ms)
         if self._next_ms.get(name, 0) > latest_ms:  # the clock was set back
@@ -59,8 +69,11 @@ class KeyRates:
         self._set(group, limit, _held_until(limit, now_ms), now_ms)
 
     def wait_ms(self, place: tuple[str, str, int], limit: Limit, weight: int, now_ms: int) -> int:
-        """Return when a group's partition is to claim again; 0 if there is a token. The first to come gets
-        the next one, so an exponential draw is added, which lets partitions win by their weights.
+        """Return after how long a partition is to claim again; 0 if there is a token.
+
+        `place` is the group, topic id and partition. The first partition to claim gets the next token. So an
+        exponentially distributed draw is added to the wait, by which partitions win in proportion to their
+        weights.
         """
         if (next_ms := self._next(place[0], limit, now_ms)) <= now_ms:
             return 0
@@ -81,4 +94,5 @@ class KeyRates:
 
 
 def _held_until(limit: Limit, now_ms: int) -> float:
+    """Return the time of the next token of a bucket that is emptied now. No bucket's time is later."""
     return now_ms + max(1000 / limit.rate, HOLD_MS)

@@ -1,7 +1,13 @@
 """The state machine in which a coordinator stores the progress of work queues (rule Q1).
 
 A partition's leader loads the state of a group when it begins to deliver, and stores each change of it in
-numbered steps. After a later load, by the next leader, steps of the earlier one are refused.
+numbered steps. After a later load, by the next leader, steps of the earlier load are refused.
+
+The machine also grants the slots and tokens of limits by key, because it alone sees all partitions of a group
+(rules Q16 and Q20). Its wait list and token buckets are not stored, so `decide` may change them.
+
+`queues/coordinator.py` runs the machine in a broker, and `embedded/work_log.py` in the SDK. The functions at
+the end convert between a `Change` and its events, also for `messages.py`.
 """
 
 from __future__ import annotations
@@ -44,28 +50,29 @@ RANGES_MAX: Final = 10_000
 """The maximum number of ranges of offsets in one event of a snapshot."""
 
 SNAPSHOTS: Final = (SnapshotRule(share=0.5), SnapshotRule(floor=1 / 8, share=1 / 16, age_s=10.0))
-"""Sooner than for other machines: the pages of a snapshot load far faster than events of their size."""
+"""Snapshots come sooner than for other machines, since their pages load far faster than as many events."""
 
 LOADS_SINCE_SECONDS: Final = 1_700_000_000
-"""The number of a load is at least the seconds since this time."""
+"""The number of a load is at least the seconds since this Unix time (rule Q1)."""
 LOAD_MARGIN_SECONDS: Final = 60
-"""A new coordinator begins so far ahead of its clock, since that of the last one may have been ahead."""
+"""A new coordinator numbers loads this far ahead of its clock: its predecessor's may have been ahead."""
 LOAD_BY_CLOCK_MAX: Final = 7 << 28
 """The highest load that a clock can give, reached in 2083. Loads can count on from there within 31 bits."""
 
 CLOCK_STEP_MS: Final = 10_000
-"""The time at which a wait begins is stored only if the stored one is older than this."""
+"""The least time between two `ClockRead` events of a queue, unless the clock was set back."""
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
-"""How many fields of a redelivery are stored without a `ProgressMarked`."""
+"""How many of the first fields of a `Redelivery` are stored without a `ProgressMarked`."""
 
 Key = tuple[str, str, int]
 """Group, topic id and partition."""
 
 
 class LoadProgress(NamedTuple):
-    """A leader's request for a group's progress, before it delivers. The reply is `Loaded`. Raises NotLeader
-    if a later leader has loaded it.
+    """A leader's request for a group's progress, before it delivers.
+
+    The reply is `Loaded`, or NotLeader if a later leader has loaded the progress.
     """
 
     key: Key
@@ -82,14 +89,18 @@ class Loaded(NamedTuple):
     load: int
     progress: Progress
     holders: tuple[int, ...] = (ANYBODY,)
+    """The workers that may hold leases of an earlier leader (see `holders.py`)."""
     truncations: tuple[ProgressTruncation, ...] = ()
+    """Where earlier loads have dropped the state of lost records (see `truncations.py`)."""
     clock_ms: int = 0
     """See `events.ClockRead`. Only the reply to `ReadProgress` has it."""
 
 
 class StoreProgress(NamedTuple):
-    """A leader's request to store a change; repeating the last step is harmless. Raises NotLeader if another
-    leader has loaded the progress since. If the change has claims, the reply is `Granted`.
+    """A leader's request to store a change. Repeating the last step is harmless.
+
+    The reply is `Granted` if the change has claims, and otherwise None. It is NotLeader if the progress has
+    been loaded again since `load`.
     """
 
     key: Key
@@ -107,19 +118,22 @@ class Granted(NamedTuple):
 
     offsets: tuple[int, ...]
     waits_ms: tuple[int, ...] = ()
-    """For each claim, how long its key has no token (rule Q20). Empty if all are 0."""
+    """For each claim, how long its key has to wait for a token (rule Q20). Empty if all are 0."""
 
 
 class ReadProgress(NamedTuple):
-    """Read a group's progress, for a caller that does not deliver. The reply is `Loaded`, with load 0.
-    Raises as `LoadProgress`.
+    """Read a group's progress, for a caller that does not deliver. The leader's load stays valid.
+
+    The reply is `Loaded` with load 0, or NotLeader as for `LoadProgress`.
     """
 
     key: Key
     only_if_small: bool = False
     """Whether the reply is None if records are deferred. It needs `DEFERRED_LEVEL`."""
     history: History | None = None
-    """The caller's log. The reply leaves out the records that it has lost. It needs `LOSSES_LEVEL`."""
+    """The epochs and end of the caller's log. The reply leaves out the records that this log has lost. It
+    needs `LOSSES_LEVEL`.
+    """
 
 
 class DeleteProgress(NamedTuple):
@@ -131,9 +145,13 @@ class DeleteProgress(NamedTuple):
 
 @dataclass(slots=True)
 class _StoredProgress:
+    """All that the coordinator stores for one group in one partition."""
+
     load: int = 0
     step: int = 0
+    """The latest stored step of `load`; 0 before its first."""
     epochs: tuple[tuple[int, int], ...] = ()
+    """The leader epochs of the log at the latest load, each with its start offset."""
     progress: Progress = field(default_factory=Progress)
     holders: frozenset[int] = frozenset((ANYBODY,))
     truncations: tuple[ProgressTruncation, ...] = ()
@@ -149,18 +167,22 @@ class QueueMachine:
     def __init__(
         self, exists: Callable[[str], bool] = lambda _topic_id: True, level: Callable[[], int] = lambda: 0
     ) -> None:
-        """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots. `level`:
-        returns the cluster's feature level.
+        """`exists`: whether a topic with that id exists or may exist. The slots of a deleted topic's records
+        do not count. `level`: returns the cluster's feature level.
         """
         self._level = level
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
-        self._deleted_load = 0  # at least the last load of any deleted queue
-        self._least_load: int | None = None  # set at this coordinator's first load; not stored
+        self._deleted_load = 0
+        """At least the last load of any deleted queue."""
+        self._least_load: int | None = None
+        """The lowest load that this coordinator gives out. Set at its first load, and not stored."""
         self._of_groups: dict[str, dict[Key, Progress]] = {}
+        """The progress in `_stored` again, by group, for counting a group's slots."""
         self._wait_list = SlotWaitList()
         self._rates = KeyRates()
         self._now_ms = 0
+        """The time of the request that is being decided."""
 
     def decide(self, request: Any, now_ms: int) -> Decision:
         """Return the events and the reply for a request, without changing the stored state."""
@@ -181,6 +203,7 @@ class QueueMachine:
     # --- deciding -------------------------------------------------------------------------------------
 
     def _decide_load(self, request: LoadProgress) -> Decision:
+        """Decide a load. The reply has a copy of the progress, changed as the events will change it."""
         stored = self._stored.get(request.key, _StoredProgress())
         truncated_from = _lost_from(request.key, stored, History(tuple(request.epochs), request.log_end))
         progress = stored.progress.copy()
@@ -211,9 +234,10 @@ class QueueMachine:
         )
 
     def _next_load(self, key: Key) -> int:
-        """Return a number above those of a queue's earlier loads, also of those that this log has lost.
+        """Return a number above those of all earlier loads of a queue (rule Q1).
 
-        The clock provides that. Each queue counts by itself, so that many loads at once do not outrun it.
+        This log may have lost some of those loads, so the number is at least what the clock gives. Each queue
+        counts by itself: a shared counter would outrun the clock when many queues are loaded at once.
         """
         now_seconds = self._now_ms // 1000 - LOADS_SINCE_SECONDS
         if self._least_load is None:
@@ -241,11 +265,12 @@ class QueueMachine:
         return self._decide_claims(request, stored.progress, events) if claims else Decision(events)
 
     def _must_store_clock(self, stored: _StoredProgress, change: Change) -> bool:
+        """Whether a step needs a `ClockRead`: the clock was set back, or the step begins a wait (rule S5)."""
         if is_ahead(stored.clock_ms, self._now_ms):
             return True
         if self._now_ms < stored.clock_ms + CLOCK_STEP_MS:
             return False
-        if change.pages:  # of a restore, which may have waits
+        if change.pages:  # only a restore has pages, and their records may wait
             return self._level() >= WAITS_LEVEL
         if not (change.redeliveries or change.moves):
             return False
@@ -412,16 +437,18 @@ class QueueMachine:
 
 def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
     """Return the offset from which the stored state is about records that a leader's log lacks (rule Q1).
-    Raises NotLeader if a later leader has loaded the state.
 
-    The state need not reach that offset: the steps that leased records there may be lost too.
+    Returns None if the log has lost nothing, and 0 for a queue that was never loaded. Raises NotLeader if a
+    later leader has loaded the state.
+
+    The stored state need not reach the returned offset: the steps that leased records there may be lost too.
     """
     if not stored.epochs:
         return 0
     stored_in, _ = stored.epochs[-1]
     asked_in, _ = log.epochs[-1]
     if asked_in < stored_in:
-        # A leader that has not heard of its successor. Its log would undo what the successor has stored.
+        # This leader has not heard of its successor. Truncating to its log would undo the successor's work.
         _, topic_id, partition = key
         raise NotLeader(topic=topic_id, partition=partition)
     if asked_in == stored_in:  # a leader loses nothing within its epoch (rule 12)
@@ -462,7 +489,10 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
 
 
 def changed(key: Key, step: int, change: Change) -> list[Event]:
-    """Encode a change as events: a `ProgressChanged`, and others if the change needs them."""
+    """Encode a change as events: a `ProgressChanged`, and others only if the change needs them.
+
+    So a plain step can be read by brokers that know no other kind of event.
+    """
     offsets = tuple(offset for offset, _ in change.redeliveries)
     *columns, are_out, transactions = (
         zip(*(entry[:_UNMARKED] for _, entry in change.redeliveries), strict=True)
@@ -512,7 +542,7 @@ def moves_of(event: e.ProgressMoved) -> list[Move]:
 
 
 def _marks(key: Key, redeliveries: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
-    """Return the event for those redeliveries that need one, if any does."""
+    """Return a `ProgressMarked` for the redeliveries that need one; an empty list if none does."""
     rows = [
         (
             offset,
@@ -584,8 +614,11 @@ def _with_extended_fields(change: Change, rest: e.ProgressExtended) -> Change:
 def divergence_offset(
     before: Sequence[tuple[int, int]], epochs: Sequence[tuple[int, int]], log_end: int
 ) -> int | None:
-    """The offset at which a log with these leader epochs diverges from one with the epochs `before`, judged
-    by where epochs end (rule 3). None: no divergence that matters.
+    """Return the offset at which a log diverges from an earlier one, by where their epochs end (rule 3).
+
+    `before` has the leader epochs of the earlier log, and `epochs` those of the log that ends at `log_end`.
+    This is the exchange between a follower and its leader, with the earlier log as the follower. None means
+    that there is nothing to compare.
     """
     if not before:
         return None

@@ -1,6 +1,11 @@
 """Encodes the requests of a partition's leader to a group's coordinators on another broker, and the replies.
 
-The same encoding as that of events: fields are only added at the end, with defaults.
+A message is one or more lines, each encoded like an event of the coordinator's log. The first line says what
+kind of message it is, and any further lines hold a change or a state. As with events, fields may only be
+added at the end, with defaults.
+
+`queues/coordinator.py` sends and receives these messages. A backup stores a queue's state in the same form as
+a reply (`queues/backup.py`).
 """
 
 from __future__ import annotations
@@ -32,6 +37,8 @@ from millpond_broker.core.storage.leader_epochs import History
 
 
 class _Load(NamedTuple):
+    """A `LoadProgress`, with flat fields."""
+
     group: str
     topic_id: str
     partition: int
@@ -42,6 +49,8 @@ class _Load(NamedTuple):
 
 
 class _Read(NamedTuple):
+    """A `ReadProgress`, with flat fields. Without `epochs`, it has no history."""
+
     group: str
     topic_id: str
     partition: int
@@ -52,11 +61,13 @@ class _Read(NamedTuple):
 
 
 class _Store(NamedTuple):
+    """The first line of a `StoreProgress`. The events of its change follow."""
+
     load: int
 
 
 class _Claim(NamedTuple):
-    """In place of `_Store`, for a step with claims."""
+    """The first line of a `StoreProgress` whose change has claims, in place of `_Store`."""
 
     load: int
     claims: tuple[int, ...]
@@ -64,6 +75,8 @@ class _Claim(NamedTuple):
 
 
 class _Loaded(NamedTuple):
+    """The first line of a `Loaded`. The events that rebuild its progress follow."""
+
     load: int
     holders: tuple[int, ...] = (ANYBODY,)
     truncation_offsets: tuple[int, ...] = ()
@@ -173,7 +186,7 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
     if reply is None or isinstance(reply, Granted | Share):
         yield _CODEC.encode(reply or _Done())
         return
-    key = "", "", 0
+    key = "", "", 0  # whoever asked knows the group and the partition
     truncation_offsets = tuple(offset for offset, _ in reply.truncations)
     truncation_loads = tuple(load for _, load in reply.truncations)
     first = _Loaded(reply.load, reply.holders, truncation_offsets, truncation_loads, reply.clock_ms)
@@ -183,7 +196,7 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
 
 
 def add_pages(progress: Progress, data: bytes) -> None:
-    """Add later parts of a reply, one on each line, to the progress in its first part."""
+    """Add the later parts of a reply, one on each line, to the progress from its first part."""
     progress.apply(Change(pages=[decode_piece(line) for line in data.splitlines()]))
 
 
@@ -195,8 +208,9 @@ def decode_piece(line: bytes) -> Piece:
 
 
 def decode_head(lines: list[bytes]) -> tuple[Loaded, list[bytes]]:
-    """Return a state without its deferred records, and the remaining lines. Raises ValueError and
-    UnsupportedFormat.
+    """Decode the lines of a state up to its first page of deferred records.
+
+    Returns the state without those records, and the remaining lines. Raises ValueError and UnsupportedFormat.
     """
     events = [*takewhile(lambda each: not isinstance(each, e.PageStored), map(_CODEC.decode, lines))]
     if not (events and isinstance(events[0], _Loaded)):

@@ -1,7 +1,16 @@
 """The stored progress of a queue group in one partition, and the changes that are applied to it.
 
-The coordinator keeps a `Progress` for each partition, and the partition's leader, which is the only one to
-change it, works on a copy. Both change it by the same `Change`, so that they cannot differ.
+The coordinator keeps a `Progress` for each partition (`machine.py`). The partition's leader, which alone
+decides changes, works on a copy (`pending_changes.py`). Both apply the same `Change`, so the two cannot drift
+apart.
+
+Each record of the partition is in exactly one of three states here:
+
+    settled:  below `head`, or in `passed` and not in `deferred`
+    deferred: in `passed` and in `deferred`
+    open:     any other record. If it was leased before, it may have an entry in `redeliveries`
+
+A lease to a worker is not stored. `leased_to` only bounds the records that may have one.
 """
 
 from __future__ import annotations
@@ -17,7 +26,10 @@ from millpond_broker.core.queues.deferred.store import DeferredMessages, Piece, 
 from millpond_broker.core.queues.waiting import among
 
 AT_ONCE_MS: Final = 1
-"""The due time of a record that comes again without a delay. Every leader's clock is past it (rule Q22)."""
+"""The due time of a record that comes again without a delay.
+
+It lies long ago, so the record is due also at a leader whose clock is behind (rule Q22).
+"""
 
 
 def stored_due_ms(due_ms: int, now_ms: int) -> int:
@@ -26,16 +38,16 @@ def stored_due_ms(due_ms: int, now_ms: int) -> int:
 
 
 class Limit(NamedTuple):
-    """At most `slots` records of a group have a slot for this key at the same time (rule Q16)."""
+    """A limit by key: at most `slots` records of a group have a slot for `key` at a time (rule Q16)."""
 
     key: int
     slots: int
     rate: float = 0.0
-    """How many get a slot each second (rule Q20); 0: any number. More needs `DEFERRED_LEVEL`."""
+    """How many records get a slot each second (rule Q20); 0: any number. A rate needs `DEFERRED_LEVEL`."""
 
 
 class Redelivery(NamedTuple):
-    """A record that was leased and is to be leased again."""
+    """The stored history of an open record that has been leased, and what is to happen to it next."""
 
     ticket: int
     """Leases with earlier tickets are void: a late answer changes nothing (rule Q2)."""
@@ -49,28 +61,31 @@ class Redelivery(NamedTuple):
     is_dead: bool = False
     """Whether the record is to be produced as a dead letter instead of being leased again."""
     is_out: bool = False
-    """Until `due_ms`, the record belongs to the holder of this ticket, which was handed out as a receipt."""
+    """Whether `ticket` was handed out as a receipt. The record belongs to its holder until `due_ms`."""
     transaction: tuple[int, int] | None = None
     """The producer id and epoch of the transaction that holds the record. The record is out until a commit
     settles it or an abort gives it back; `due_ms` does not apply.
     """
     is_fresh: bool = False
-    """Whether it is certain that no handler has begun the record (rule Q15). It is stored only together with
-    the following fields, which need `SINGLE_MESSAGES_LEVEL`; otherwise the next leader takes it as false.
+    """Whether it is certain that no handler has begun the record (rule Q15).
+
+    This is stored only for a record that is cancelled, or has a `limit` or a `first_ms`; those fields need
+    `SINGLE_MESSAGES_LEVEL`. For any other record, the next leader takes it as False.
     """
     is_cancelled: bool = False
     """Whether the record is to be settled as soon as nobody holds it."""
     limit: Limit | None = None
     """The record is leased only once it has a slot of this limit."""
     has_slot: bool = False
+    """Whether the coordinator has granted the record a slot of its `limit`."""
     first_ms: int = 0
     """When the first attempt that failed was delivered; 0 unless the queue had `give_up_after` then."""
 
     def due_at(self, now: float, now_ms: int) -> float:
         """Return the monotonic time that orders the record among those that wait.
 
-        One without a delay goes behind those that are due. Otherwise a record that is released again and
-        again would hold them up.
+        A record without a delay is due now, not long ago, and so goes behind the records that are due
+        already. Otherwise a record that is released again and again would hold those up.
         """
         return now if self.due_ms == AT_ONCE_MS else now + (self.due_ms - now_ms) / 1000
 
@@ -90,8 +105,10 @@ NEVER_LEASED: Final = Redelivery(0, is_fresh=True)
 
 
 class LetterProducer(NamedTuple):
-    """The producer id and sequence for producing dead letters. With them, the log detects letters that are
-    produced again after a fail-over (rule Q9).
+    """The producer id and sequence with which dead letters are produced.
+
+    They are stored, so the dead-letter topic recognises letters that are produced again after a fail-over
+    (rule Q9).
     """
 
     producer_id: int
@@ -102,19 +119,23 @@ class LetterProducer(NamedTuple):
 
 
 class Move(NamedTuple):
-    """Records that are deferred: one with its `Redelivery`, or several without any. With a `ticket`, the
-    records are woken instead, and those that were leased before get this ticket (rule Q17).
+    """Defers the records from `start` to `end`, or wakes them if it has a `ticket` (rule Q17).
+
+    A move defers either one record that has a `Redelivery`, or several records that have none.
     """
 
     start: int
     end: int
     key: int = 0
+    """When deferring: the key that the records wait for (see `deferred/keys.py`)."""
     size_bytes: int = 0
+    """When deferring: roughly the size of a record; 0 if it is not known."""
     ticket: int = 0
+    """0 to defer. Otherwise the new ticket of those woken records that were leased before."""
     due_ms: int = 0
-    """Unless 0: a `Redelivery` is deferred with at least this due time, or woken with it."""
+    """Unless 0: a record's `Redelivery` is deferred with at least this due time, or woken with this one."""
     is_fresh: bool = False
-    """That of the deferred `Redelivery`, which the coordinator may not know."""
+    """When deferring: the `is_fresh` of the record's `Redelivery`, which the coordinator may not know."""
 
 
 class Change(NamedTuple):
@@ -125,7 +146,7 @@ class Change(NamedTuple):
     redeliveries: Sequence[tuple[int, Redelivery]] = ()
     """Redeliveries, as (offset, entry)."""
     leased_to: int = 0
-    """Records from this offset on were never leased. It is stored before any below it is leased."""
+    """Raises `Progress.leased_to`. The leader leases records below this offset only once it is stored."""
     letter_producer: LetterProducer | None = None
     """How the next dead letter is produced; None: as before."""
     reopened: Sequence[Range] = ()
@@ -137,15 +158,19 @@ class Change(NamedTuple):
     dead: Sequence[tuple[str, int]] = ()
     """How many became dead letters, by reason."""
     is_closed: bool = False
-    """Whether the group gets only reopened records of this partition."""
+    """Whether the group gets only reopened records of this partition from now on."""
     claims: Sequence[int] = ()
-    """Parked records for which the leader asks for slots. Only those that are granted are stored. A claim
-    of a record that has its slot says that no worker takes it (rule Q20).
+    """The parked records for which the leader asks for slots. Only the granted slots are stored.
+
+    A claim of a record that has its slot already is about the record's token (rule Q20). If this change frees
+    the slot, the token is refunded. Otherwise the claim reports that no worker takes the record.
     """
     moves: Sequence[Move] = ()
     """Applied in order, and before the other fields. This and the next field need `DEFERRED_LEVEL`."""
     pages: Sequence[Piece] = ()
-    """In a copy of a state: pages of deferred records, which were given as settled until now."""
+    """Only in a whole copy of a state: pages of deferred records. The copy lists these records as settled
+    first, and the pages turn them into deferred ones.
+    """
 
 
 @dataclass(slots=True)
@@ -155,15 +180,18 @@ class Progress:
     head: int = 0
     """All records below this offset are settled, or were dropped from the log."""
     leased_to: int = 0
+    """No record from this offset on was ever leased. Records below it may have been (rule Q3)."""
     passed: OffsetSet = field(default_factory=OffsetSet)
-    """The records from `head` on that are settled or deferred. Only open ones lie between its ranges."""
+    """The records from `head` on that are settled or deferred. The gaps between them are open records."""
     redeliveries: dict[int, Redelivery] = field(default_factory=dict)
+    """The stored history of open records, by offset."""
     letter_producer: LetterProducer | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
     """Records that were reopened, and have not been given a ticket since."""
     finished: OffsetSet = field(default_factory=OffsetSet)
-    """If `is_closed`: the records that cannot be reopened."""
+    """If `is_closed`: the dead letters that the group has dealt with, which cannot be reopened."""
     expired: int = 0
+    """How many records were settled because they were past their time to live."""
     dead: dict[str, int] = field(default_factory=dict)
     """The number of dead letters, by reason."""
     is_closed: bool = False
@@ -171,10 +199,13 @@ class Progress:
     slots: dict[int, int] = field(default_factory=dict)
     """The key of each record in `redeliveries` that has a slot, by offset."""
     deferred: DeferredMessages = field(default_factory=DeferredMessages)
+    """The records that only wait, in a compact form (rule Q17)."""
     taken: Counter[int] = field(default_factory=Counter)
     """The number of `slots`, by key."""
     freed: dict[int, None] | None = field(default=None, compare=False)
-    """At a leader: the keys that have lost a slot since it last looked."""
+    """Collects the keys that have lost a slot, for `slots.Parked`, which takes them out. None at the
+    coordinator.
+    """
 
     def apply(self, change: Change) -> None:
         """Apply a change. This is the only way in which a leader changes the stored state."""
@@ -233,12 +264,14 @@ class Progress:
         self.passed.add(start, end)
 
     def _count_dead_letters(self, reason: str, count: int) -> None:
+        """Count dead letters by reason. Reasons beyond the first REASONS_MAX are counted together."""
         reason = reason[:REASON_CHARACTERS_MAX]
         if reason not in self.dead and len(self.dead) >= REASONS_MAX:
             reason = OTHER_REASONS
         self.dead[reason] = self.dead.get(reason, 0) + count
 
     def _lower_head(self, offset: int) -> None:
+        """Move `head` back to an offset. The records that it uncovers stay settled, in `passed`."""
         if offset < self.head:
             self.passed.add(offset, self.head)
             self.head = offset
@@ -282,7 +315,7 @@ class Progress:
         self.leased_to = min(self.leased_to, max(end, 1))
 
     def set_clock_back(self, wrong_ms: int, right_ms: int) -> None:
-        """Do what `move_waits` does, also for the deferred records."""
+        """Correct the due times of open and deferred records for a clock that was ahead, as `move_waits`."""
         move_waits(self.redeliveries, wrong_ms, right_ms)
         self.deferred.set_clock_back(wrong_ms, right_ms)
 
@@ -318,7 +351,11 @@ class Progress:
         return offset >= self.head and offset not in self.passed
 
     def possibly_leased(self, end: int) -> OffsetSet:
-        """Return the records before `end` that a worker may hold."""
+        """Return the records before `end` that a worker may hold.
+
+        These are the open records, except dead ones, those out with a receipt, parked ones, and reopened ones
+        that have no ticket yet.
+        """
         found = OffsetSet(self.passed.missing(self.head, end))
         for offset, entry in self.redeliveries.items():
             if entry.is_dead or entry.is_out or entry.is_parked:
@@ -340,13 +377,17 @@ class Progress:
         return sum(part.end - part.start for part in missing) + self.deferred.count_in(start, end)
 
     def cover_unsettled(self, start: int, end: int) -> OffsetSet:
-        """Return the unsettled records of a range, and the settled ones between deferred ones: there may be
-        millions of such gaps.
+        """Return a set that covers the unsettled records of a range, and may have settled ones too.
+
+        The settled records between deferred ones are included, because there may be millions of such gaps.
         """
         return OffsetSet([*self.passed.missing(max(start, self.head), end), self.deferred.span(start, end)])
 
     def whole(self) -> Change:
-        """The change that recreates this state in an empty `Progress`, if the deferred pages follow."""
+        """Return the change that recreates this state in an empty `Progress`.
+
+        It lists the deferred records as settled, so their pages have to follow (`Change.pages`).
+        """
         settled = [Range(0, self.head), *self.passed] if self.head else [*self.passed]
         return Change(
             settled,
@@ -376,6 +417,7 @@ class Progress:
         )
 
     def _drop_redeliveries(self, start: int, end: int) -> None:
+        """Drop the history and the slots of a range. Walks the range or `redeliveries`, the smaller one."""
         if end - start < len(self.redeliveries):
             for offset in range(start, end):
                 self.redeliveries.pop(offset, None)
@@ -386,11 +428,12 @@ class Progress:
                 self._free_slot(offset)
 
     def _advance_head(self) -> None:
+        """Move `head` past the settled records that directly follow it. It never passes a deferred record."""
         for part in self.passed:
             if part.start <= self.head:
                 self.head = max(self.head, min(part.end, self.deferred.first))
                 self.passed.discard(part.start, self.head)
-            break
+            break  # only the first range can touch the head
 
 
 def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
@@ -410,8 +453,9 @@ def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
 
 
 def move_waits(redeliveries: dict[int, Redelivery], wrong_ms: int, right_ms: int) -> None:
-    """Let each wait keep the time that it had left by a clock that was ahead. One that had ended by that
-    clock stays due (rule S5).
+    """Correct due times after a clock that showed `wrong_ms` was set back to `right_ms` (rule S5).
+
+    Each wait keeps the time that it had left. A wait that had ended by the wrong clock stays ended.
     """
     for offset, entry in redeliveries.items():
         if entry.due_ms > right_ms:

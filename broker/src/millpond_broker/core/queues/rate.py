@@ -1,4 +1,8 @@
-"""The token bucket that limits the rate at which one broker hands out a queue's messages (rule Q13)."""
+"""The token bucket that limits the rate at which one broker hands out a queue's messages (rule Q13).
+
+`queues/rates.py` keeps a `SharedBucket` for each queue, and says which share of the rate this broker has. The
+SDK's `embedded/work.py` uses this module too. Rates by key are another mechanism (`key_rates.py`).
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,11 @@ from millpond.wire.companions import WEIGHTS
 from millpond.wire.turns import Turns
 
 BURST_SECONDS: Final = 0.1
-"""The size of the bucket: the unused allowance of this much time can be used at once."""
+"""A bucket holds the tokens of this much time, and at least one token."""
 WAIT_SECONDS_MAX: Final = 0.1
 """A priority that got no token asks again within this time, since its broker's share may grow."""
 CLAIM_SECONDS: Final = 0.1
-"""How long tokens wait for the priority whose turn it is. Then it counts as idle, and others get them."""
+"""How long tokens are set aside for a priority. If it has not asked by then, others get them."""
 
 
 class Bucket:
@@ -22,6 +26,7 @@ class Bucket:
 
     def __init__(self, now: float) -> None:
         self._messages = 1.0
+        """The tokens in the bucket. Negative if more messages were handed out than there were tokens."""
         self._filled_at = now
         self._full = 1.0
 
@@ -30,32 +35,37 @@ class Bucket:
         self._full = max(1.0, rate * BURST_SECONDS)
         self._messages = min(self._full, self._messages + rate * max(0.0, now - self._filled_at))
         self._filled_at = now
-        return math.floor(self._messages + 1e-9)
+        return math.floor(self._messages + 1e-9)  # a rounding error must not cost a token
 
     def take(self, messages: int) -> None:
         """Count messages that were handed out."""
         self._messages = max(-self._full, self._messages - messages)
 
     def wait_s(self, rate: float) -> float:
-        """Return the seconds until a token is available. A minimum lets a high rate send several at once."""
+        """Return the seconds until a token is available.
+
+        The wait has a minimum, so that a high rate hands out several messages at a time.
+        """
         return max((1.0 - self._messages) / rate, BURST_SECONDS / 5)
 
 
 class SharedBucket:
-    """A token bucket that priorities share by their weights, as far as they ask for tokens."""
+    """A token bucket that the priorities of a queue share by their weights, as far as they want tokens."""
 
     def __init__(self, now: float) -> None:
         self._bucket = Bucket(now)
         self._weights: dict[str, float] = dict(WEIGHTS)
         self._turns = Turns(self._weights)
         self._wanted: dict[str, int] = {}
+        """How many messages each priority last wanted to hand out, less those that it has taken since."""
         self._dealt: Counter[str] = Counter()
         """The tokens in the bucket that are set aside for each priority."""
         self._dealt_at: dict[str, float] = {}
-        """Since when they wait for it to ask."""
+        """Since when each priority's tokens have been set aside."""
         self._backlog: dict[str, int] = {}
+        """How many messages wait in each priority that has asked since the last `take_demand`."""
         self._taken: Counter[str] = Counter()
-        """Both since the last `take_demand`."""
+        """How many messages each priority has taken since the last `take_demand`."""
 
     def room(
         self, rate: float, now: float, priority: str, weight: float, wanted: int, *, backlog: int

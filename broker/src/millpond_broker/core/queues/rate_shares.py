@@ -1,6 +1,7 @@
 """How a coordinator divides a queue's rate among brokers that lead different priorities (rule Q13).
 
-Nothing is stored: brokers keep asking, and a share that is not renewed ends.
+Nothing is stored: brokers keep asking, and a share that is not renewed ends. `queues/rates.py` asks, and
+`queues/coordinator.py` answers.
 """
 
 from __future__ import annotations
@@ -31,19 +32,22 @@ class Share(NamedTuple):
 
 
 class _Held(NamedTuple):
+    """A broker's latest request, the share that it got, and when that share ends."""
+
     request: AskShare
     parts: int
     until: float
 
 
 class RateShares:
-    """The shares of one coordinator's queues. Those of a queue never make more than the whole."""
+    """The shares of one coordinator's queues. The shares of one queue never add up to more than WHOLE."""
 
     def __init__(self) -> None:
         self._held: dict[tuple[str, str], dict[int, _Held]] = {}
+        """The shares by group and topic id, and then by broker."""
 
     def ask(self, request: AskShare, now: float) -> Share:
-        """Give a broker its due, as far as the others have given that up."""
+        """Give a broker its fair share, but no more than the other brokers' current shares leave."""
         before = self._held.get(request[:2], {})
         held = {broker: it for broker, it in before.items() if it.until > now and broker != request.broker}
         due = _divided({broker: it.request for broker, it in held.items()} | {request.broker: request})
@@ -57,7 +61,10 @@ class RateShares:
 
 
 def _divided(requests: Mapping[int, AskShare]) -> dict[int, int]:
-    """Divide the whole by weights. What a priority does not need goes to the others, and any rest to all."""
+    """Return each broker's fair share of the whole, by the weights of its priorities.
+
+    What a priority does not need goes to the other priorities. What none needs goes to all brokers alike.
+    """
     claims = [
         (need, weight, broker)
         for broker, request in requests.items()

@@ -1,4 +1,7 @@
-"""Converts a work queue's state from a backup to steps that recreate it at another cluster's coordinator."""
+"""Converts a work queue's state from a backup to steps that recreate it at another cluster's coordinator.
+
+`queues/backup.py` stores the steps.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,12 @@ T = TypeVar("T")
 
 
 class RestoreSteps:
-    """The changes that recreate a state, without the records from `log_end` on, which the log lacks:
-    `first`, those of each piece of its deferred records, and `last`.
+    """The changes that recreate a saved state: `first`, then `of_piece` for each piece of its deferred
+    records, then `last`.
 
-    Tickets, and the producer of dead letters, belonged to the other cluster. The last step has `leased_to`
-    and the counters, so a state without them is not completely restored.
+    Records from `log_end` on are left out, because the restored log lacks them. So are tickets and the
+    producer of dead letters, which belonged to the other cluster. Only the last step has `leased_to` and the
+    counters, so a state without them is not completely restored.
     """
 
     def __init__(self, saved: Loaded, log_end: int, now_ms: int) -> None:
@@ -38,10 +42,12 @@ class RestoreSteps:
         self._page: DeferredMessages | None = None
         """Collects the pieces of one page."""
         self._last_page = -1
+        """The first offset of the latest complete page."""
 
     def first(self) -> Iterator[Change]:
-        """Yield the changes for all but the deferred records. They also remove the pages of an earlier
-        attempt.
+        """Yield the changes for all but the deferred records.
+
+        They list the deferred records as settled, which also removes the pages of an earlier attempt.
         """
         whole = self._whole
         unlimited = [
@@ -61,8 +67,10 @@ class RestoreSteps:
             yield Change(reopened=reopened)
 
     def of_piece(self, piece: Piece) -> list[Change]:
-        """Return the changes for a page once it is complete and checked: a coordinator must never store one
-        that it cannot load. Raises ValueError, TypeError and LookupError.
+        """Take the next piece of a page. Once the page is complete, check it and return its changes.
+
+        The check matters because a coordinator must never store a page that it cannot load. Raises
+        ValueError, TypeError and LookupError.
         """
         first = piece.first_offset
         if type(first) is not int or first <= self._last_page or piece.is_first != (self._page is None):

@@ -1,7 +1,11 @@
-"""The settings of a queue group on a topic, which the cluster's metadata have (rule Q0).
+"""The settings of a queue group on a topic, which are part of the cluster's metadata (rule Q0).
 
-Commands and snapshots hold them as texts by key, omitting defaults. All brokers must interpret and refuse
-texts alike, so a new key or meaning needs a new feature level.
+Commands and snapshots hold the settings as texts by key, and omit defaults. Every broker parses these texts
+when it applies a command (`core/metadata/queues.py`). All brokers must interpret and refuse a text alike, so
+a new key or meaning needs a new feature level, and the words of the errors here must never change.
+
+A setting has a field in `QueueSettings`, and a row in `_SETTINGS` with its key, parser and feature level.
+`queues/registry.py` changes the settings, and dispatchers read them with `settings_of`.
 """
 
 from __future__ import annotations
@@ -22,8 +26,10 @@ if TYPE_CHECKING:  # the metadata contain these settings
     from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 
 Pairs = tuple[tuple[str, str], ...]
+"""Settings as (key, text)."""
 
 ORDERS: Final = ("none", "key", "strict")
+"""The values of `order`, from the weakest to the strictest."""
 MS_MAX: Final = 366 * 24 * 3_600_000
 """The limit of every duration in the settings: a year."""
 LEASE_MS_MIN: Final = 1000
@@ -46,11 +52,11 @@ class QueueSettings:
     """The settings of a queue group on a topic. Times are in ms."""
 
     retries_ms: tuple[int, ...] | None = None
-    """The delays before each further attempt. None: the worker's own, or the default."""
+    """The delay before each retry. None: the worker's own delays apply, or else the default ones."""
     lease_ms: int = 120_000
-    """A worker that is silent for this long is considered failed."""
+    """A worker that is silent for this long counts as dead, and loses its leases."""
     ttl_ms: int | None = None
-    """The time after which a message is settled undelivered."""
+    """The age at which a message expires: it is settled without being handled."""
     depth: int | None = None
     """With this many unsettled messages on the topic, sends are refused."""
     order: str = "none"
@@ -60,17 +66,20 @@ class QueueSettings:
     webhook: str = ""
     """The URL that is notified of messages that have failed for good."""
     rate: float | None = None
-    """Messages a second for the whole group."""
+    """The most messages a second that are leased to the whole group."""
     is_paused: bool = False
     """Whether leasing is paused."""
     seen_day: int = 0
-    """The latest day, since 1970, on which the group is known to have been used."""
+    """The latest day, counted from 1970, on which the group is known to have been used (rule Q12)."""
     since: int = 0
     """The metadata version in which the queue was registered. A recreated queue has a different one."""
     webhook_secret: str = ""
     """The secret that signs calls of the webhook. The key needs `LETTERS_LEVEL`."""
     fair: str = ""
-    """What takes turns: "key", "header:NAME", or nothing. Never with an order. The key needs `FAIR_LEVEL`."""
+    """By what messages take turns (rule Q19): "key", "header:NAME", or "" for no turns.
+
+    A queue cannot also have an order. The key needs `FAIR_LEVEL`.
+    """
     filter: str = ""
     """Which messages the queue gets (rule Q21); empty: all. The key needs `FILTER_LEVEL`."""
     give_up_after_ms: int | None = None
@@ -87,9 +96,10 @@ def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSetti
 
 
 def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage | None:
-    """The topic that holds a group's settings for this topic; None if this topic does not exist. For a
-    priority topic that is always its owner. For a dead-letter topic it is the owner if the group has a queue
-    there.
+    """Return the topic that holds a group's settings for this topic; None if this topic does not exist.
+
+    That is the topic itself, unless it is a companion of another topic, its owner (rule Q8). A priority topic
+    always has the settings of its owner. A dead-letter topic has them if the group has a queue on the owner.
     """
     topic = image.topics.get(topic_id)
     if topic is None:
@@ -120,8 +130,10 @@ def day_of(now_ms: int) -> int:
 def changed(
     base: QueueSettings, put: Pairs, unset: Sequence[str] = (), level: float = math.inf
 ) -> QueueSettings:
-    """Return `base` with the settings in `put` applied, and those in `unset` reset to their defaults. Raises
-    InvalidConfig, which names the key. Keys of a later feature level than `level` are unknown.
+    """Return `base` with the settings in `put` applied, and those in `unset` reset to their defaults.
+
+    Raises InvalidConfig, which names the key. A key that needs a higher feature level than `level` is refused
+    as unknown.
     """
     named: set[str] = set()
     values: dict[str, Any] = {}
@@ -150,8 +162,11 @@ def over_fallbacks(
     unset: Sequence[str],
     fallbacks: Sequence[str],
 ) -> dict[str, str]:
-    """Return `put`, where the keys that are only fallbacks have yielded to the queue's `current` settings, to
-    the other keys, and to the topic's defaults.
+    """Return the settings to put, where some keys of `put` are only `fallbacks`.
+
+    A fallback is left out if the queue's `current` settings have its key, unless that is being `unset`. Turns
+    and an order exclude each other, so either of them displaces a fallback for both. A fallback that remains
+    takes its value from the topic's `defaults`, if those have one.
     """
     given = {key: text for key, text in put.items() if key not in fallbacks}
     taken = {key: text for key, text in to_pairs(current) if key not in unset} | given
@@ -200,12 +215,16 @@ def matches(pattern: str, name: str) -> bool:
 
 
 class _Setting(NamedTuple):
+    """How one setting is converted between its text and its field of `QueueSettings`."""
+
     field: str
     parse: Callable[[str, str], object]
     """Converts (key, text) to the value. Raises InvalidConfig."""
     format: Callable[[Any], str] = str
     level: int = 0
-    """Below this feature level, older brokers may propose the key, and refuse it as unknown."""
+    """The feature level that the key needs. Below it, every broker refuses the key as unknown, as the older
+    brokers do. Those may still propose a command that has it.
+    """
 
 
 def _find_setting(key: str, level: float) -> _Setting:

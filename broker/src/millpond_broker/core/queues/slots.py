@@ -2,6 +2,10 @@
 
 All partitions of a group store their progress with one coordinator, so it sees every slot of the group. A
 slot is part of a record's `Redelivery`, and is free once that is replaced or the record is settled.
+
+`Parked` is the leader's side, and is part of the lease table. `SlotWaitList` is the coordinator's side, and
+is part of `machine.py`. A limit may have a rate, and each of its slots then takes a token too (rule Q20).
+The parked records of one key are called its *line*.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from millpond_broker.core.queues.progress import Change, Limit, Redelivery
 from millpond_broker.core.queues.waiting import Waiting, among
 
 PARKED_MAX: Final = 40_000
-"""How many parked records do not count as open (rule Q13), if none can be deferred."""
+"""If records cannot be deferred, this many parked ones do not count towards the bound of rule Q13."""
 CLAIMS_MAX: Final = 1000
 """The most claims in one step."""
 ASK_SECONDS: Final = 0.1
@@ -28,15 +32,17 @@ ASK_SECONDS: Final = 0.1
 HEARD_MS: Final = 400
 """A slot is kept free only for a partition that has claimed it this recently."""
 TURN_MS: Final = 250
-"""How long a partition may pass a slot among its own records while another waits. Each hand-over leaves the
-slot idle for up to ASK_SECONDS.
+"""How long a partition may pass a slot among its own records while another partition waits for it. Each
+hand-over to another partition leaves the slot idle for up to ASK_SECONDS.
 """
 FORGOTTEN_MS: Final = 10_000
 """A partition that has not claimed for this long loses its place on the wait list."""
 LONG_MS: Final = 3000
-"""A line that waits longer for a token is deferred. It is well above the time by which lines wake early."""
+"""A line that waits longer than this for a token is deferred. Deferred lines are woken a little before they
+are due, and this is well above that lead.
+"""
 UNUSED_SECONDS: Final = 0.3
-"""The time after which the coordinator is told that no worker takes a record with a token."""
+"""If a record with a token is not leased for this long, the coordinator is told that no worker takes it."""
 UNUSED_MAX: Final = 500
 """How many keys may have tokens that are not leased yet."""
 
@@ -44,36 +50,47 @@ UNUSED_MAX: Final = 500
 class Parked:
     """The records of one partition that wait for a slot, by key and in the order of their offsets.
 
-    A step looks only at the keys in `_asking`. A key comes back there when what it waits for happens.
+    A step claims slots only for the keys in `_asking`, so keys that have to wait cost no work. A key returns
+    to `_asking` when its wait may be over: a slot was freed, its pause has ended, its token was used, or it
+    is time to repeat a refused claim.
     """
 
     def __init__(self, changes: PendingChanges, waiting: Waiting) -> None:
         self._changes = changes
         self._waiting = waiting
         self._limits: dict[int, Limit] = {}
+        """The limit of each parked record, by offset."""
         self._offsets: dict[int, list[int]] = {}
+        """The line of each key: the sorted offsets of its parked records."""
         self._asking: OrderedDict[int, None] = OrderedDict()
+        """The keys for which the next steps claim slots, in the order of their turns."""
         self._refused: dict[int, None] = {}
-        """The keys whose slots other partitions have."""
+        """The keys whose last claim was refused, for example because other partitions have their slots."""
         self._paused: dict[int, float] = {}
         """The keys that wait for a token, and until when."""
         self._pause_ends: list[tuple[float, int]] = []
+        """A heap of (time, key) for the ends of the pauses. It may have entries of pauses that are over."""
         self._to_defer: dict[int, int] = {}
-        """The paused keys that are to be deferred, with the time of day of their next token."""
+        """The paused keys whose lines are to be deferred, each with the time of its next token (ms since
+        1970).
+        """
         self._unused: dict[int, tuple[int, float]] = {}
-        """By key, the last record that has got a token, and when, until it is leased."""
+        """By key, the last record that has got a token and is not leased yet, and when it got the token."""
         self._reports: list[int] = []
-        """Those of them that the next step reports."""
+        """The records in `_unused` that the next step reports to the coordinator."""
         self._refunds: dict[int, int] = {}
-        """The keys of the records that have not used their tokens, until the coordinator knows."""
+        """The key of each record whose token is to be refunded, by offset, until the coordinator knows."""
         self.resumed: Final[dict[int, None]] = {}
         """The keys that have got a token back, until their deferred lines are woken."""
         self._freed = changes.progress.freed = dict[int, None]()
+        """The keys that have lost a slot since the last `tick`. The progress adds them."""
         self._shortened: dict[int, None] = {}
+        """The keys for `take_shortened`."""
         self.count = 0
         self.grants = 0
         """How many records have got a slot so far."""
         self._repeat_at = 0.0
+        """When refused claims are repeated, and unused tokens are reported, the next time."""
         for offset, entry in sorted(changes.progress.redeliveries.items()):
             if entry.limit is not None and entry.is_parked:
                 self.add(offset, entry.limit)
@@ -92,7 +109,7 @@ class Parked:
 
     @property
     def unasked(self) -> int:
-        """The number of keys that wait only to be claimed for."""
+        """The number of keys whose claims wait only for the next step."""
         return len(self._asking)
 
     @property
@@ -112,7 +129,10 @@ class Parked:
         return lines
 
     def take_shortened(self) -> Iterable[int]:
-        """Return the keys that have lost records since the last call, while others were deferred."""
+        """Return the keys whose lines have lost records since the last call.
+
+        They are noted only while the queue has deferred records, from which such a line may be refilled.
+        """
         keys = self._shortened
         self._shortened = {}
         return keys
@@ -126,7 +146,7 @@ class Parked:
         return offsets
 
     def add(self, offset: int, limit: Limit) -> None:
-        """Park a record, once that is stored."""
+        """Park a record. Call this once the record's `Redelivery` with the limit is stored."""
         self._limits[offset] = limit
         insort(self._offsets.setdefault(limit.key, []), offset)
         self.count = len(self._limits)
@@ -138,32 +158,34 @@ class Parked:
             self._asking[key] = None
 
     def pause(self, key: int, wait_ms: int, now: float) -> None:
-        """Claim nothing for a key for a while."""
+        """Claim nothing for a key for `wait_ms`, but for at most LONG_MS. A pause that is under way stays."""
         if key not in self._paused:
             self._paused[key] = now + min(wait_ms, LONG_MS) / 1000
             self._asking.pop(key, None)
             heapq.heappush(self._pause_ends, (self._paused[key], key))
 
     def refund(self, offset: int) -> None:
-        """Return a record's token, if it has one, in the step that frees its slot."""
+        """Have a record's token refunded, if it has one, in the step that frees the record's slot."""
         entry = self._changes.progress.redeliveries.get(offset)
         if entry is not None and entry.limit is not None and entry.has_rate:
             self._refunds[offset] = entry.limit.key
             self._changes.pending.has_claims = True
 
     def take_back(self, offset: int, now: float) -> bool:
-        """Return whether a record that was given back may keep its token. Only one of a key may, or they
-        would all begin together; the others are parked again.
+        """Return whether a record that a worker has given back may keep its token.
+
+        Only one record of a key may, or they would all begin together. The others are parked again.
         """
         progress = self._changes.progress
         if (key := progress.slots[offset]) in self._unused:
             self._give_up(offset)
             return False
-        self._unused[key] = offset, now - UNUSED_SECONDS
+        self._unused[key] = offset, now - UNUSED_SECONDS  # so that the next repeat reports it
         self._asking.pop(key, None)
         return True
 
     def _give_up(self, offset: int) -> None:
+        """Give up a record's slot, which parks the record again."""
         entry = self._changes.progress.redeliveries[offset]._replace(has_slot=False)
         self._changes.set_redelivery(Range(offset, offset + 1), entry)
 
@@ -191,11 +213,15 @@ class Parked:
             self._shortened[key] = None
 
     def tick(self, now: float, *, may_claim: bool) -> None:
-        """Ask for slots if it is time. If nothing can be leased, give up those that others could use."""
+        """End pauses that are over, and ask for a step with claims if there are any.
+
+        Without `may_claim`, nothing can be leased here. The partition then gives up the slots that it has not
+        leased, so that other partitions can use them.
+        """
         changes = self._changes
         while self._pause_ends and self._pause_ends[0][0] <= now:
             at, key = heapq.heappop(self._pause_ends)
-            if self._paused.get(key) == at:
+            if self._paused.get(key) == at:  # otherwise a refund has ended this pause early
                 self._resume(key)
         if now >= self._repeat_at:
             self._repeat(now)
@@ -215,6 +241,7 @@ class Parked:
         self._ask(key)
 
     def _repeat(self, now: float) -> None:
+        """Ask again for the refused keys, and choose the unused tokens to report."""
         keys = [*self._refused, *self._unused]
         self._refused = {}
         self._unused = {key: each for key, each in self._unused.items() if each[0] in self._waiting}
@@ -224,12 +251,17 @@ class Parked:
             self._ask(key)
 
     def _has_claims(self) -> bool:
+        """Whether a step would have claims. Drops the keys at the front of `_asking` that have no room."""
         while self._asking and not self._first_of(next(iter(self._asking)), 0, 1):
             self._asking.popitem(last=False)
         return bool(self._asking) and len(self._unused) < UNUSED_MAX
 
     def _first_of(self, key: int, freed: int, count: int) -> list[int]:
-        """Return up to `count` first records of a key that have room beside this partition's own slots."""
+        """Return the first records of a key's line for which a claim could succeed, at most `count`.
+
+        They must have room beside the slots that this partition has already, of which the step frees `freed`.
+        All have the same rate.
+        """
         taken = self._changes.progress.taken[key] - freed
         found = list[int]()
         for offset in self._offsets.get(key, ()):
@@ -242,7 +274,10 @@ class Parked:
         return found
 
     def claims(self, change: Change) -> Sequence[int]:
-        """Return the claims of the step with this change. `answered` has to follow if there are any."""
+        """Return the claims for the step with this change. If there are any, `answered` has to follow.
+
+        Reports of unused tokens and refunds come first, and then the first records of the keys in `_asking`.
+        """
         if not (self.count or self._reports or self._refunds):
             return ()
         freed = self._changes.progress.freed_by(change)
@@ -296,14 +331,20 @@ class Parked:
 
 
 class _Waiter(NamedTuple):
+    """A partition that waits for a slot of one key."""
+
     since_ms: int
+    """Since when the partition has got no slot."""
     heard_ms: int
+    """When the partition last claimed one."""
     weight: int
 
 
 class SlotWaitList:
-    """At a coordinator, the partitions whose claims were refused. They get the next free slots, so that one
-    partition cannot keep a key to itself. The list is not stored: losing it breaks no limit.
+    """At a coordinator, the partitions whose claims were refused.
+
+    They get the next free slots, so that one partition cannot keep a key to itself. The list is not stored:
+    losing it breaks no limit.
     """
 
     def __init__(self) -> None:
@@ -320,11 +361,14 @@ class SlotWaitList:
         weight: int,
         now_ms: int,
     ) -> list[int]:
-        """Return the claims of a group's partition that get a slot. `taken`: the group's slots, by key.
-        `weight`: that of the partition's priority, by which its time of waiting is multiplied.
+        """Return the claims of a group's partition that get a slot.
+
+        `place`: the group, topic id and partition. `taken`: how many slots the group has, by key. `weight`:
+        that of the partition's priority, by which its time of waiting is multiplied. One slot is kept free
+        for each partition that is ahead of this one on the wait list.
         """
         self._sweep(now_ms)
-        by_key: dict[int, list[tuple[int, int]]] = {}
+        by_key: dict[int, list[tuple[int, int]]] = {}  # each claim's offset, and the slots of its limit
         for offset, entry in claims.items():
             if entry.limit is not None and entry.is_parked:
                 by_key.setdefault(entry.limit.key, []).append((offset, entry.limit.slots))

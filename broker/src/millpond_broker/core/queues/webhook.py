@@ -2,6 +2,8 @@
 
 Requests are signed as in Standard Webhooks (https://www.standardwebhooks.com), for which there are libraries
 in many languages.
+
+`queues/webhooks.py` decides when to call a webhook, and `queues/web_requests.py` makes the request.
 """
 
 from __future__ import annotations
@@ -31,8 +33,9 @@ class Dead(NamedTuple):
 
 
 def is_allowed(address: str, networks: Iterable[Network]) -> bool:
-    """Whether a webhook may use this address: a public one, or one in these networks. Without this check,
-    anyone allowed to change a queue could reach everything that a broker can reach.
+    """Whether a webhook may use this address: a public one, or one in these networks.
+
+    Without this check, anyone who may change a queue could reach everything that a broker can reach.
     """
     found: IPv4Address | IPv6Address = ip_address(address.partition("%")[0])
     if isinstance(found, IPv6Address) and found.ipv4_mapped is not None:
