@@ -23,17 +23,18 @@ def encode_dead_letters(
 ) -> Batch:
     """Return dead letters as one batch. If it is sent again with the same `producer`, the log notices."""
     keys = [message.key for message, _ in letters]
+    has_keys = any(key is not None for key in keys)
     return encode_batch(
         [message.value for message, _ in letters],
         now_ms,
-        keys=None if all(key is None for key in keys) else keys,
+        keys=keys if has_keys else None,
         headers=[_dead_letter_headers(message, group, redelivery) for message, redelivery in letters],
         producer=Producer(producer.producer_id, 0, producer.sequence),
     )
 
 
 def _dead_letter_headers(message: Message, group: str, redelivery: Redelivery) -> Headers:
-    why = {
+    facts = {
         "group": group,
         "topic": message.topic,
         "partition": str(message.partition),
@@ -41,5 +42,5 @@ def _dead_letter_headers(message: Message, group: str, redelivery: Redelivery) -
         "attempts": str(redelivery.failures),
         "reason": redelivery.reason[:REASON_CHARACTERS_MAX],
     }
-    more = [(f"millpond-dead-{name}", value.encode(errors="replace")) for name, value in why.items()]
-    return Headers([*message.headers.multi_items(), *more])
+    added = [(f"millpond-dead-{name}", value.encode(errors="replace")) for name, value in facts.items()]
+    return Headers([*message.headers.multi_items(), *added])

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import EventCodec
+from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.metadata.commands import (
     DEFERRED_LEVEL,
     HOLDERS_LEVEL,
@@ -182,6 +182,17 @@ class LoadReached(NamedTuple):
     load: int
 
 
+def _level_of_fields(event: Event) -> int:
+    """Return the feature level that an event needs because of its values, or 0."""
+    level = 0
+    if isinstance(event, ProgressMarked):
+        if event.limit_rates:
+            level = DEFERRED_LEVEL
+        if event.first_ms:
+            level = max(level, TIME_LIMIT_LEVEL)
+    return level
+
+
 CODEC: Final = EventCodec(
     {
         "progress-loaded": ProgressLoaded,
@@ -203,10 +214,6 @@ CODEC: Final = EventCodec(
         "holders-listed": HOLDERS_LEVEL,
         "clock-read": WAITS_LEVEL,
     },
-    level_of_fields=lambda event: (
-        max(DEFERRED_LEVEL * bool(event.limit_rates), TIME_LIMIT_LEVEL * bool(event.first_ms))
-        if isinstance(event, ProgressMarked)
-        else 0
-    ),
+    level_of_fields=_level_of_fields,
 )
 """The names of the events are stored, and must not change."""

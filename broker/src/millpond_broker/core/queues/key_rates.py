@@ -29,7 +29,10 @@ KEYS_MAX: Final = 250_000
 
 def at_once(limit: Limit) -> int:
     """Return the most slots that a key can get in one step."""
-    return min(limit.slots, 1 + int(limit.rate * BURST_MS / 1000)) if limit.rate else limit.slots
+    if not limit.rate:
+        return limit.slots
+    tokens_max = 1 + int(limit.rate * BURST_MS / 1000)
+    return min(limit.slots, tokens_max)
 
 
 class KeyRates:
@@ -75,19 +78,25 @@ class KeyRates:
         exponentially distributed draw is added to the wait, by which partitions win in proportion to their
         weights.
         """
-        if (next_ms := self._next(place[0], limit, now_ms)) <= now_ms:
+        group, _, _ = place
+        next_ms = self._next(group, limit, now_ms)
+        if next_ms <= now_ms:
             return 0
-        draw = (1 + int.from_bytes(blake2b(repr((place, now_ms)).encode(), digest_size=2).digest())) / 65536
+        # A hash stands in for a random number in (0, 1], because decisions use no randomness.
+        digest = blake2b(repr((place, now_ms)).encode(), digest_size=2).digest()
+        draw = (1 + int.from_bytes(digest)) / 65536
         spread_ms = -math.log(draw) * SPREAD_MS * WEIGHTS["normal"] / weight
         return math.ceil(next_ms - now_ms + min(spread_ms, BURST_MS / 2))
 
     def _set(self, group: str, limit: Limit, next_ms: float, now_ms: int) -> None:
         times = self._next_ms
         name = hash(group) ^ slot_name(limit.key, limit.rate)
-        for _ in range(0 if name in times else min(3, len(times))):  # each new key clears up a little
-            other, at_ms = times.popitem(last=False)
-            if at_ms > now_ms - BURST_MS:
-                times[other] = at_ms
+        if name not in times:
+            # Each new bucket checks the three oldest: a full one is dropped, any other goes to the back.
+            for _ in range(min(3, len(times))):
+                other, other_next_ms = times.popitem(last=False)
+                if other_next_ms > now_ms - BURST_MS:
+                    times[other] = other_next_ms
         times[name] = next_ms
         if len(times) > KEYS_MAX:
             times.popitem(last=False)

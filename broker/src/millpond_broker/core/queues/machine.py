@@ -13,7 +13,7 @@ the end convert between a `Change` and its events, also for `messages.py`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import repeat
 from typing import Any, ClassVar, Final, NamedTuple
@@ -64,6 +64,9 @@ CLOCK_STEP_MS: Final = 10_000
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
 """How many of the first fields of a `Redelivery` are stored without a `ProgressMarked`."""
+
+_NO_END: Final = 1 << 63
+"""Stands for a log end that is not known. It is above every offset."""
 
 Key = tuple[str, str, int]
 """Group, topic id and partition."""
@@ -198,7 +201,7 @@ class QueueMachine:
 
     def topics(self) -> set[tuple[str, str]]:
         """The (group, topic id) pairs that have stored progress."""
-        return {key[:2] for key in self._stored}
+        return {(group, topic_id) for group, topic_id, _ in self._stored}
 
     # --- deciding -------------------------------------------------------------------------------------
 
@@ -211,15 +214,11 @@ class QueueMachine:
         truncations = stored.truncations
         if truncated_from is not None:
             progress.truncate_from(truncated_from)
-            truncations = with_truncation(
-                truncations, ProgressTruncation(truncated_from, load), progress.head
-            )
+            truncation = ProgressTruncation(truncated_from, load)
+            truncations = with_truncation(truncations, truncation, progress.head)
         epochs, starts = zip(*request.epochs, strict=True)
-        events: list[Event] = [
-            e.ProgressLoaded(
-                *request.key, load, -1 if truncated_from is None else truncated_from, epochs, starts
-            )
-        ]
+        stored_truncated_from = -1 if truncated_from is None else truncated_from
+        events: list[Event] = [e.ProgressLoaded(*request.key, load, stored_truncated_from, epochs, starts)]
         if is_ahead(stored.clock_ms, self._now_ms):
             events.append(e.ClockRead(*request.key, self._now_ms))
             progress.set_clock_back(stored.clock_ms, self._now_ms)
@@ -229,9 +228,9 @@ class QueueMachine:
         if progress.letter_producer != stored.progress.letter_producer:
             events += changed(request.key, 0, Change(letter_producer=progress.letter_producer))
         holders = tuple(sorted(stored.holders))
-        return Decision(
-            events, reply=Loaded(load, progress, holders, truncations if request.wants_truncations else ())
-        )
+        if not request.wants_truncations:
+            truncations = ()
+        return Decision(events, reply=Loaded(load, progress, holders, truncations))
 
     def _next_load(self, key: Key) -> int:
         """Return a number above those of all earlier loads of a queue (rule Q1).
@@ -242,7 +241,9 @@ class QueueMachine:
         now_seconds = self._now_ms // 1000 - LOADS_SINCE_SECONDS
         if self._least_load is None:
             self._least_load = now_seconds + LOAD_MARGIN_SECONDS
-        last = self._stored[key].load if key in self._stored else self._deleted_load
+        last = self._deleted_load
+        if key in self._stored:
+            last = self._stored[key].load
         by_clock = min(max(now_seconds, self._least_load), LOAD_BY_CLOCK_MAX)
         return max(last + 1, by_clock)
 
@@ -253,16 +254,21 @@ class QueueMachine:
             raise NotLeader(topic=topic_id, partition=partition)
         claims = request.change.claims
         if request.step == stored.step:  # a repeated step, whose answer was lost
+            if not claims:
+                return Decision()
             granted = tuple(offset for offset in claims if offset in stored.progress.slots)
-            return Decision(reply=self._granted(request, granted) if claims else None)
+            return Decision(reply=self._granted(request, granted))
         if request.step != stored.step + 1:
             raise InvalidRequest(reason=f"step {request.step} cannot follow step {stored.step}")
         events = changed(request.key, request.step, request.change)
         if request.holders is not None:
             events.append(e.HoldersListed(*request.key, *request.holders))
         if self._must_store_clock(stored, request.change):
+            # First, so that setting the clock back does not move the due times of this step.
             events.insert(0, e.ClockRead(*request.key, self._now_ms))
-        return self._decide_claims(request, stored.progress, events) if claims else Decision(events)
+        if claims:
+            return self._decide_claims(request, stored.progress, events)
+        return Decision(events)
 
     def _must_store_clock(self, stored: _StoredProgress, change: Change) -> bool:
         """Whether a step needs a `ClockRead`: the clock was set back, or the step begins a wait (rule S5)."""
@@ -282,73 +288,94 @@ class QueueMachine:
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
         """Grant the slots that are free in the whole group once the step's change is applied."""
-        group = request.key[0]
+        group, _, _ = request.key
         claims = self._within_rates(request, progress)
         keys = {entry.limit.key: None for entry in claims.values() if entry.limit}
         taken = Counter[int]()
-        for place, other in self._of_groups[group].items():
-            if other.taken and (other is progress or self._exists(place[1])):
+        for (_, topic_id, _), other in self._of_groups[group].items():
+            if not other.taken:
+                continue
+            if other is progress or self._exists(topic_id):
                 taken.update({key: other.taken[key] for key in keys.keys() & other.taken.keys()})
         taken.subtract(progress.freed_by(request.change))
         granted = self._wait_list.grant(
             request.key, claims, taken, weight=request.weight, now_ms=self._now_ms
         )
-        for limit in (claims[at].limit for at in granted):
+        for offset in granted:
+            limit = claims[offset].limit
             if limit is not None and limit.rate:
                 self._rates.take(group, limit, self._now_ms)
         marks = _marks(request.key, [(at, claims[at]._replace(has_slot=True)) for at in granted])
-        new = {*granted}
-        have = [at for at in request.change.claims if at in new or at in progress.slots]
-        return Decision([*events, *marks], reply=self._granted(request, have))
+        newly_granted = {*granted}
+        with_slots = [at for at in request.change.claims if at in newly_granted or at in progress.slots]
+        return Decision([*events, *marks], reply=self._granted(request, with_slots))
 
     def _within_rates(self, request: StoreProgress, progress: Progress) -> dict[int, Redelivery]:
-        """Return the claims that need no token, or for which there is one."""
-        group = request.key[0]
-        found = {}
+        """Return the claims that need no token, or for which there is one (rule Q20).
+
+        Also handles the claims that refund a token, or report an unused one (see `Change.claims`).
+        """
+        group, _, _ = request.key
+        priority_bucket = _priority_bucket(request)
+        allowed = {}
         used = Counter[int]()
         refunds = progress.losing_slots(request.change)
-        held = _priority_of(request)
         for offset in request.change.claims:
-            if (entry := progress.redeliveries.get(offset)) is None or (limit := entry.limit) is None:
+            entry = progress.redeliveries.get(offset)
+            if entry is None or entry.limit is None:
                 continue
-            if limit.rate and offset in refunds:
-                self._rates.refund(group, limit, self._now_ms)
-                self._rates.refund(held, limit, self._now_ms)
-            elif limit.rate and entry.has_slot:
-                self._rates.hold(held, limit, self._now_ms)
-            elif not limit.rate or all(
-                used[limit.key] < self._rates.room(it, limit, self._now_ms) for it in (group, held)
-            ):
-                used[limit.key] += 1
-                found[offset] = entry
-        return found
+            limit = entry.limit
+            if limit.rate:
+                if offset in refunds:
+                    self._rates.refund(group, limit, self._now_ms)
+                    self._rates.refund(priority_bucket, limit, self._now_ms)
+                    continue
+                if entry.has_slot:
+                    self._rates.hold(priority_bucket, limit, self._now_ms)
+                    continue
+                if used[limit.key] >= self._rates.room(group, limit, self._now_ms):
+                    continue
+                if used[limit.key] >= self._rates.room(priority_bucket, limit, self._now_ms):
+                    continue
+            used[limit.key] += 1
+            allowed[offset] = entry
+        return allowed
 
     def _granted(self, request: StoreProgress, offsets: Sequence[int]) -> Granted:
+        """Return the reply to a step with claims: the records with slots, and the waits for tokens."""
         redeliveries = self._stored[request.key].progress.redeliveries
-        limits = [redeliveries[at].limit if at in redeliveries else None for at in request.change.claims]
-        places = request.key, (_priority_of(request), *request.key[1:])
+        limits: list[Limit | None] = []
+        for offset in request.change.claims:
+            entry = redeliveries.get(offset)
+            limits.append(None if entry is None else entry.limit)
+        _, topic_id, partition = request.key
+        places = request.key, (_priority_bucket(request), topic_id, partition)
         waits: dict[Limit | None, int] = {
             limit: max(self._rates.wait_ms(place, limit, request.weight, self._now_ms) for place in places)
             for limit in dict.fromkeys(limits)
             if limit is not None and limit.rate
         }
-        return Granted(
-            tuple(offsets), tuple(waits.get(it, 0) for it in limits) if any(waits.values()) else ()
-        )
+        if not any(waits.values()):
+            return Granted(tuple(offsets))
+        return Granted(tuple(offsets), tuple(waits.get(limit, 0) for limit in limits))
 
     def _decide_read(self, request: ReadProgress) -> Decision:
         stored = self._stored.get(request.key, _StoredProgress())
         if request.only_if_small and stored.progress.deferred.count:
             return Decision()
-        truncated_from = None if request.history is None else _lost_from(request.key, stored, request.history)
+        truncated_from = None
+        if request.history is not None:
+            truncated_from = _lost_from(request.key, stored, request.history)
         progress = stored.progress.copy()
         if truncated_from is not None:
             progress.truncate_from(truncated_from)
-        clock_ms = stored.clock_ms if self._level() >= SAVED_WAITS_LEVEL else 0
+        clock_ms = 0
+        if self._level() >= SAVED_WAITS_LEVEL:
+            clock_ms = stored.clock_ms
         return Decision(reply=Loaded(0, progress, clock_ms=clock_ms))
 
     def _decide_delete(self, request: DeleteProgress) -> Decision:
-        if any(key[:2] == request for key in self._stored):
+        if any(_belongs_to(key, request.group, request.topic_id) for key in self._stored):
             return Decision([e.ProgressDeleted(*request)])
         return Decision()
 
@@ -362,52 +389,56 @@ class QueueMachine:
     # --- applying -------------------------------------------------------------------------------------
 
     def _apply_loaded(self, event: e.ProgressLoaded) -> None:
-        stored = self._stored.setdefault(event[:3], _StoredProgress())
-        self._of_groups.setdefault(event.group, {})[event[:3]] = stored.progress
+        key = event.group, event.topic_id, event.partition
+        stored = self._stored.setdefault(key, _StoredProgress())
+        self._of_groups.setdefault(event.group, {})[key] = stored.progress
         stored.load = event.load
         stored.step = 0
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
         if event.truncated_from >= 0:
             stored.progress.truncate_from(event.truncated_from)
-            stored.truncations = with_truncation(
-                stored.truncations, ProgressTruncation(event.truncated_from, event.load), stored.progress.head
-            )
+            truncation = ProgressTruncation(event.truncated_from, event.load)
+            stored.truncations = with_truncation(stored.truncations, truncation, stored.progress.head)
 
     def _apply_changed(self, event: e.ProgressChanged) -> None:
-        stored = self._stored[event[:3]]
+        stored = self._stored[event.group, event.topic_id, event.partition]
         stored.step = event.step
         stored.progress.apply(change_of(event))
 
     def _apply_extended(self, event: e.ProgressExtended) -> None:
-        progress = self._stored[event[:3]].progress
+        progress = self._stored[event.group, event.topic_id, event.partition].progress
         progress.apply(_with_extended_fields(Change(), event))
         progress.hand_out(event.are_out)
         progress.join(event.joined, zip(event.producer_ids, event.epochs, strict=True))
 
     def _apply_marked(self, event: e.ProgressMarked) -> None:
-        progress = self._stored[event[:3]].progress
+        progress = self._stored[event.group, event.topic_id, event.partition].progress
         progress.apply(Change(redeliveries=_with_marks(progress.redeliveries, event)))
 
     def _apply_moved(self, event: e.ProgressMoved) -> None:
-        self._stored[event[:3]].progress.apply(Change(moves=moves_of(event)))
+        progress = self._stored[event.group, event.topic_id, event.partition].progress
+        progress.apply(Change(moves=moves_of(event)))
 
     def _apply_page(self, event: e.PageStored) -> None:
-        self._stored[event[:3]].progress.apply(Change(pages=[Piece(*event[3:])]))
+        progress = self._stored[event.group, event.topic_id, event.partition].progress
+        progress.apply(Change(pages=[piece_of(event)]))
 
     def _apply_listed(self, event: e.HoldersListed) -> None:
-        stored = self._stored[event[:3]]
+        stored = self._stored[event.group, event.topic_id, event.partition]
         stored.holders = stored.holders.difference(event.gone).union(event.holders)
 
     def _apply_clock(self, event: e.ClockRead) -> None:
-        stored = self._stored[event[:3]]
+        stored = self._stored[event.group, event.topic_id, event.partition]
         if is_ahead(stored.clock_ms, event.now_ms):
             stored.progress.set_clock_back(stored.clock_ms, event.now_ms)
         stored.clock_ms = event.now_ms
 
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
-        for key in [key for key in self._stored if key[:2] == event]:
+        deleted = [key for key in self._stored if _belongs_to(key, event.group, event.topic_id)]
+        for key in deleted:
             self._deleted_load = max(self._deleted_load, self._stored[key].load)
-            del self._stored[key], self._of_groups[event.group][key]
+            del self._stored[key]
+            del self._of_groups[event.group][key]
         if not self._of_groups.get(event.group):
             self._of_groups.pop(event.group, None)
 
@@ -435,6 +466,11 @@ class QueueMachine:
         return _snapshot_events(copies, self._deleted_load)
 
 
+def _belongs_to(key: Key, group: str, topic_id: str) -> bool:
+    key_group, key_topic_id, _ = key
+    return key_group == group and key_topic_id == topic_id
+
+
 def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
     """Return the offset from which the stored state is about records that a leader's log lacks (rule Q1).
 
@@ -445,20 +481,24 @@ def _lost_from(key: Key, stored: _StoredProgress, log: History) -> int | None:
     """
     if not stored.epochs:
         return 0
-    stored_in, _ = stored.epochs[-1]
-    asked_in, _ = log.epochs[-1]
-    if asked_in < stored_in:
+    stored_epoch, _ = stored.epochs[-1]
+    leader_epoch, _ = log.epochs[-1]
+    if leader_epoch < stored_epoch:
         # This leader has not heard of its successor. Truncating to its log would undo the successor's work.
         _, topic_id, partition = key
         raise NotLeader(topic=topic_id, partition=partition)
-    if asked_in == stored_in:  # a leader loses nothing within its epoch (rule 12)
+    if leader_epoch == stored_epoch:  # a leader loses nothing within its epoch (rule 12)
         return None
     return divergence_offset(stored.epochs, log.epochs, log.log_end)
 
 
-def _priority_of(request: StoreProgress) -> str:
-    """Name the bucket that an unused token keeps empty. Other priorities may have idle workers."""
-    return f"{request.key[0]}\0{request.weight}"
+def _priority_bucket(request: StoreProgress) -> str:
+    """Name the token buckets of the request's priority, which `KeyRates` keeps beside those of the group.
+
+    An unused token keeps only its priority's bucket empty, because other priorities may have idle workers.
+    """
+    group, _, _ = request.key
+    return f"{group}\0{request.weight}"
 
 
 def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -> Iterator[Event]:
@@ -473,9 +513,9 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
         if stored.clock_ms:
             yield e.ClockRead(*key, stored.clock_ms)
         whole = stored.progress.whole()
-        yield from changed(
-            key, stored.step, whole._replace(settled=(), redeliveries=(), reopened=(), finished=())
-        )
+        # The lists may be too long for one event, so they follow in parts.
+        without_lists = whole._replace(settled=(), redeliveries=(), reopened=(), finished=())
+        yield from changed(key, stored.step, without_lists)
         for at in range(0, len(whole.settled), RANGES_MAX):
             yield from changed(key, stored.step, Change(settled=whole.settled[at : at + RANGES_MAX]))
         for at in range(0, len(whole.redeliveries), ROWS_MAX):
@@ -494,120 +534,171 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
     So a plain step can be read by brokers that know no other kind of event.
     """
     offsets = tuple(offset for offset, _ in change.redeliveries)
-    *columns, are_out, transactions = (
-        zip(*(entry[:_UNMARKED] for _, entry in change.redeliveries), strict=True)
-        if offsets
-        else [()] * _UNMARKED
+    columns: Iterable[tuple[Any, ...]] = [()] * _UNMARKED
+    if offsets:
+        columns = zip(*(entry[:_UNMARKED] for _, entry in change.redeliveries), strict=True)
+    tickets, due_ms, failures, deaths, reasons, are_dead, are_out, transactions = columns
+    letter_producer: tuple[int, ...] = ()
+    if change.letter_producer is not None:
+        producer_id, sequence, together = change.letter_producer
+        letter_producer = (producer_id, sequence)  # the form that older brokers know
+        if together:
+            letter_producer += (together,)
+
+    events: list[Event] = []
+    if change.moves:
+        events.append(_moved(key, change.moves))
+    events.append(
+        e.ProgressChanged(
+            *key,
+            step,
+            change.leased_to,
+            tuple(part.start for part in change.settled),
+            tuple(part.end for part in change.settled),
+            offsets,
+            tickets,
+            due_ms,
+            failures,
+            deaths,
+            reasons,
+            are_dead,
+            letter_producer,
+        )
     )
-    starts = tuple(part.start for part in change.settled)
-    ends = tuple(part.end for part in change.settled)
-    letter_producer = tuple(change.letter_producer or ())
-    if change.letter_producer is not None and not change.letter_producer.together:
-        letter_producer = letter_producer[:2]  # the form that older brokers know
-    event = e.ProgressChanged(*key, step, change.leased_to, starts, ends, offsets, *columns)
-    rest = e.ProgressExtended(
+    extended = e.ProgressExtended(
         *key,
-        tuple(part.start for part in change.reopened),
-        tuple(part.end for part in change.reopened),
-        tuple(part.start for part in change.finished),
-        tuple(part.end for part in change.finished),
-        change.expired,
-        tuple(reason for reason, _ in change.dead),
-        tuple(count for _, count in change.dead),
-        change.is_closed,
-        tuple(offset for offset, is_out in zip(offsets, are_out, strict=True) if is_out),
-        tuple(offset for offset, joined in zip(offsets, transactions, strict=True) if joined),
-        tuple(joined[0] for joined in transactions if joined),
-        tuple(joined[1] for joined in transactions if joined),
+        reopened_starts=tuple(part.start for part in change.reopened),
+        reopened_ends=tuple(part.end for part in change.reopened),
+        finished_starts=tuple(part.start for part in change.finished),
+        finished_ends=tuple(part.end for part in change.finished),
+        expired=change.expired,
+        dead_reasons=tuple(reason for reason, _ in change.dead),
+        dead_counts=tuple(count for _, count in change.dead),
+        is_closed=change.is_closed,
+        are_out=tuple(offset for offset, is_out in zip(offsets, are_out, strict=True) if is_out),
+        joined=tuple(offset for offset, joined in zip(offsets, transactions, strict=True) if joined),
+        producer_ids=tuple(producer_id for producer_id, _ in filter(None, transactions)),
+        epochs=tuple(epoch for _, epoch in filter(None, transactions)),
     )
-    is_extended = rest != e.ProgressExtended(*key)
-    return [
-        *([_moved(key, change.moves)] if change.moves else []),
-        event._replace(letter_producer=letter_producer),
-        *([rest] if is_extended else []),
-        *_marks(key, change.redeliveries),
-        *(e.PageStored._make(key + piece) for piece in change.pages),
-    ]
+    if extended != e.ProgressExtended(*key):
+        events.append(extended)
+    events += _marks(key, change.redeliveries)
+    events += [e.PageStored._make(key + piece) for piece in change.pages]
+    return events
 
 
 def _moved(key: Key, moves: Sequence[Move]) -> e.ProgressMoved:
+    """Encode the moves of a step. Optional columns are left out if they have only default values."""
     event = e.ProgressMoved(*key, *zip(*moves, strict=True))
-    event = event if any(event.are_fresh) else event._replace(are_fresh=())
-    return event if any(event.due_ms) else event._replace(due_ms=())
+    if not any(event.are_fresh):
+        event = event._replace(are_fresh=())
+    if not any(event.due_ms):
+        event = event._replace(due_ms=())
+    return event
 
 
 def moves_of(event: e.ProgressMoved) -> list[Move]:
     """Decode the moves of a step."""
-    return [*map(Move, *event[3:-2], event.due_ms or repeat(0), event.are_fresh or repeat(False))]
+    columns = event.starts, event.ends, event.keys, event.sizes_bytes, event.tickets
+    due_ms = event.due_ms or repeat(0)
+    are_fresh = event.are_fresh or repeat(False)
+    return [*map(Move, *columns, due_ms, are_fresh)]
+
+
+def piece_of(event: e.PageStored) -> Piece:
+    """Decode a page of deferred records, or a part of one."""
+    return Piece(event.first_offset, event.is_first, event.is_last, event.text)
 
 
 def _marks(key: Key, redeliveries: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
     """Return a `ProgressMarked` for the redeliveries that need one; an empty list if none does."""
-    rows = [
-        (
-            offset,
-            entry.is_fresh,
-            entry.is_cancelled,
-            limit.key,
-            limit.slots,
-            entry.has_slot,
-            limit.rate,
-            entry.first_ms,
-        )
-        for offset, entry in redeliveries
-        if entry.is_cancelled or entry.limit is not None or entry.first_ms
-        for limit in [entry.limit or Limit(0, 0)]
-    ]
+    rows = []
+    for offset, entry in redeliveries:
+        has_marks = entry.is_cancelled or entry.limit is not None or entry.first_ms
+        if has_marks:
+            limit_key, slots, rate = entry.limit or Limit(0, 0)
+            rows.append(
+                (
+                    offset,
+                    entry.is_fresh,
+                    entry.is_cancelled,
+                    limit_key,
+                    slots,
+                    entry.has_slot,
+                    rate,
+                    entry.first_ms,
+                )
+            )
     if not rows:
         return []
     event = e.ProgressMarked(*key, *zip(*rows, strict=True))
-    event = event if any(event.first_ms) else event._replace(first_ms=())
-    return [event if any(event.limit_rates) else event._replace(limit_rates=())]
+    # These two columns need a higher feature level, so they are left out unless they are used.
+    if not any(event.first_ms):
+        event = event._replace(first_ms=())
+    if not any(event.limit_rates):
+        event = event._replace(limit_rates=())
+    return [event]
 
 
 def _with_marks(
     redeliveries: Mapping[int, Redelivery], event: e.ProgressMarked
 ) -> list[tuple[int, Redelivery]]:
     """Return the marked redeliveries, except those that the same step has settled."""
-    found = []
-    none = (0,) * len(event.offsets)
-    rows = zip(*event[3:-2], event.limit_rates or none, event.first_ms or none, strict=True)
+    marked = []
+    zeros = (0,) * len(event.offsets)
+    rows = zip(
+        event.offsets,
+        event.are_fresh,
+        event.are_cancelled,
+        event.limit_keys,
+        event.limit_slots,
+        event.have_slots,
+        event.limit_rates or zeros,
+        event.first_ms or zeros,
+        strict=True,
+    )
     for offset, is_fresh, is_cancelled, key, slots, has_slot, rate, first_ms in rows:
         if offset in redeliveries:
             entry = redeliveries[offset]._replace(
                 is_fresh=is_fresh, is_cancelled=is_cancelled, has_slot=has_slot
             )
             limit = Limit(key, slots, float(rate)) if slots else None
-            found.append((offset, entry._replace(limit=limit, first_ms=first_ms)))
-    return found
+            marked.append((offset, entry._replace(limit=limit, first_ms=first_ms)))
+    return marked
 
 
 def change_of(
-    event: e.ProgressChanged, rest: e.ProgressExtended | None = None, marks: e.ProgressMarked | None = None
+    event: e.ProgressChanged,
+    extended: e.ProgressExtended | None = None,
+    marks: e.ProgressMarked | None = None,
 ) -> Change:
     """Decode a change from its events: the inverse of `changed`."""
     columns = event.tickets, event.due_ms, event.failures, event.deaths, event.reasons, event.are_dead
     redeliveries = dict(zip(event.redeliveries, map(Redelivery, *columns), strict=True))
-    for offset in () if rest is None else rest.are_out:
-        redeliveries[offset] = redeliveries[offset]._replace(is_out=True)
-    if rest is not None:
-        for offset, producer_id, epoch in zip(rest.joined, rest.producer_ids, rest.epochs, strict=True):
+    if extended is not None:
+        for offset in extended.are_out:
+            redeliveries[offset] = redeliveries[offset]._replace(is_out=True)
+        for offset, producer_id, epoch in zip(
+            extended.joined, extended.producer_ids, extended.epochs, strict=True
+        ):
             redeliveries[offset] = redeliveries[offset]._replace(transaction=(producer_id, epoch))
     if marks is not None:
         redeliveries.update(_with_marks(redeliveries, marks))
     settled = map(Range, event.settled_starts, event.settled_ends)
     letter_producer = LetterProducer(*event.letter_producer) if event.letter_producer else None
     change = Change(tuple(settled), tuple(redeliveries.items()), event.leased_to, letter_producer)
-    return change if rest is None else _with_extended_fields(change, rest)
+    if extended is not None:
+        change = _with_extended_fields(change, extended)
+    return change
 
 
-def _with_extended_fields(change: Change, rest: e.ProgressExtended) -> Change:
+def _with_extended_fields(change: Change, extended: e.ProgressExtended) -> Change:
     return change._replace(
-        reopened=tuple(map(Range, rest.reopened_starts, rest.reopened_ends)),
-        finished=tuple(map(Range, rest.finished_starts, rest.finished_ends)),
-        expired=rest.expired,
-        dead=tuple(zip(rest.dead_reasons, rest.dead_counts, strict=True)),
-        is_closed=rest.is_closed,
+        reopened=tuple(map(Range, extended.reopened_starts, extended.reopened_ends)),
+        finished=tuple(map(Range, extended.finished_starts, extended.finished_ends)),
+        expired=extended.expired,
+        dead=tuple(zip(extended.dead_reasons, extended.dead_counts, strict=True)),
+        is_closed=extended.is_closed,
     )
 
 
@@ -622,21 +713,21 @@ def divergence_offset(
     """
     if not before:
         return None
-    known = LeaderEpochs(before)
+    earlier = LeaderEpochs(before)
     log = LeaderEpochs(epochs)
-    asked = known.latest
-    known_end = 1 << 63
+    asked = earlier.latest
+    earlier_end = _NO_END
     while asked is not None:
-        found = log.end_offset_for(asked, log_end)
-        if found is None:  # retention has removed all that was known
+        in_log = log.end_offset_for(asked, log_end)
+        if in_log is None:  # retention has removed all epochs of the earlier log
             return log.start
-        epoch, end = found
+        epoch, end = in_log
         if epoch == asked:
-            return min(end, known_end)
-        own = known.end_offset_for(epoch, 1 << 63)
-        if own is None:
+            return min(end, earlier_end)
+        in_earlier = earlier.end_offset_for(epoch, _NO_END)
+        if in_earlier is None:
             return log.start
-        asked, known_end = own
+        asked, earlier_end = in_earlier
         if asked == epoch:
-            return min(end, known_end)
+            return min(end, earlier_end)
     return None

@@ -29,6 +29,7 @@ from millpond_broker.core.queues.machine import (
     change_of,
     changed,
     moves_of,
+    piece_of,
 )
 from millpond_broker.core.queues.progress import Change, Progress
 from millpond_broker.core.queues.rate_shares import AskShare, Share
@@ -85,7 +86,7 @@ class _Loaded(NamedTuple):
 
 
 class _Done(NamedTuple):
-    pass
+    """The reply None."""
 
 
 _CODEC: Final = EventCodec(
@@ -123,7 +124,8 @@ Answer = Loaded | Granted | Share | None
 def group_of(request: Request) -> str:
     """The group that a request is about."""
     if isinstance(request, LoadProgress | StoreProgress | ReadProgress):
-        return request.key[0]
+        group, _, _ = request.key
+        return group
     return request.group
 
 
@@ -151,8 +153,10 @@ def encode_request(request: Request) -> bytes:
         return _CODEC.encode(read)
     claims = tuple(request.change.claims)
     first = _Claim(request.load, claims, request.weight) if claims else _Store(request.load)
-    listed = [] if request.holders is None else [request.holders]
-    return _encode_events(first, *changed(request.key, request.step, request.change), *listed)
+    events = changed(request.key, request.step, request.change)
+    if request.holders is not None:
+        events.append(request.holders)
+    return _encode_events(first, *events)
 
 
 def decode_request(data: bytes) -> Request:
@@ -162,18 +166,20 @@ def decode_request(data: bytes) -> Request:
         return first
     if isinstance(first, _Load):
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
-        return LoadProgress(first[:3], epochs, first.log_end, first.wants_truncations)
+        key = first.group, first.topic_id, first.partition
+        return LoadProgress(key, epochs, first.log_end, first.wants_truncations)
     if isinstance(first, _Read):
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
         history = History(epochs, first.log_end) if epochs else None
-        return ReadProgress(first[:3], first.only_if_small, history)
-    step = next(each for each in others if isinstance(each, e.ProgressChanged))
-    holders = next((each for each in others if isinstance(each, HoldersChange)), None)
+        return ReadProgress((first.group, first.topic_id, first.partition), first.only_if_small, history)
+    step = next(event for event in others if isinstance(event, e.ProgressChanged))
+    holders = next((event for event in others if isinstance(event, HoldersChange)), None)
+    key = step.group, step.topic_id, step.partition
     if isinstance(first, _Claim):
         change = _change_from_events(others)._replace(claims=first.claims)
-        return StoreProgress(step[:3], first.load, step.step, change, first.weight, holders)
+        return StoreProgress(key, first.load, step.step, change, first.weight, holders)
     assert isinstance(first, _Store), "there is no other kind"
-    return StoreProgress(step[:3], first.load, step.step, _change_from_events(others), holders=holders)
+    return StoreProgress(key, first.load, step.step, _change_from_events(others), holders=holders)
 
 
 def encode_reply(reply: Answer) -> bytes:
@@ -202,9 +208,10 @@ def add_pages(progress: Progress, data: bytes) -> None:
 
 def decode_piece(line: bytes) -> Piece:
     """Decode a later part of a state. Raises ValueError and UnsupportedFormat."""
-    if not isinstance(event := _CODEC.decode(line), e.PageStored):
+    event = _CODEC.decode(line)
+    if not isinstance(event, e.PageStored):
         raise ValueError("a page was expected")  # noqa: TRY004 - the data is wrong
-    return Piece(*event[3:])
+    return piece_of(event)
 
 
 def decode_head(lines: list[bytes]) -> tuple[Loaded, list[bytes]]:
@@ -212,7 +219,7 @@ def decode_head(lines: list[bytes]) -> tuple[Loaded, list[bytes]]:
 
     Returns the state without those records, and the remaining lines. Raises ValueError and UnsupportedFormat.
     """
-    events = [*takewhile(lambda each: not isinstance(each, e.PageStored), map(_CODEC.decode, lines))]
+    events = [*takewhile(lambda event: not isinstance(event, e.PageStored), map(_CODEC.decode, lines))]
     if not (events and isinstance(events[0], _Loaded)):
         raise ValueError("it does not begin as a state does")
     progress = Progress()
@@ -239,10 +246,13 @@ def _encode_events(*parts: Event) -> bytes:
 
 
 def _change_from_events(events: Sequence[Event]) -> Change:
-    (change,) = (each for each in events if isinstance(each, e.ProgressChanged))
-    extended = next((each for each in events if isinstance(each, e.ProgressExtended)), None)
-    marks = next((each for each in events if isinstance(each, e.ProgressMarked)), None)
+    """Decode one change from the events that `changed` has made of it."""
+    (change,) = (event for event in events if isinstance(event, e.ProgressChanged))
+    extended = next((event for event in events if isinstance(event, e.ProgressExtended)), None)
+    marks = next((event for event in events if isinstance(event, e.ProgressMarked)), None)
     return change_of(change, extended, marks)._replace(
-        moves=tuple(it for each in events if isinstance(each, e.ProgressMoved) for it in moves_of(each)),
-        pages=tuple(Piece(*each[3:]) for each in events if isinstance(each, e.PageStored)),
+        moves=tuple(
+            move for event in events if isinstance(event, e.ProgressMoved) for move in moves_of(event)
+        ),
+        pages=tuple(piece_of(event) for event in events if isinstance(event, e.PageStored)),
     )

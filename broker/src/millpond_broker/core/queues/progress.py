@@ -87,7 +87,9 @@ class Redelivery(NamedTuple):
         A record without a delay is due now, not long ago, and so goes behind the records that are due
         already. Otherwise a record that is released again and again would hold those up.
         """
-        return now if self.due_ms == AT_ONCE_MS else now + (self.due_ms - now_ms) / 1000
+        if self.due_ms == AT_ONCE_MS:
+            return now
+        return now + (self.due_ms - now_ms) / 1000
 
     @property
     def is_parked(self) -> bool:
@@ -243,22 +245,31 @@ class Progress:
 
     def move(self, move: Move) -> None:
         """Defer open records, or wake deferred ones."""
-        start, end, key, size_bytes, ticket, least_ms, is_fresh = move
+        start, end, key, size_bytes, ticket, moved_due_ms, is_fresh = move
         if ticket:
             for row in self.deferred.rows(start, end):
                 if row.note.was_leased:
-                    self.redeliveries[row.offset] = redelivery_of(
-                        row._replace(due_ms=least_ms) if least_ms else row, ticket
-                    )
+                    woken = row._replace(due_ms=moved_due_ms) if moved_due_ms else row
+                    self.redeliveries[row.offset] = redelivery_of(woken, ticket)
             self.deferred.discard(start, end)
             self.passed.discard(start, end)
             return
-        due_ms = 0
-        note = Note(size_bytes)
-        if (entry := self.redeliveries.pop(start, None)) is not None:
-            history = entry.failures, entry.deaths, entry.reason, is_fresh, entry.limit or (), entry.first_ms
-            due_ms = max(entry.due_ms, least_ms)
-            note = Note(size_bytes, True, *history)
+        entry = self.redeliveries.pop(start, None)
+        if entry is None:
+            due_ms = 0
+            note = Note(size_bytes)
+        else:
+            due_ms = max(entry.due_ms, moved_due_ms)
+            note = Note(
+                size_bytes,
+                was_leased=True,
+                failures=entry.failures,
+                deaths=entry.deaths,
+                reason=entry.reason,
+                is_fresh=is_fresh,
+                limit=entry.limit or (),
+                first_ms=entry.first_ms,
+            )
             self._free_slot(start)
         self.deferred.add(start, end, due_ms, key, note)
         self.passed.add(start, end)
@@ -321,7 +332,9 @@ class Progress:
 
     def reaches(self, offset: int) -> bool:
         """Whether the state says anything about a record from this offset on."""
-        if offset < max(self.head, self.leased_to) or any(at >= offset for at in self.redeliveries):
+        if offset < max(self.head, self.leased_to):
+            return True
+        if any(at >= offset for at in self.redeliveries):
             return True
         # Filters, cancellations and administrators settle records that were never leased.
         sets = self.passed, self.reopened, self.finished
@@ -336,10 +349,12 @@ class Progress:
         if not self.slots:
             return set()
         replaced = (at for at, entry in change.redeliveries if at in self.slots and not entry.has_slot)
-        return {*replaced, *among(self.slots, OffsetSet(change.settled))}
+        settled = among(self.slots, OffsetSet(change.settled))
+        return {*replaced, *settled}
 
     def _free_slot(self, offset: int) -> None:
-        if (key := self.slots.pop(offset, None)) is not None:
+        key = self.slots.pop(offset, None)
+        if key is not None:
             self.taken[key] -= 1
             if not self.taken[key]:
                 del self.taken[key]
@@ -356,13 +371,13 @@ class Progress:
         These are the open records, except dead ones, those out with a receipt, parked ones, and reopened ones
         that have no ticket yet.
         """
-        found = OffsetSet(self.passed.missing(self.head, end))
+        offsets = OffsetSet(self.passed.missing(self.head, end))
         for offset, entry in self.redeliveries.items():
             if entry.is_dead or entry.is_out or entry.is_parked:
-                found.discard(offset, offset + 1)
+                offsets.discard(offset, offset + 1)
         for part in self.reopened:
-            found.discard(*part)
-        return found
+            offsets.discard(*part)
+        return offsets
 
     def settled_in(self, start: int, end: int) -> Iterator[Range]:
         """Yield the settled records of a range, in order."""
@@ -388,7 +403,9 @@ class Progress:
 
         It lists the deferred records as settled, so their pages have to follow (`Change.pages`).
         """
-        settled = [Range(0, self.head), *self.passed] if self.head else [*self.passed]
+        settled = [*self.passed]
+        if self.head:
+            settled.insert(0, Range(0, self.head))
         return Change(
             settled,
             tuple(self.redeliveries.items()),

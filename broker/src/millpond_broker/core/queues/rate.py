@@ -28,18 +28,18 @@ class Bucket:
         self._messages = 1.0
         """The tokens in the bucket. Negative if more messages were handed out than there were tokens."""
         self._filled_at = now
-        self._full = 1.0
+        self._capacity = 1.0
 
     def room(self, rate: float, now: float) -> int:
         """Refill at `rate` messages a second, and return how many messages may be handed out now."""
-        self._full = max(1.0, rate * BURST_SECONDS)
-        self._messages = min(self._full, self._messages + rate * max(0.0, now - self._filled_at))
+        self._capacity = max(1.0, rate * BURST_SECONDS)
+        self._messages = min(self._capacity, self._messages + rate * max(0.0, now - self._filled_at))
         self._filled_at = now
         return math.floor(self._messages + 1e-9)  # a rounding error must not cost a token
 
     def take(self, messages: int) -> None:
         """Count messages that were handed out."""
-        self._messages = max(-self._full, self._messages - messages)
+        self._messages = max(-self._capacity, self._messages - messages)
 
     def wait_s(self, rate: float) -> float:
         """Return the seconds until a token is available.
@@ -75,12 +75,17 @@ class SharedBucket:
         tokens = max(0, self._bucket.room(rate, now))
         dealt = self._dealt
         for name in self._wanted:
-            if name != priority and dealt[name] and now - self._dealt_at[name] >= CLAIM_SECONDS:
-                self._wanted[name] = dealt[name] = 0
-        self._weights[priority], self._wanted[priority] = weight, wanted
+            if name == priority or not dealt[name]:
+                continue
+            if now - self._dealt_at[name] >= CLAIM_SECONDS:  # that priority is idle
+                self._wanted[name] = 0
+                dealt[name] = 0
+        self._weights[priority] = weight
+        self._wanted[priority] = wanted
         dealt[priority] = min(dealt[priority], wanted)
         lacking = {name: count - dealt[name] for name, count in self._wanted.items()}
-        for name, count in Counter(self._turns.take(lacking, tokens - dealt.total(), now)).items():
+        free_tokens = tokens - dealt.total()
+        for name, count in Counter(self._turns.take(lacking, free_tokens, now)).items():
             if not dealt[name]:
                 self._dealt_at[name] = now
             dealt[name] += count
@@ -96,11 +101,13 @@ class SharedBucket:
 
     def take_demand(self) -> dict[str, tuple[float, int]]:
         """Return each priority's weight, and how many messages it took or wanted since the last call."""
-        found = {
-            name: (self._weights[name], left + self._taken[name]) for name, left in self._backlog.items()
+        demand = {
+            name: (self._weights[name], waiting + self._taken[name])
+            for name, waiting in self._backlog.items()
         }
-        self._backlog, self._taken = {}, Counter()
-        return found
+        self._backlog = {}
+        self._taken = Counter()
+        return demand
 
     def refund(self, messages: int) -> None:
         """Give back the tokens of messages that did not run."""

@@ -39,6 +39,14 @@ class _Held(NamedTuple):
     until: float
 
 
+class _Claim(NamedTuple):
+    """What one priority on one broker could use."""
+
+    need: int
+    weight: int
+    broker: int
+
+
 class RateShares:
     """The shares of one coordinator's queues. The shares of one queue never add up to more than WHOLE."""
 
@@ -48,16 +56,27 @@ class RateShares:
 
     def ask(self, request: AskShare, now: float) -> Share:
         """Give a broker its fair share, but no more than the other brokers' current shares leave."""
-        before = self._held.get(request[:2], {})
-        held = {broker: it for broker, it in before.items() if it.until > now and broker != request.broker}
-        due = _divided({broker: it.request for broker, it in held.items()} | {request.broker: request})
-        parts = min(due[request.broker], WHOLE - sum(it.parts for it in held.values()))
-        self._held[request[:2]] = held | {request.broker: _Held(request, parts, now + SHARE_SECONDS)}
+        queue = request.group, request.topic_id
+        others = {
+            broker: held
+            for broker, held in self._held.get(queue, {}).items()
+            if held.until > now and broker != request.broker
+        }
+        requests = {broker: held.request for broker, held in others.items()}
+        requests[request.broker] = request
+        fair_parts = _divided(requests)[request.broker]
+        free_parts = WHOLE - sum(held.parts for held in others.values())
+        parts = min(fair_parts, free_parts)
+        self._held[queue] = others | {request.broker: _Held(request, parts, now + SHARE_SECONDS)}
         return Share(parts)
 
     def forget_idle(self, now: float) -> None:
         """Drop the queues whose shares have all ended."""
-        self._held = {key: of for key, of in self._held.items() if any(it.until > now for it in of.values())}
+        self._held = {
+            queue: shares
+            for queue, shares in self._held.items()
+            if any(held.until > now for held in shares.values())
+        }
 
 
 def _divided(requests: Mapping[int, AskShare]) -> dict[int, int]:
@@ -66,16 +85,17 @@ def _divided(requests: Mapping[int, AskShare]) -> dict[int, int]:
     What a priority does not need goes to the other priorities. What none needs goes to all brokers alike.
     """
     claims = [
-        (need, weight, broker)
+        _Claim(need, weight, broker)
         for broker, request in requests.items()
         for need, weight in zip(request.needs, request.weights, strict=True)
     ]
-    due = dict.fromkeys(requests, 0)
-    left = WHOLE
-    weights = sum(claim[1] for claim in claims)
-    for need, weight, broker in sorted(claims, key=lambda claim: claim[0] / claim[1]):
-        parts = min(need, left * weight // weights)
-        due[broker] += parts
-        left = left - parts
-        weights = weights - weight
-    return {broker: parts + left // len(due) for broker, parts in due.items()}
+    shares = dict.fromkeys(requests, 0)
+    parts_left = WHOLE
+    weight_left = sum(claim.weight for claim in claims)
+    # The most modest claims come first, so that what they leave is divided among the later ones.
+    for need, weight, broker in sorted(claims, key=lambda claim: claim.need / claim.weight):
+        parts = min(need, parts_left * weight // weight_left)
+        shares[broker] += parts
+        parts_left -= parts
+        weight_left -= weight
+    return {broker: parts + parts_left // len(shares) for broker, parts in shares.items()}

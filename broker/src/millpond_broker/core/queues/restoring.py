@@ -12,7 +12,7 @@ from millpond.wire.clocks import is_ahead
 from millpond.wire.ranges import OFFSET_MAX, Range
 from millpond_broker.core.queues.deferred.store import DeferredMessages, Piece
 from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX, Loaded
-from millpond_broker.core.queues.progress import Change
+from millpond_broker.core.queues.progress import Change, Redelivery
 
 T = TypeVar("T")
 
@@ -28,14 +28,15 @@ class RestoreSteps:
 
     def __init__(self, saved: Loaded, log_end: int, now_ms: int) -> None:
         progress = saved.progress
-        self._set_back = (saved.clock_ms, now_ms) if is_ahead(saved.clock_ms, now_ms) else None
+        self._set_back: tuple[int, int] | None = None
         """The wrong time and the right one, if the waits were stored by a clock that was ahead (rule S5)."""
-        if self._set_back is not None:
+        if is_ahead(saved.clock_ms, now_ms):
+            self._set_back = saved.clock_ms, now_ms
             progress.set_clock_back(*self._set_back)
         progress.truncate_from(log_end)
-        progress.apply(
-            Change([Range(at, at + 1) for at, entry in progress.redeliveries.items() if entry.is_cancelled])
-        )
+        # Nobody holds a record in the new cluster, so the cancelled ones can be settled.
+        cancelled = [Range(at, at + 1) for at, entry in progress.redeliveries.items() if entry.is_cancelled]
+        progress.apply(Change(settled=cancelled))
         self._progress = progress
         self._whole = progress.whole()
         self._log_end = log_end
@@ -50,13 +51,7 @@ class RestoreSteps:
         They list the deferred records as settled, which also removes the pages of an earlier attempt.
         """
         whole = self._whole
-        unlimited = [
-            (offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.redeliveries
-        ]
-        redeliveries = [
-            (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))
-            for offset, entry in unlimited
-        ]
+        redeliveries = [(offset, _in_new_cluster(entry)) for offset, entry in whole.redeliveries]
         for settled in _chunks(whole.settled, RANGES_MAX):
             yield Change(settled=settled)
         for entries in _chunks(redeliveries, ROWS_MAX):
@@ -73,9 +68,12 @@ class RestoreSteps:
         ValueError, TypeError and LookupError.
         """
         first = piece.first_offset
-        if type(first) is not int or first <= self._last_page or piece.is_first != (self._page is None):
+        is_after_last_page = type(first) is int and first > self._last_page
+        must_begin_page = self._page is None
+        if not is_after_last_page or piece.is_first != must_begin_page:
             raise ValueError("its pages are out of order")
-        deferred = self._page = self._page or DeferredMessages()
+        deferred = self._page or DeferredMessages()
+        self._page = deferred
         deferred.put(piece)
         if not piece.is_last:
             return []
@@ -91,7 +89,7 @@ class RestoreSteps:
             raise ValueError("a page has messages that are open")
         if self._set_back is not None:
             deferred.set_clock_back(*self._set_back)
-        return [Change(pages=[each]) for each in deferred.pieces()]
+        return [Change(pages=[checked_piece]) for checked_piece in deferred.pieces()]
 
     def last(self) -> Change:
         """Return the change that completes the state. Raises ValueError."""
@@ -101,6 +99,12 @@ class RestoreSteps:
         return Change(
             leased_to=whole.leased_to, expired=whole.expired, dead=whole.dead, is_closed=whole.is_closed
         )
+
+
+def _in_new_cluster(entry: Redelivery) -> Redelivery:
+    """Return a record's history without its ticket, receipt, limit and slot."""
+    due_ms = 0 if entry.is_out else entry.due_ms  # for a record that is out, it is the receipt's deadline
+    return entry._replace(ticket=0, due_ms=due_ms, is_out=False, limit=None, has_slot=False)
 
 
 def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:

@@ -92,7 +92,9 @@ DEFAULTS: Final = QueueSettings()
 def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSettings:
     """The settings of a group on a topic; the defaults if it has none."""
     topic = queue_topic(image, topic_id, group)
-    return DEFAULTS if topic is None else topic.queues.get(group, DEFAULTS)
+    if topic is None:
+        return DEFAULTS
+    return topic.queues.get(group, DEFAULTS)
 
 
 def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage | None:
@@ -104,14 +106,16 @@ def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage
     topic = image.topics.get(topic_id)
     if topic is None:
         return None
-    name, _, suffix = topic.name.rpartition(".")
-    main_id = image.topic_ids.get(name)
-    if main_id is None:
+    owner_name, _, suffix = topic.name.rpartition(".")
+    owner_id = image.topic_ids.get(owner_name)
+    if owner_id is None:
         return topic
-    main = queue_topic(image, main_id, group)
+    owner = queue_topic(image, owner_id, group)
     if f".{suffix}" == DEAD_LETTERS:
-        return main if main is not None and group in main.queues else topic
-    return main if companion_id(topic_id, main_id) == topic_id else topic
+        has_queue_on_owner = owner is not None and group in owner.queues
+        return owner if has_queue_on_owner else topic
+    is_priority_topic = companion_id(topic_id, owner_id) == topic_id
+    return owner if is_priority_topic else topic
 
 
 def is_dead_letter_topic(image: MetadataImage, topic_id: bytes) -> bool:
@@ -137,12 +141,16 @@ def changed(
     """
     named: set[str] = set()
     values: dict[str, Any] = {}
-    for key, text in (*put, *((key, None) for key in unset)):
+    resets = [(key, None) for key in unset]
+    for key, text in (*put, *resets):
         if key in named:
             raise InvalidConfig(key=key, reason="is given twice")
         named.add(key)
         setting = _find_setting(key, level)
-        values[setting.field] = getattr(DEFAULTS, setting.field) if text is None else setting.parse(key, text)
+        if text is None:
+            values[setting.field] = getattr(DEFAULTS, setting.field)
+        else:
+            values[setting.field] = setting.parse(key, text)
     settings = replace(base, **values)
     if settings.fair and settings.order != "none":
         key = "fair" if "fair" in named else "order"
@@ -168,12 +176,13 @@ def over_fallbacks(
     and an order exclude each other, so either of them displaces a fallback for both. A fallback that remains
     takes its value from the topic's `defaults`, if those have one.
     """
-    given = {key: text for key, text in put.items() if key not in fallbacks}
-    taken = {key: text for key, text in to_pairs(current) if key not in unset} | given
-    if taken.get("fair") or taken.get("order", "none") != "none":  # either excludes the other
-        taken |= {"fair": "", "order": ""}
-    usual = dict(to_pairs(defaults))
-    return given | {key: usual.get(key, text) for key, text in put.items() if key not in taken}
+    explicit = {key: text for key, text in put.items() if key not in fallbacks}
+    decided = {key: text for key, text in to_pairs(current) if key not in unset} | explicit
+    if decided.get("fair") or decided.get("order", "none") != "none":
+        decided |= {"fair": "", "order": ""}
+    topic_defaults = dict(to_pairs(defaults))
+    remaining = {key: topic_defaults.get(key, text) for key, text in put.items() if key not in decided}
+    return explicit | remaining
 
 
 def to_pairs(settings: QueueSettings) -> Pairs:
@@ -192,8 +201,11 @@ def shown_pairs(settings: QueueSettings) -> Pairs:
 
 def new_settings(defaults: Mapping[str, QueueSettings], topic: str) -> QueueSettings:
     """The settings of a new queue on a topic: those of the longest pattern that matches its name."""
-    found = [pattern for pattern in defaults if matches(pattern, topic)]
-    return defaults[max(found, key=lambda pattern: (len(pattern), pattern))] if found else DEFAULTS
+    matching = [pattern for pattern in defaults if matches(pattern, topic)]
+    if not matching:
+        return DEFAULTS
+    longest = max(matching, key=lambda pattern: (len(pattern), pattern))
+    return defaults[longest]
 
 
 def matches(pattern: str, name: str) -> bool:
@@ -202,15 +214,17 @@ def matches(pattern: str, name: str) -> bool:
     if not parts:
         return pattern == name
     *middle, last = parts
-    if not name.startswith(first) or not name.endswith(last) or len(name) < len(first) + len(last):
+    if not name.startswith(first) or not name.endswith(last):
+        return False
+    if len(name) < len(first) + len(last):  # the two would overlap
         return False
     at = len(first)
     end = len(name) - len(last)
     for part in middle:
-        found = name.find(part, at, end)
-        if found < 0:
+        part_at = name.find(part, at, end)
+        if part_at < 0:
             return False
-        at = found + len(part)
+        at = part_at + len(part)
     return True
 
 
@@ -237,7 +251,8 @@ def _find_setting(key: str, level: float) -> _Setting:
 
 def _integer_parser(minimum: int, maximum: int, unit: str = "") -> Callable[[str, str], int]:
     def parse(key: str, text: str) -> int:
-        if not (text.isascii() and text.isdigit() and len(text) <= 20):
+        is_digits = text.isascii() and text.isdigit()
+        if not is_digits or len(text) > 20:
             raise InvalidConfig(key=key, reason=f"{text[:40]!r} is not a whole number from 0 on")
         if not minimum <= int(text) <= maximum:
             raise InvalidConfig(

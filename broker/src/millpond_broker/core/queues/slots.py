@@ -115,17 +115,23 @@ class Parked:
     @property
     def ask_at(self) -> float | None:
         """When `tick` may have to store a step only for its claims."""
-        times = [self._repeat_at] if self._refused or self._unused or self._asking else []
-        return min([*times, *(at for at, _ in self._pause_ends[:1])], default=None)
+        needs_repeat = self._refused or self._unused or self._asking
+        times = [self._repeat_at] if needs_repeat else []
+        if self._pause_ends:
+            first_pause_end, _ = self._pause_ends[0]
+            times.append(first_pause_end)
+        return min(times, default=None)
 
     def take_to_defer(self) -> list[tuple[int, list[int], int]]:
         """Remove the lines that wait long for a token. Return each one's key, records and due time."""
         if not self._to_defer:
             return []
         lines = [(key, self._offsets.pop(key, []), due_ms) for key, due_ms in self._to_defer.items()]
-        for offset in (offset for _, offsets, _ in lines for offset in offsets):
-            del self._limits[offset]
-        self._to_defer, self.count = {}, len(self._limits)
+        for _, offsets, _ in lines:
+            for offset in offsets:
+                del self._limits[offset]
+        self._to_defer = {}
+        self.count = len(self._limits)
         return lines
 
     def take_shortened(self) -> Iterable[int]:
@@ -154,7 +160,10 @@ class Parked:
             self._ask(limit.key)
 
     def _ask(self, key: int) -> None:
-        if key in self._offsets and key not in self._paused and key not in self._unused:
+        """Have slots claimed for a key, unless it has no line, waits for a token, or has an unused one."""
+        if key not in self._offsets:
+            return
+        if key not in self._paused and key not in self._unused:
             self._asking[key] = None
 
     def pause(self, key: int, wait_ms: int, now: float) -> None:
@@ -167,7 +176,9 @@ class Parked:
     def refund(self, offset: int) -> None:
         """Have a record's token refunded, if it has one, in the step that frees the record's slot."""
         entry = self._changes.progress.redeliveries.get(offset)
-        if entry is not None and entry.limit is not None and entry.has_rate:
+        if entry is None or entry.limit is None:
+            return
+        if entry.has_rate:
             self._refunds[offset] = entry.limit.key
             self._changes.pending.has_claims = True
 
@@ -177,7 +188,8 @@ class Parked:
         Only one record of a key may, or they would all begin together. The others are parked again.
         """
         progress = self._changes.progress
-        if (key := progress.slots[offset]) in self._unused:
+        key = progress.slots[offset]
+        if key in self._unused:
             self._give_up(offset)
             return False
         self._unused[key] = offset, now - UNUSED_SECONDS  # so that the next repeat reports it
@@ -192,7 +204,10 @@ class Parked:
     def note_leased(self, offset: int) -> None:
         """Note that a record with a token has left `waiting`."""
         key = self._changes.progress.slots.get(offset)
-        if key is not None and key in self._unused and self._unused[key][0] == offset:
+        if key is None or key not in self._unused:
+            return
+        unused_offset, _ = self._unused[key]
+        if unused_offset == offset:
             del self._unused[key]
             self._ask(key)
 
@@ -226,7 +241,8 @@ class Parked:
         if now >= self._repeat_at:
             self._repeat(now)
         while self._freed:
-            self._ask(self._freed.popitem()[0])
+            key, _ = self._freed.popitem()
+            self._ask(key)
         if may_claim:
             if changes.storing is None and (self._reports or (self._asking and self._has_claims())):
                 changes.pending.has_claims = True
@@ -244,7 +260,9 @@ class Parked:
         """Ask again for the refused keys, and choose the unused tokens to report."""
         keys = [*self._refused, *self._unused]
         self._refused = {}
-        self._unused = {key: each for key, each in self._unused.items() if each[0] in self._waiting}
+        self._unused = {
+            key: (offset, since) for key, (offset, since) in self._unused.items() if offset in self._waiting
+        }
         self._reports = [offset for offset, since in self._unused.values() if now - since >= UNUSED_SECONDS]
         self._repeat_at = now + ASK_SECONDS
         for key in keys:
@@ -263,15 +281,15 @@ class Parked:
         All have the same rate.
         """
         taken = self._changes.progress.taken[key] - freed
-        found = list[int]()
+        first = list[int]()
         for offset in self._offsets.get(key, ()):
             limit = self._limits[offset]
-            if len(found) >= min(count, limit.slots - taken, at_once(limit)):
+            if len(first) >= min(count, limit.slots - taken, at_once(limit)):
                 break
-            if found and limit.rate != self._limits[found[0]].rate:
+            if first and limit.rate != self._limits[first[0]].rate:
                 break
-            found.append(offset)
-        return found
+            first.append(offset)
+        return first
 
     def claims(self, change: Change) -> Sequence[int]:
         """Return the claims for the step with this change. If there are any, `answered` has to follow.
@@ -281,21 +299,23 @@ class Parked:
         if not (self.count or self._reports or self._refunds):
             return ()
         freed = self._changes.progress.freed_by(change)
-        room = UNUSED_MAX - len(self._unused)
+        tokens_left = UNUSED_MAX - len(self._unused)
         for key in freed:
             self._ask(key)
-        found = [offset for offset in self._reports if offset in self._waiting]
+        claims = [offset for offset in self._reports if offset in self._waiting]
         self._reports = []
         if self._refunds:
             progress = self._changes.progress
             self._refunds = {at: key for at, key in self._refunds.items() if at in progress.slots}
-            found += sorted(self._refunds.keys() & progress.losing_slots(change))
-        while self._asking and len(found) < CLAIMS_MAX and room > 0:
+            claims += sorted(self._refunds.keys() & progress.losing_slots(change))
+        while self._asking and len(claims) < CLAIMS_MAX and tokens_left > 0:
             key, _ = self._asking.popitem(last=False)
-            if first := self._first_of(key, freed[key], CLAIMS_MAX - len(found)):
-                room -= self._limits[first[0]].rate > 0
-                found += first
-        return found
+            first = self._first_of(key, freed[key], CLAIMS_MAX - len(claims))
+            if first:
+                if self._limits[first[0]].rate > 0:
+                    tokens_left -= 1
+                claims += first
+        return claims
 
     def answered(
         self, claims: Sequence[int], granted: Sequence[int], waits_ms: Sequence[int], now: float, now_ms: int
@@ -303,7 +323,11 @@ class Parked:
         """Make the records that have got a slot available to workers, and note what the others wait for."""
         progress = self._changes.progress
         limits = self._limits
-        waits = {limits[at].key: ms for at, ms in zip(claims, waits_ms, strict=False) if ms and at in limits}
+        waits = {
+            limits[offset].key: wait_ms
+            for offset, wait_ms in zip(claims, waits_ms, strict=False)
+            if wait_ms and offset in limits
+        }
         for key, wait_ms in waits.items():
             self.pause(key, wait_ms, now)
             if wait_ms > LONG_MS:
@@ -319,13 +343,17 @@ class Parked:
                 self._unused[key] = offset, now
                 self._asking.pop(key, None)
             self._remove(offset)
-            # A slot is idle until it is leased. But a rate may be more than the workers can do.
-            self._waiting.add(offset, now if rate else -math.inf)
+            # A slot is wasted until its record is leased, so the record goes before all others. But a rate
+            # may allow more than the workers can do, so a record with a token waits for its turn.
+            due_at = now if rate else -math.inf
+            self._waiting.add(offset, due_at)
+        # The granted records have left `limits`. Those that are still there were refused.
         for key in (limits[offset].key for offset in claims if offset in limits):
             self._refused[key] = None
             self._asking.pop(key, None)
             self._freed.pop(key, None)
-        for key in [self._refunds.pop(offset) for offset in claims if offset in self._refunds]:
+        refunded_keys = [self._refunds.pop(offset) for offset in claims if offset in self._refunds]
+        for key in refunded_keys:
             self._resume(key)
             self.resumed[key] = None
 
@@ -373,29 +401,33 @@ class SlotWaitList:
             if entry.limit is not None and entry.is_parked:
                 by_key.setdefault(entry.limit.key, []).append((offset, entry.limit.slots))
         granted: list[int] = []
+        group, _, _ = place
         for key, wanted in by_key.items():
-            waiters = self._waiters.pop((place[0], key), {})
+            waiters = self._waiters.pop((group, key), {})
             own = waiters.pop(place, _Waiter(now_ms, now_ms, weight))
-            ahead = sum(
-                abs(now_ms - other.heard_ms) <= HEARD_MS
-                and (now_ms - other.since_ms - TURN_MS) * other.weight > (now_ms - own.since_ms) * weight
-                for other in waiters.values()
-            )
-            served = [at for used, (at, slots) in enumerate(wanted, taken[key] + ahead) if used < slots]
+            own_wait = (now_ms - own.since_ms) * weight
+            used = taken[key]
+            for other in waiters.values():
+                is_still_claiming = abs(now_ms - other.heard_ms) <= HEARD_MS
+                if is_still_claiming and (now_ms - other.since_ms - TURN_MS) * other.weight > own_wait:
+                    used += 1
+            served = [offset for before, (offset, slots) in enumerate(wanted) if used + before < slots]
             if len(served) < len(wanted):
-                waiters[place] = _Waiter(now_ms if served else min(own.since_ms, now_ms), now_ms, weight)
+                since_ms = now_ms if served else min(own.since_ms, now_ms)
+                waiters[place] = _Waiter(since_ms, now_ms, weight)
             if waiters:
-                self._waiters[place[0], key] = waiters
+                self._waiters[group, key] = waiters
             granted += served
         return granted
 
     def _sweep(self, now_ms: int) -> None:
-        if abs(now_ms - self._swept_ms) >= FORGOTTEN_MS:
-            self._swept_ms = now_ms
-            for name, waiters in list(self._waiters.items()):
-                for place in [
-                    at for at, each in waiters.items() if abs(now_ms - each.heard_ms) > FORGOTTEN_MS
-                ]:
+        """Now and then, forget the partitions that have stopped claiming. The clock may also go back."""
+        if abs(now_ms - self._swept_ms) < FORGOTTEN_MS:
+            return
+        self._swept_ms = now_ms
+        for name, waiters in list(self._waiters.items()):
+            for place, waiter in list(waiters.items()):
+                if abs(now_ms - waiter.heard_ms) > FORGOTTEN_MS:
                     del waiters[place]
-                if not waiters:
-                    del self._waiters[name]
+            if not waiters:
+                del self._waiters[name]

@@ -37,23 +37,26 @@ def is_allowed(address: str, networks: Iterable[Network]) -> bool:
 
     Without this check, anyone who may change a queue could reach everything that a broker can reach.
     """
-    found: IPv4Address | IPv6Address = ip_address(address.partition("%")[0])
-    if isinstance(found, IPv6Address) and found.ipv4_mapped is not None:
-        found = found.ipv4_mapped
-    if any(found in network for network in networks):
+    without_zone, _, _ = address.partition("%")
+    ip: IPv4Address | IPv6Address = ip_address(without_zone)
+    if isinstance(ip, IPv6Address) and ip.ipv4_mapped is not None:
+        ip = ip.ipv4_mapped
+    if any(ip in network for network in networks):
         return True
-    if isinstance(found, IPv6Address) and (found not in _PUBLIC_IPV6 or found.sixtofour is not None):
-        return False  # some of these IPv6 ranges lead to private networks
-    return found.is_global and not found.is_multicast
+    if isinstance(ip, IPv6Address):
+        may_lead_to_private_network = ip not in _PUBLIC_IPV6 or ip.sixtofour is not None
+        if may_lead_to_private_network:
+            return False
+    return ip.is_global and not ip.is_multicast
 
 
 def body(topic: str, group: str, dead: Sequence[Dead], count: int, now_ms: int) -> bytes:
     """The request body. `count` is the number of all dead messages; `dead` lists the first ones."""
-    at = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    messages = [each._replace(reason=each.reason[:REASON_CHARACTERS_MAX])._asdict() for each in dead]
+    timestamp = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    messages = [message._replace(reason=message.reason[:REASON_CHARACTERS_MAX])._asdict() for message in dead]
     data = {"topic": topic, "group": group, "count": count, "messages": messages}
-    told = {"type": TYPE, "timestamp": at.replace("+00:00", "Z"), "data": data}
-    return json.dumps(told, separators=(",", ":")).encode()
+    payload = {"type": TYPE, "timestamp": timestamp.replace("+00:00", "Z"), "data": data}
+    return json.dumps(payload, separators=(",", ":")).encode()
 
 
 def secret_bytes(secret: str) -> bytes:
@@ -63,14 +66,12 @@ def secret_bytes(secret: str) -> bytes:
     return base64.b64decode(secret.removeprefix(SECRET_PREFIX), validate=True)
 
 
-def signature(secret: str, number: str, now_ms: int, told: bytes) -> dict[str, str]:
-    """Return the Standard Webhooks headers that sign the body `told`. `number` is the request's id, which
-    retries keep.
-    """
-    at = str(now_ms // 1000)
-    signed = hmac.digest(secret_bytes(secret), f"{number}.{at}.".encode() + told, "sha256")
+def signature(secret: str, request_id: str, now_ms: int, request_body: bytes) -> dict[str, str]:
+    """Return the Standard Webhooks headers that sign a request. Its retries keep the `request_id`."""
+    timestamp = str(now_ms // 1000)
+    signed = hmac.digest(secret_bytes(secret), f"{request_id}.{timestamp}.".encode() + request_body, "sha256")
     return {
-        "webhook-id": number,
-        "webhook-timestamp": at,
+        "webhook-id": request_id,
+        "webhook-timestamp": timestamp,
         "webhook-signature": f"v1,{base64.b64encode(signed).decode()}",
     }
